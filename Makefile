@@ -6,6 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUNTIME_STAMP := $(VENV)/.runtime-installed
 PROJECT_STAMP := $(VENV)/.project-installed
+COMPILE_STAMP := $(VENV)/.compiled
 DEV_STAMP := $(VENV)/.dev-installed
 CLASSPATH := build/jvm-classpath.txt
 JVM_CLASSES := build/jvm-classes.jsa
@@ -19,7 +20,7 @@ T ?= tests
 # Tests wait for brokers, clients and timers more than they compute, so there are more workers than a small machine has cores.
 WORKERS ?= 3
 SPREAD := -n $(WORKERS)
-PACKAGES := broker protocol storage config native
+PACKAGES := broker protocol storage config src
 BUILDER ?= docker
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 
@@ -62,7 +63,7 @@ $(RUNTIME_STAMP): requirements.lock requirements-build.lock
 
 # compat mode: one .pth line, so start-up pays for no import hook; setuptools warns that it may go one day.
 $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
-	@PYTHONWARNINGS=ignore $(PIP) install --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
+	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP) install --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
 	@$(BIN)/python -m compileall -q $(PACKAGES)
 	@touch $@
 
@@ -70,18 +71,16 @@ $(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
 	@$(PIP) install --quiet --no-deps -r requirements-dev.lock
 	@touch $@
 
-# Without a C compiler or Python's headers one line says so, and the broker runs its sources; `make compile` insists.
-# Status 2: nothing but mypyc is missing.
-COMPILE = $(BIN)/python -m native.build || { \
-	test $$? = 2 && $(PIP) install --quiet --no-deps -r requirements-build.lock && $(BIN)/python -m native.build; }
+# Compiled modules depend on the types of everything they import. Without a C compiler the broker runs as pure Python.
+$(COMPILE_STAMP): $(PROJECT_STAMP) setup.py $(shell find $(PACKAGES) -name '*.py')
+	@echo "compiling the hot modules (about a minute; skip with PURE=1)"
+	@$(PIP) install --quiet --no-deps -r requirements-build.lock
+	@ODRADEK_PURE=0 $(BIN)/python setup.py --quiet build_ext --build-lib src
+	@touch $@
 
-setup: $(PROJECT_STAMP)
-ifndef PURE
-	@$(COMPILE) || true
-endif
+setup: $(if $(PURE),$(PROJECT_STAMP),$(COMPILE_STAMP))
 
-compile: $(PROJECT_STAMP)
-	@$(COMPILE)
+compile: $(COMPILE_STAMP)
 
 dev: $(DEV_STAMP)
 
@@ -109,10 +108,10 @@ test-one: dev
 
 # What the compiled modules do, done by their sources; and what only these can be asked. Tests that load no compiled
 # module are the same in both forms, so the long ones of them are left to the other run.
-SAME_IN_BOTH_FORMS := tests/property/test_messages.py tests/property/test_messages_against_peers.py
+SAME_IN_BOTH_FORMS := tests/property/test_messages.py tests/property/test_messages_interop.py
 test-pure: dev
 	ODRADEK_PURE=1 $(PYTEST) $(SPREAD) $(SAME_IN_BOTH_FORMS:%=--ignore=%) \
-		tests/unit tests/property tests/tidy tests/crash/test_swap_crashes.py
+		tests/unit tests/property tests/unit/project tests/crash/test_swap_crashes.py
 
 test-crash: setup dev
 	$(PYTEST) $(SPREAD) tests/crash
@@ -120,13 +119,13 @@ test-crash: setup dev
 test-conformance: setup dev
 	$(PYTEST) $(SPREAD) -m "not jvm" tests/conformance
 
-$(CLASSPATH): tests/jvm/pom.xml
+$(CLASSPATH): tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@
 
 # JVMs of the tests start in half the time with it; those that are too old to make one do without.
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
-	@$(BIN)/python -m tests.harness.java_archive >/dev/null 2>&1 || true
+	@$(BIN)/python -m tests.support.java_archive >/dev/null 2>&1 || true
 
 jvm: $(CLASSPATH) $(JVM_CLASSES)
 
@@ -145,12 +144,12 @@ bench-kafka: setup dev jvm
 # --- docs and images ------------------------------------------------------------------------------------------------
 
 # What is generated from a table: one page a module that prints it.
-# That the committed ones are current is a test (tests/tidy).
+# That the committed ones are current is a test (tests/unit/project).
 docs: export ODRADEK_PURE := 1
 docs: $(PROJECT_STAMP)
-	$(BIN)/python -m config.docs > docs/config.md
-	$(BIN)/python -m broker.api.docs > docs/apis.md
-	$(BIN)/python -m broker.metrics.docs > docs/metrics.md
+	$(BIN)/python -m odradek.config.docs > docs/config.md
+	$(BIN)/python -m odradek.broker.api.docs > docs/apis.md
+	$(BIN)/python -m odradek.broker.monitoring.metrics.docs > docs/metrics.md
 	$(BIN)/python docker/grafana/generator
 
 # `make image BUILDER=buildah` needs no container engine; its own format would lose the health check.
@@ -161,4 +160,4 @@ image:
 ci: lint test
 
 clean:
-	rm -rf $(VENV) build native/built native/built-* .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache *.egg-info
+	rm -rf $(VENV) build src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache *.egg-info

@@ -1,5 +1,5 @@
-"""The broker: the async shell around protocol, storage and config."""
+"""The broker: the asynchronous shell around the protocol, storage and config packages."""
 
-from native import prefer_compiled
+from odradek import _compiled
 
-prefer_compiled()
+_compiled.activate()

@@ -1,1 +1,1 @@
-"""Configuration: one table of keys and what derives from it."""
+"""Config key definitions, config sources, validation and typed config views."""

@@ -1,32 +1,32 @@
-"""What people read about the table: the reference in docs/config.md, and the values in force as text.
+"""Rendering of the config reference and of a broker's effective config.
 
-`python -m config.docs` prints the reference. A key has an effect if some view reads it, as a recording resolver tells,
-and the work that the view is for exists; a test holds the list of what does not exist yet to the code.
+Run this module to print the reference. A key counts as implemented if a config view reads it and it is not listed in
+UNIMPLEMENTED_KEYS. A test keeps that list in sync with the code.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from config.build import (
-    GROUP_SETTING_KEYS,
-    broker_config,
-    cleaner_config,
+from odradek.config.builders import (
+    PER_GROUP_CONFIG_KEYS,
+    build_alter_log_dirs_config,
+    build_broker_config,
+    build_cleaner_config,
+    build_group_coordinator_config,
+    build_log_manager_config,
+    build_metrics_config,
+    build_network_config,
+    build_quota_config,
+    build_transaction_config,
+    build_verification_config,
     cordoned_log_dirs,
-    group_config,
-    log_manager_config,
-    metrics_config,
-    move_config,
-    network_config,
-    quota_config,
-    transaction_config,
-    verification_config,
 )
-from config.key import HIDDEN, ConfigKey
-from config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
-from config.resolve import ConfigSource, Resolver
-from config.sources import SourcedValue
-from config.views import log_config
+from odradek.config.definition import HIDDEN, ConfigKey
+from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.sources import SourcedValue
+from odradek.config.views import build_log_config
 
 _INTRODUCTION = """\
 # Configuration
@@ -35,15 +35,15 @@ Generated from the table in `config/keys/` by `make docs`; do not edit.
 
 Values come from `--override key=value`, the environment (`KAFKA_LOG_DIRS` is `log.dirs`), the properties file, and the
 defaults below, in this order of precedence. Names and defaults are those of Apache Kafka 4.3; keys that begin with
-`odradek.` are our own. With nothing configured the broker listens on `127.0.0.1:9092` and keeps its data under
+`odradek.` are specific to Odradek. By default the broker listens on `127.0.0.1:9092` and stores its data in
 `./data`.
 
-A key marked *accepted* is understood and checked, and described to clients, but changes nothing in this version.
-*dynamic* names the reach of a key that Kafka lets an administrator change while the broker runs: one broker or all.
+A key marked *accepted* is validated and reported by DescribeConfigs, but has no effect in this version.
+A key marked *dynamic* can be changed without a restart, either per broker or cluster-wide.
 """
 
 
-WITHOUT_EFFECT_YET = {
+UNIMPLEMENTED_KEYS = {
     "topic": frozenset(
         {
             "local.retention.bytes",
@@ -68,115 +68,122 @@ WITHOUT_EFFECT_YET = {
         }
     ),
 }
-"""Keys that a view holds for work this version does not do; the synonyms of those among them go with them."""
+"""Keys that a config view reads but that have no effect in this version. Their synonyms have none either."""
 
 
-class _Recorder(Resolver):
-    """A resolver that remembers which rows it was asked for."""
+class _RecordingResolver(ConfigResolver):
+    """A resolver that records which keys are read."""
 
     def __init__(self, static: Mapping[str, SourcedValue]) -> None:
         super().__init__(static)
-        self.read: set[tuple[str, str]] = set()
+        self.accessed_keys: set[tuple[str, str]] = set()
 
     def get(self, name: str) -> object:
-        self.read.add(("broker", name))
+        self.accessed_keys.add(("broker", name))
         if name in BROKER_KEYS:
-            self.read.update(("broker", synonym.name) for synonym in BROKER_KEYS[name].synonyms)
+            self.accessed_keys.update(("broker", synonym.name) for synonym in BROKER_KEYS[name].synonyms)
         return super().get(name)
 
     def topic_value(self, name: str, overrides: Mapping[str, str]) -> object:
-        self.read.add(("topic", name))
-        self.read.update(("broker", synonym.name) for synonym in TOPIC_KEYS[name].synonyms)
+        self.accessed_keys.add(("topic", name))
+        self.accessed_keys.update(("broker", synonym.name) for synonym in TOPIC_KEYS[name].synonyms)
         return super().topic_value(name, overrides)
 
 
-def keys_in_use() -> set[tuple[str, str]]:
-    """Return (scope, name) of every key that changes what the broker does."""
-    recorder = _Recorder({})
-    log_config(recorder, {})
-    network_config(recorder, host_name=lambda: "localhost")
-    group_values = {("group", name) for name in GROUP_SETTING_KEYS}
+def find_implemented_keys() -> set[tuple[str, str]]:
+    """Return the (scope, name) of every key that affects broker behaviour."""
+    recorder = _RecordingResolver({})
+    build_log_config(recorder, {})
+    build_network_config(recorder, get_host_name=lambda: "localhost")
+    group_keys = {("group", name) for name in PER_GROUP_CONFIG_KEYS}
     for build in (
-        broker_config,
-        log_manager_config,
-        cleaner_config,
-        metrics_config,
-        move_config,
-        quota_config,
-        group_config,
-        transaction_config,
-        verification_config,
+        build_broker_config,
+        build_log_manager_config,
+        build_cleaner_config,
+        build_metrics_config,
+        build_alter_log_dirs_config,
+        build_quota_config,
+        build_group_coordinator_config,
+        build_transaction_config,
+        build_verification_config,
     ):
         build(recorder)
     cordoned_log_dirs(recorder)
-    # Read on other paths than a view: at load, and where one name stands in for another.
-    recorder.read |= {("broker", name) for name in ("broker.id", "log.dirs", "process.roles")}
-    recorder.read |= {(row.scope, name) for name, row in CLIENT_METRICS_KEYS.items()}
-    dormant = {(scope, name) for scope, names in WITHOUT_EFFECT_YET.items() for name in names}
-    for rows, names in ((TOPIC_KEYS, WITHOUT_EFFECT_YET["topic"]), (BROKER_KEYS, WITHOUT_EFFECT_YET["broker"])):
-        dormant.update(("broker", synonym.name) for name in names for synonym in rows[name].synonyms)
-    return (recorder.read | group_values) - dormant
+    # These keys are read by the loader or as alternatives to another key.
+    recorder.accessed_keys |= {("broker", name) for name in ("broker.id", "log.dirs", "process.roles")}
+    recorder.accessed_keys |= {(config_key.scope, name) for name, config_key in CLIENT_METRICS_KEYS.items()}
+    unimplemented = {(scope, name) for scope, names in UNIMPLEMENTED_KEYS.items() for name in names}
+    for config_keys, names in ((TOPIC_KEYS, UNIMPLEMENTED_KEYS["topic"]), (BROKER_KEYS, UNIMPLEMENTED_KEYS["broker"])):
+        unimplemented.update(("broker", synonym.name) for name in names for synonym in config_keys[name].synonyms)
+    return (recorder.accessed_keys | group_keys) - unimplemented
 
 
 def render_reference() -> str:
-    """Render the whole table as Markdown."""
-    used = keys_in_use()
-    own = [row for row in BROKER_KEYS.values() if row.name.startswith("odradek.")]
-    broker = [row for row in BROKER_KEYS.values() if row not in own]
+    """Render the config reference as Markdown."""
+    implemented = find_implemented_keys()
+    extension_keys = [config_key for config_key in BROKER_KEYS.values() if config_key.name.startswith("odradek.")]
+    kafka_keys = [config_key for config_key in BROKER_KEYS.values() if config_key not in extension_keys]
     return "\n".join(
         [
             _INTRODUCTION,
-            *_section("Broker keys", broker, used),
-            *_section("Odradek's own keys", own, used),
-            *_section("Topic keys", TOPIC_KEYS.values(), used),
-            *_section("Group keys", GROUP_KEYS.values(), used),
-            *_section("Keys of client metrics subscriptions", CLIENT_METRICS_KEYS.values(), used),
+            *_render_section("Broker keys", kafka_keys, implemented),
+            *_render_section("Odradek-specific keys", extension_keys, implemented),
+            *_render_section("Topic keys", TOPIC_KEYS.values(), implemented),
+            *_render_section("Group keys", GROUP_KEYS.values(), implemented),
+            *_render_section("Client metrics subscription keys", CLIENT_METRICS_KEYS.values(), implemented),
         ]
     )
 
 
-def render_effective(resolver: Resolver) -> str:
-    """Render each broker key in force as `key=value  # origin`, passwords masked, sorted by name."""
-    given = resolver.layer_names(ConfigSource.STATIC_BROKER)
-    return "".join(_effective_line(resolver, name) for name in sorted({*BROKER_KEYS, *given}))
+def render_effective(resolver: ConfigResolver) -> str:
+    """Render the effective broker config.
+
+    Args:
+        resolver: Source of the effective values.
+
+    Returns:
+        One `key=value  # origin` line per key, sorted by name, with passwords and unknown keys masked.
+    """
+    static_names = resolver.keys_in_layer(ConfigSource.STATIC_BROKER)
+    return "".join(_render_effective_line(resolver, name) for name in sorted({*BROKER_KEYS, *static_names}))
 
 
-def _effective_line(resolver: Resolver, name: str) -> str:
-    effective = resolver.effective(name)
-    row = find_broker_key(name)
+def _render_effective_line(resolver: ConfigResolver, name: str) -> str:
+    effective = resolver.resolve(name)
+    config_key = find_broker_key(name)
     text = effective.text or ""
-    if text and (row is None or row.is_sensitive):
+    if text and (config_key is None or config_key.is_sensitive):
         # An unknown key may be a misspelt password.
         text = HIDDEN
     if effective.source is ConfigSource.STATIC_BROKER:
         origin = resolver.static[effective.synonyms[0].name].origin
     else:
         origin = effective.source.name.lower().replace("_", " ")
-    return f"{name}={text}  # {origin}{'' if row is not None else ', unknown key'}\n"
+    return f"{name}={text}  # {origin}{'' if config_key is not None else ', unknown key'}\n"
 
 
-def _section(title: str, rows: Iterable[ConfigKey], used: set[tuple[str, str]]) -> list[str]:
+def _render_section(title: str, config_keys: Iterable[ConfigKey], implemented: set[tuple[str, str]]) -> list[str]:
     lines = [f"## {title}", ""]
-    for row in sorted(rows, key=lambda row: row.name):
-        lines += [*_entry(row, (row.scope, row.name) in used), ""]
+    for config_key in sorted(config_keys, key=lambda config_key: config_key.name):
+        lines += [*_render_entry(config_key, (config_key.scope, config_key.name) in implemented), ""]
     return lines
 
 
-def _entry(row: ConfigKey, is_used: bool) -> list[str]:
-    facts = [row.legal.replace("*", r"\*"), f"default {_code(row.default_text)}"]
-    if row.scope == "broker" and not row.is_read_only:
-        facts.append(f"dynamic, {row.update}")
-    if row.synonyms:
-        words = "inherits from " if row.scope != "broker" else "also spelt "
-        facts.append(words + ", ".join(_code(synonym.name) for synonym in row.synonyms))
-    if row.internal:
-        facts.append("internal")
-    if not is_used:
-        facts.append("*accepted*")
-    return [f"**`{row.name}`** — {row.doc}  ", "; ".join(facts)]
+def _render_entry(config_key: ConfigKey, is_implemented: bool) -> list[str]:
+    details = [config_key.valid_values.replace("*", r"\*"), f"default {_format_code(config_key.default_text)}"]
+    if config_key.scope == "broker" and not config_key.is_read_only:
+        details.append(f"dynamic, {config_key.update_mode}")
+    if config_key.synonyms:
+        label = "inherits from " if config_key.scope != "broker" else "alias "
+        details.append(label + ", ".join(_format_code(synonym.name) for synonym in config_key.synonyms))
+    if config_key.internal:
+        details.append("internal")
+    if not is_implemented:
+        details.append("*accepted*")
+    return [f"**`{config_key.name}`** — {config_key.doc}  ", "; ".join(details)]
 
 
-def _code(text: str | None) -> str:
+def _format_code(text: str | None) -> str:
     if text is None:
         return "none"
     return f"`{text}`" if text else "empty"

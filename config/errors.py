@@ -1,10 +1,14 @@
-"""The one failure of this room: a configuration that cannot be accepted."""
+"""The exception raised for invalid configuration."""
 
 from __future__ import annotations
 
 
 class InvalidConfig(Exception):
-    """A key or a value is refused; the message is one line and names both."""
+    """A config key or value was rejected.
+
+    Args:
+        message: One-line description that names the key and the value.
+    """
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
@@ -12,5 +16,11 @@ class InvalidConfig(Exception):
 
 
 def invalid_value(name: str, value: object, reason: str) -> InvalidConfig:
-    """Build the refusal of one value in Kafka's wording, which tools and tests match on."""
+    """Create an InvalidConfig in Kafka's message format, which tools and tests match on.
+
+    Args:
+        name: Config key.
+        value: Rejected value. It appears in the message, so it must not be a secret.
+        reason: Why the value was rejected.
+    """
     return InvalidConfig(f"Invalid value {value} for configuration {name}: {reason}")

@@ -1,14 +1,16 @@
-"""Listeners: where we accept, and the address that clients are told for each.
+"""Parsing and validation of listeners and their advertised addresses.
 
-- A listener is NAME://host:port; names are compared in upper case. No name twice, no port twice (0 excepted, and one
-  IPv4 beside one IPv6 address).
-- Clients never hear a wildcard address: 0.0.0.0, :: or an empty host in advertised.listeners is refused; in listeners
-  alone it is advertised as this machine's host name, if that name resolves.
-- Listeners named in controller.listener.names are the controller's, which is part of this process: clients and brokers
-  are never told of them. Their protocol is PLAINTEXT where nobody has written a map.
-- A listener whose protocol is not served is refused rather than opened in plain text.
+A listener has the form NAME://host:port. Names are case-insensitive and must be unique. Ports must be unique, except
+for port 0 and a port shared by one IPv4 and one IPv6 address.
 
-Source: SocketServerConfigs.listenerListToEndPoints, KafkaConfig.effectiveAdvertisedBrokerListeners.
+Wildcard hosts (0.0.0.0, :: or empty) are rejected in advertised.listeners. A wildcard listener with no advertised
+address uses the local host name, provided that it resolves.
+
+Listeners in controller.listener.names belong to the in-process controller and are not advertised to clients or brokers.
+They default to PLAINTEXT if no protocol map is set. A listener with an unsupported security protocol is rejected; it
+never falls back to plaintext.
+
+Mirrors Kafka's SocketServerConfigs.listenerListToEndPoints and KafkaConfig.effectiveAdvertisedBrokerListeners.
 """
 
 from __future__ import annotations
@@ -18,20 +20,20 @@ import socket
 from collections.abc import Callable
 from typing import NamedTuple
 
-from config.errors import invalid_value
-from config.resolve import Resolver
-from config.views import ListenerConfig
+from odradek.config.errors import invalid_value
+from odradek.config.resolver import ConfigResolver
+from odradek.config.views import ListenerConfig
 
-SERVED_PROTOCOLS = ("PLAINTEXT",)
+SUPPORTED_PROTOCOLS = ("PLAINTEXT",)
 LOOPBACK_NAME = "localhost"
-"""What a controller listener says of itself on a machine without a name: nobody else depends on it."""
+"""Fallback host for a controller listener if the host name does not resolve. No other node depends on it."""
 WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 
 _ENDPOINT = re.compile(r"([^:/]+)://(?:\[([0-9a-zA-Z%._:\-]*)\]|([0-9a-zA-Z%._:\-]*)):([0-9]{1,5})")
 _IPV4 = re.compile(r"[0-9]{1,3}(\.[0-9]{1,3}){3}")
 
 
-class Endpoint(NamedTuple):
+class ListenerEndpoint(NamedTuple):
     """One element of listeners or advertised.listeners."""
 
     name: str
@@ -40,7 +42,7 @@ class Endpoint(NamedTuple):
 
 
 def resolvable_host_name() -> str | None:
-    """Return this machine's host name if it resolves to an address. Blocking: resolver."""
+    """Return the local host name, or None if it does not resolve. Blocks on DNS."""
     name = socket.gethostname()
     try:
         socket.getaddrinfo(name, None)
@@ -49,102 +51,116 @@ def resolvable_host_name() -> str | None:
     return name
 
 
-class Listeners(NamedTuple):
-    """What is opened, in the order given."""
+class ConfiguredListeners(NamedTuple):
+    """The broker and controller listeners, in configured order."""
 
-    of_broker: tuple[ListenerConfig, ...]
-    of_controller: tuple[ListenerConfig, ...]
+    broker: tuple[ListenerConfig, ...]
+    controller: tuple[ListenerConfig, ...]
 
 
-def read_listeners(resolver: Resolver, host_name: Callable[[], str | None] = resolvable_host_name) -> Listeners:
-    """Build the listeners to open. Raises InvalidConfig for anything clients could not use."""
-    endpoints = _endpoints("listeners", resolver.get("listeners"))
-    _refuse_shared_ports(endpoints)
+def parse_listeners(
+    resolver: ConfigResolver, get_host_name: Callable[[], str | None] = resolvable_host_name
+) -> ConfiguredListeners:
+    """Parse the configured listeners, raising InvalidConfig if they are invalid."""
+    endpoints = _parse_endpoints("listeners", resolver.get("listeners"))
+    _check_unique_ports(endpoints)
     controllers = {name.upper() for name in resolver.get("controller.listener.names") or ()}
-    given = resolver.get("advertised.listeners")
-    advertised = {} if given is None else {e.name: e for e in _endpoints("advertised.listeners", given)}
+    advertised_entries = resolver.get("advertised.listeners")
+    advertised = (
+        {}
+        if advertised_entries is None
+        else {e.name: e for e in _parse_endpoints("advertised.listeners", advertised_entries)}
+    )
     for name in advertised:
         if name not in {endpoint.name for endpoint in endpoints} and name not in controllers:
             raise invalid_value(
-                "advertised.listeners", ",".join(given or ()), f"listener {name} is not among the listeners opened"
+                "advertised.listeners",
+                ",".join(advertised_entries or ()),
+                f"listener {name} is not defined in listeners",
             )
-    protocols = _protocol_map(resolver.get("listener.security.protocol.map"))
+    protocols = _parse_protocol_map(resolver.get("listener.security.protocol.map"))
     if not resolver.is_set("listener.security.protocol.map"):
         protocols = {**dict.fromkeys(controllers, "PLAINTEXT"), **protocols}
     result: dict[bool, list[ListenerConfig]] = {False: [], True: []}
     for endpoint in endpoints:
         is_controller = endpoint.name in controllers
-        name_of_host = (lambda: host_name() or LOOPBACK_NAME) if is_controller else host_name
-        host, port = _advertised(endpoint, advertised, name_of_host)
-        protocol = _protocol(endpoint.name, protocols)
+        get_default_host = (lambda: get_host_name() or LOOPBACK_NAME) if is_controller else get_host_name
+        host, port = _resolve_advertised_address(endpoint, advertised, get_default_host)
+        protocol = _resolve_security_protocol(endpoint.name, protocols)
         result[is_controller].append(ListenerConfig(endpoint.name, protocol, endpoint.host, endpoint.port, host, port))
     if not result[False]:
-        raise invalid_value("listeners", ",".join(resolver.get("listeners")), "at least one must be for clients")
-    return Listeners(tuple(result[False]), tuple(result[True]))
-
-
-def inter_broker_listener(resolver: Resolver, listeners: tuple[ListenerConfig, ...]) -> str:
-    """Return the name of the listener that brokers would use; the first one that fits when none is named."""
-    named = resolver.get("inter.broker.listener.name")
-    if named is not None and resolver.is_set("security.inter.broker.protocol"):
         raise invalid_value(
-            "inter.broker.listener.name", named, "only one of it and security.inter.broker.protocol may be set"
+            "listeners", ",".join(resolver.get("listeners")), "at least one non-controller listener is required"
+        )
+    return ConfiguredListeners(tuple(result[False]), tuple(result[True]))
+
+
+def inter_broker_listener(resolver: ConfigResolver, listeners: tuple[ListenerConfig, ...]) -> str:
+    """Return the inter-broker listener name: as configured, else by security protocol, else the first."""
+    configured_name = resolver.get("inter.broker.listener.name")
+    if configured_name is not None and resolver.is_set("security.inter.broker.protocol"):
+        raise invalid_value(
+            "inter.broker.listener.name", configured_name, "cannot be set together with security.inter.broker.protocol"
         )
     names = [listener.name for listener in listeners]
-    if named is not None:
-        if named.upper() not in names:
-            raise invalid_value("inter.broker.listener.name", named, f"String must be one of: {', '.join(names)}")
-        return str(named.upper())
+    if configured_name is not None:
+        if configured_name.upper() not in names:
+            raise invalid_value(
+                "inter.broker.listener.name", configured_name, f"String must be one of: {', '.join(names)}"
+            )
+        return str(configured_name.upper())
     protocol = resolver.get("security.inter.broker.protocol")
     return next((listener.name for listener in listeners if listener.name == protocol), names[0])
 
 
-def _endpoints(key: str, elements: tuple[str, ...]) -> tuple[Endpoint, ...]:
-    endpoints: dict[str, Endpoint] = {}
+def _parse_endpoints(key: str, elements: tuple[str, ...]) -> tuple[ListenerEndpoint, ...]:
+    endpoints: dict[str, ListenerEndpoint] = {}
     for element in elements:
         match = _ENDPOINT.fullmatch(element)
         if match is None or int(match[4]) > 65535:
             raise invalid_value(key, element, "Expected NAME://host:port with a port from 0 to 65535")
         name = match[1].strip().upper()
         if name in endpoints:
-            raise invalid_value(key, ",".join(elements), f"Each listener must have a different name, {name} is twice")
-        endpoints[name] = Endpoint(name, match[2] if match[2] is not None else match[3], int(match[4]))
+            raise invalid_value(
+                key, ",".join(elements), f"Each listener must have a different name, {name} is used twice"
+            )
+        endpoints[name] = ListenerEndpoint(name, match[2] if match[2] is not None else match[3], int(match[4]))
     return tuple(endpoints.values())
 
 
-def _refuse_shared_ports(endpoints: tuple[Endpoint, ...]) -> None:
-    seen: dict[int, Endpoint] = {}
+def _check_unique_ports(endpoints: tuple[ListenerEndpoint, ...]) -> None:
+    seen: dict[int, ListenerEndpoint] = {}
     for endpoint in endpoints:
         other = seen.setdefault(endpoint.port, endpoint) if endpoint.port else endpoint
-        if other is not endpoint and {_family(other.host), _family(endpoint.host)} != {4, 6}:
-            shown = f"{other.name}://{other.host}:{other.port},{endpoint.name}://{endpoint.host}:{endpoint.port}"
+        if other is not endpoint and {_ip_version(other.host), _ip_version(endpoint.host)} != {4, 6}:
+            value = f"{other.name}://{other.host}:{other.port},{endpoint.name}://{endpoint.host}:{endpoint.port}"
             raise invalid_value(
-                "listeners", shown, f"Each listener must have a different port, {endpoint.port} is twice"
+                "listeners", value, f"Each listener must have a different port, {endpoint.port} is used twice"
             )
 
 
-def _family(host: str) -> int | None:
+def _ip_version(host: str) -> int | None:
     if ":" in host:
         return 6
     return 4 if _IPV4.fullmatch(host) else None
 
 
-def _advertised(
-    endpoint: Endpoint, advertised: dict[str, Endpoint], host_name: Callable[[], str | None]
+def _resolve_advertised_address(
+    endpoint: ListenerEndpoint, advertised: dict[str, ListenerEndpoint], get_host_name: Callable[[], str | None]
 ) -> tuple[str, int]:
-    """Return the address to hand out; port 0 stands for the port that is bound later."""
-    chosen = advertised.get(endpoint.name)
-    if chosen is not None:
-        if chosen.host in WILDCARD_HOSTS:
+    """Return the advertised host and port. Port 0 is replaced with the actual port after binding."""
+    configured = advertised.get(endpoint.name)
+    if configured is not None:
+        if configured.host in WILDCARD_HOSTS:
             raise invalid_value(
                 "advertised.listeners",
-                f"{chosen.name}://{chosen.host}:{chosen.port}",
-                "clients cannot connect to a wildcard address; give a host name or an address they can reach",
+                f"{configured.name}://{configured.host}:{configured.port}",
+                "clients cannot connect to a wildcard address; specify a host name or an address they can reach",
             )
-        return chosen.host, chosen.port
+        return configured.host, configured.port
     if endpoint.host not in WILDCARD_HOSTS:
         return endpoint.host, endpoint.port
-    name = host_name()
+    name = get_host_name()
     if name is None:
         raise invalid_value(
             "listeners",
@@ -154,17 +170,21 @@ def _advertised(
     return name, endpoint.port
 
 
-def _protocol_map(text: str) -> dict[str, str]:
+def _parse_protocol_map(text: str) -> dict[str, str]:
     pairs = (pair.partition(":") for pair in text.split(",") if pair.strip())
     return {name.strip().upper(): protocol.strip().upper() for name, _, protocol in pairs}
 
 
-def _protocol(name: str, protocols: dict[str, str]) -> str:
+def _resolve_security_protocol(name: str, protocols: dict[str, str]) -> str:
     protocol = protocols.get(name)
     if protocol is None:
-        raise invalid_value("listeners", name, "no security protocol is given for it in listener.security.protocol.map")
-    if protocol not in SERVED_PROTOCOLS:
         raise invalid_value(
-            "listeners", name, f"security protocol {protocol} is not served yet; one of: {', '.join(SERVED_PROTOCOLS)}"
+            "listeners", name, "no security protocol is defined for it in listener.security.protocol.map"
+        )
+    if protocol not in SUPPORTED_PROTOCOLS:
+        raise invalid_value(
+            "listeners",
+            name,
+            f"security protocol {protocol} is not supported; supported protocols: {', '.join(SUPPORTED_PROTOCOLS)}",
         )
     return protocol

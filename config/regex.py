@@ -1,7 +1,6 @@
-"""Regular expressions that clients and operators send, in RE2's syntax.
+"""Compilation of untrusted regular expressions with RE2.
 
-RE2 matches in time linear in the text, whatever the expression, and the memory of one is bounded: what does not fit is
-refused as invalid. Source: ADR 10.
+RE2 matches in linear time and limits the memory used by each pattern. Patterns over the limit are rejected. See ADR 10.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ from typing import Any
 MAX_MEMORY_BYTES = 1024 * 1024
 
 
-class InvalidExpression(Exception):
-    """Not an expression in RE2's syntax, or one that is too large; the message says which."""
+class InvalidRegularExpression(Exception):
+    """The pattern is not valid RE2 syntax or exceeds the memory limit."""
 
 
 @cache
@@ -26,13 +25,24 @@ def _options(max_memory_bytes: int) -> Any:
     return options
 
 
-def compiled(expression: str, max_memory_bytes: int = MAX_MEMORY_BYTES) -> Any:
-    """Compile an expression; it has the methods of a pattern of `re`. Raises: InvalidExpression."""
-    # Loaded with the first expression: most brokers never see one.
+def compile_pattern(expression: str, max_memory_bytes: int = MAX_MEMORY_BYTES) -> Any:
+    """Compile a regular expression.
+
+    Args:
+        expression: Pattern in RE2 syntax.
+        max_memory_bytes: Memory limit for the compiled pattern.
+
+    Returns:
+        An object with the same methods as `re.Pattern`.
+
+    Raises:
+        InvalidRegularExpression: The pattern is invalid or too large.
+    """
+    # Imported lazily because most brokers never receive a regular expression.
     import re2
 
     try:
         return re2.compile(expression, _options(max_memory_bytes))
-    except re2.error as refusal:
-        reason = refusal.args[0].decode("utf-8", "replace") if isinstance(refusal.args[0], bytes) else refusal.args[0]
-        raise InvalidExpression(reason) from None
+    except re2.error as error:
+        reason = error.args[0].decode("utf-8", "replace") if isinstance(error.args[0], bytes) else error.args[0]
+        raise InvalidRegularExpression(reason) from None

@@ -1,11 +1,13 @@
-"""Where the static configuration comes from: properties file, environment, command line; each value with its origin.
+"""Static config sources. Each value records its origin for error messages.
 
-- Properties file: Java's syntax, read as UTF-8 (as Latin-1 where it is not). A later line for one key wins.
-- Environment: the mapping of Kafka's official image. KAFKA_ is cut off, the rest is put in lower case, then ___ becomes
-  -, __ becomes _ and _ becomes a dot; the image's own variables for the JVM and its tools are no configuration.
-- Command line: key=value, cut at the first equals sign.
+Properties files use Java syntax and are read as UTF-8, falling back to Latin-1. The last entry for a key wins.
 
-Source: java.util.Properties.load, kafka.docker.KafkaDockerWrapper, kafka.Kafka --override.
+Environment variables are mapped as in the official Kafka image: the KAFKA_ prefix is removed, the name is lowercased,
+and "___", "__" and "_" become "-", "_" and ".". The image's JVM and tool variables are ignored.
+
+Command-line overrides are split at the first equals sign.
+
+Mirrors java.util.Properties.load, kafka.docker.KafkaDockerWrapper and kafka.Kafka --override.
 """
 
 from __future__ import annotations
@@ -15,17 +17,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from os.path import basename
 from typing import NamedTuple
 
-from config.errors import InvalidConfig
+from odradek.config.errors import InvalidConfig
 
 
 class SourcedValue(NamedTuple):
-    """The text given for a key and the place it was given at."""
+    """An unparsed config value and a description of where it was set."""
 
     text: str
     origin: str
 
 
-Layer = Mapping[str, SourcedValue]
+ConfigLayer = Mapping[str, SourcedValue]
 
 _IMAGE_VARIABLES = frozenset(
     {
@@ -42,8 +44,18 @@ _IMAGE_VARIABLES = frozenset(
 _IMAGE_PREFIXES = ("KAFKA_JMX_", "KAFKA_LOG4J_", "KAFKA_TOOLS_")
 
 
-def read_properties(path: str) -> Layer:
-    """Read a properties file. Raises InvalidConfig when it cannot be read. Blocking: disk."""
+def read_properties(path: str) -> ConfigLayer:
+    """Read a Java properties file. Blocks on disk.
+
+    Args:
+        path: File to read.
+
+    Returns:
+        Values by key, with file:line origins.
+
+    Raises:
+        InvalidConfig: The file cannot be read or contains a malformed escape.
+    """
     try:
         with open(path, "rb") as file:
             data = file.read()
@@ -56,21 +68,32 @@ def read_properties(path: str) -> Layer:
     return parse_properties(text, basename(path))
 
 
-def parse_properties(text: str, file_name: str) -> Layer:
-    """Parse the text of a properties file; origins read file:line. Raises: InvalidConfig for half an escape."""
+def parse_properties(text: str, file_name: str) -> ConfigLayer:
+    """Parse Java properties syntax.
+
+    Args:
+        text: File contents.
+        file_name: Name to use in origins.
+
+    Returns:
+        Values by key, with file:line origins.
+
+    Raises:
+        InvalidConfig: A Unicode escape is incomplete.
+    """
     values = {}
-    for number, line in _logical_lines(text):
-        origin = f"{file_name}:{number}"
+    for line_number, line in _logical_lines(text):
+        origin = f"{file_name}:{line_number}"
         try:
-            key, value = map(_unescape, _split(line))
+            key, value = map(_unescape, _split_key_value(line))
         except InvalidConfig as error:
             raise InvalidConfig(f"{error.message} in a properties file ({origin})") from error
         values[key] = SourcedValue(value.rstrip(), origin)
     return values
 
 
-def from_environment(environ: Mapping[str, str]) -> Layer:
-    """Map the KAFKA_ variables onto keys."""
+def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
+    """Convert KAFKA_ environment variables to config values."""
     values = {}
     for variable in sorted(environ):
         if not variable.startswith("KAFKA_") or variable in _IMAGE_VARIABLES or variable.startswith(_IMAGE_PREFIXES):
@@ -80,8 +103,8 @@ def from_environment(environ: Mapping[str, str]) -> Layer:
     return values
 
 
-def from_overrides(overrides: Iterable[str]) -> Layer:
-    """Parse key=value arguments of the command line; a later one wins."""
+def parse_overrides(overrides: Iterable[str]) -> ConfigLayer:
+    """Parse key=value command-line arguments. The last value for a key wins."""
     values = {}
     for override in overrides:
         name, equals, text = override.partition("=")
@@ -91,39 +114,39 @@ def from_overrides(overrides: Iterable[str]) -> Layer:
     return values
 
 
-_BLANKS = " \t\f"
+_WHITESPACE = " \t\f"
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield (first line number, content) with continuation lines joined, comments and blank lines left out."""
     pending = ""
-    first = 0
-    for number, raw in enumerate(re.split(r"\r\n|\n|\r", text), start=1):
-        line = raw.lstrip(_BLANKS)
+    first_line_number = 0
+    for line_number, raw in enumerate(re.split(r"\r\n|\n|\r", text), start=1):
+        line = raw.lstrip(_WHITESPACE)
         if not pending:
             if not line or line[0] in "#!":
                 continue
-            first = number
-        slashes = len(line) - len(line.rstrip("\\"))
-        if slashes % 2:
+            first_line_number = line_number
+        backslashes = len(line) - len(line.rstrip("\\"))
+        if backslashes % 2:
             # An odd number of backslashes at the end continues the line; an even one is escaped backslashes.
             pending += line[:-1]
-            first = first or number
+            first_line_number = first_line_number or line_number
             continue
-        yield first, pending + line
+        yield first_line_number, pending + line
         pending = ""
     if pending:
-        yield first, pending
+        yield first_line_number, pending
 
 
-def _split(line: str) -> tuple[str, str]:
-    """Cut a logical line at the first unescaped =, : or blank; one = or : may follow blanks."""
+def _split_key_value(line: str) -> tuple[str, str]:
+    """Split at the first unescaped "=", ":" or whitespace. Whitespace may be followed by one "=" or ":"."""
     position = 0
-    while position < len(line) and line[position] not in "=:" + _BLANKS:
+    while position < len(line) and line[position] not in "=:" + _WHITESPACE:
         position += 2 if line[position] == "\\" else 1
-    key, rest = line[:position], line[position:].lstrip(_BLANKS)
+    key, rest = line[:position], line[position:].lstrip(_WHITESPACE)
     if rest[:1] in ("=", ":"):
-        rest = rest[1:].lstrip(_BLANKS)
+        rest = rest[1:].lstrip(_WHITESPACE)
     return key, rest
 
 

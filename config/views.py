@@ -1,11 +1,9 @@
-"""Typed views: frozen values that the other rooms read instead of asking for keys by name.
+"""Typed, immutable config views, which other packages use instead of looking up keys by name.
 
-Each view is built once from a Resolver and is a plain value afterwards: equal fields, equal views. A field bears its
-key's name with dots turned into underscores; the views of one theme drop the theme's prefix. Numbers keep Kafka's own
-conventions (-1 = unlimited, 2^63-1 = never), so comparisons in the storage code read as in the specification.
+Views are built from a ConfigResolver and compare by value. Field names are key names with underscores for dots and
+without the prefix common to the view. Numbers follow Kafka's conventions: -1 means unlimited and 2^63-1 means never.
 
-The broker-wide views are made once a process and never replaced in part, so they are NamedTuples: creating one more
-frozen dataclass class costs a start over a millisecond.
+Broker-wide views are NamedTuples because defining a frozen dataclass adds over a millisecond to startup.
 """
 
 from collections.abc import Mapping
@@ -16,22 +14,22 @@ INT_MAX = 2**31 - 1
 LONG_MAX = 2**63 - 1
 
 NO_DECOMPRESSED_LIMIT = INT_MAX - 8
-"""The default of max.decompressed.message.bytes; it counts as no limit at all."""
+"""Default of max.decompressed.message.bytes, treated as unlimited."""
 
 
-class Values(Protocol):
-    """What a view is built from: see config.resolve.Resolver."""
+class ConfigLookup(Protocol):
+    """The subset of ConfigResolver needed to build a view."""
 
     def get(self, name: str) -> Any:
         """Return the broker-level value of a key."""
 
     def topic_value(self, name: str, overrides: Mapping[str, str]) -> Any:
-        """Return the value of a topic key under a topic's overrides."""
+        """Return a topic key's effective value, given the topic's overrides."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """Every tunable of one partition log: topic override, else broker synonym, else default."""
+    """Effective config of a partition log, resolved from topic overrides, broker configs and defaults."""
 
     # Segments and their indexes.
     segment_bytes: int = 1024 * 1024 * 1024
@@ -49,7 +47,7 @@ class LogConfig:
     # Retention: any negative value is "unlimited".
     retention_ms: int = 604_800_000
     retention_bytes: int = -1
-    # What an append accepts and how it is stored.
+    # Append validation and compression.
     max_message_bytes: int = 1_048_588
     max_decompressed_message_bytes: int = NO_DECOMPRESSED_LIMIT
     compression_type: str = "producer"
@@ -59,7 +57,7 @@ class LogConfig:
     message_timestamp_type: str = "CreateTime"
     message_timestamp_before_max_ms: int = LONG_MAX
     message_timestamp_after_max_ms: int = 3_600_000
-    # Cleaning.
+    # Compaction.
     cleanup_policy: frozenset[str] = frozenset({"delete"})
     min_compaction_lag_ms: int = 0
     max_compaction_lag_ms: int = LONG_MAX
@@ -68,7 +66,7 @@ class LogConfig:
     # Replication.
     min_insync_replicas: int = 1
     unclean_leader_election_enable: bool = False
-    # Tiering: -2 means "as the total retention".
+    # Tiered storage: -2 means "same as the total retention".
     remote_storage_enable: bool = False
     remote_log_copy_disable: bool = False
     remote_log_delete_on_disable: bool = False
@@ -79,7 +77,7 @@ class LogConfig:
     delivery_max_delay_ms: int = 604_800_000
     delivery_schedule_monotonic: bool = False
     delivery_clock_uncertainty_ms: int = 250
-    # How files are read and written; broker only, fixed until a restart.
+    # File I/O tuning. These are static broker configs.
     read_buffer_cap_bytes: int = 4 * 1024 * 1024
     read_ahead_max_bytes: int = 4 * 1024 * 1024
     timestamp_scan_window_bytes: int = 64 * 1024
@@ -89,36 +87,37 @@ class LogConfig:
 
     @property
     def is_delete(self) -> bool:
-        """Tell whether time and size retention apply."""
+        """Whether time-based and size-based retention apply."""
         return "delete" in self.cleanup_policy
 
     @property
     def is_compact(self) -> bool:
-        """Tell whether the log is compacted, which also makes keys mandatory; a scheduled one is not, whatever it says.
+        """Whether the log is compacted, which also makes record keys mandatory.
 
-        The two exclude each other, but what was stored by hand may hold both.
+        Always False with scheduled delivery. Validation rejects that combination, but hand-edited metadata may contain
+        it.
         """
         return "compact" in self.cleanup_policy and not self.is_scheduled
 
     @property
     def is_scheduled(self) -> bool:
-        """Tell whether batches are held back from consumers until their time has come."""
+        """Whether batches are hidden from consumers until their delivery time."""
         return self.delivery_mode == "scheduled"
 
     @property
     def is_log_append_time(self) -> bool:
-        """Tell whether the broker's clock stamps every batch; not on a scheduled log, as above."""
+        """Whether batches get the broker's append time. Always False with scheduled delivery."""
         return self.message_timestamp_type == "LogAppendTime" and not self.is_scheduled
 
     @property
     def max_segment_ms(self) -> int:
-        """Return the age at which a segment rolls; a compaction bound shortens it, as only rolled data is cleaned."""
+        """The segment roll age, capped by max.compaction.lag.ms because only sealed segments are compacted."""
         if self.is_compact and self.max_compaction_lag_ms > 0:
             return min(self.segment_ms, self.max_compaction_lag_ms)
         return self.segment_ms
 
     def compression_level(self, codec: str) -> int | None:
-        """Return the level the broker encodes with, or None for codecs that have no levels."""
+        """Return the configured level for a codec name, or None if the codec has no levels."""
         if codec == "gzip":
             return self.compression_gzip_level
         if codec == "lz4":
@@ -129,7 +128,7 @@ class LogConfig:
 
 
 class CleanerConfig(NamedTuple):
-    """What the compaction workers share."""
+    """Log cleaner config."""
 
     enable: bool = True
     threads: int = 1
@@ -141,7 +140,7 @@ class CleanerConfig(NamedTuple):
 
 
 class LogManagerConfig(NamedTuple):
-    """Periods and limits of the work done across all logs of a broker."""
+    """Intervals and limits for log recovery and periodic log maintenance."""
 
     retention_check_interval_ms: int = 300_000
     flush_scheduler_interval_ms: int = LONG_MAX
@@ -155,19 +154,19 @@ class LogManagerConfig(NamedTuple):
     producer_id_expiration_check_interval_ms: int = 600_000
 
 
-class MoveConfig(NamedTuple):
-    """How replicas move between the log directories; may change while the broker runs, all but `threads`."""
+class AlterLogDirsConfig(NamedTuple):
+    """Config for log directory moves. Every field except `threads` may change at runtime."""
 
     threads: int = 1
     max_bytes_per_second: int = LONG_MAX
-    """Shared by all moves; LONG_MAX = unlimited."""
+    """Combined limit for all moves; LONG_MAX means unlimited."""
     backoff_ms: int = 1_000
     chunk_bytes: int = 1_048_576
-    """Most bytes of one read, but one batch at least."""
+    """Soft limit per read; at least one batch is always read."""
 
 
 class ListenerConfig(NamedTuple):
-    """One listener: where we accept and what clients are told to connect to."""
+    """A listener's security protocol, bind address and advertised address."""
 
     name: str
     protocol: str
@@ -178,32 +177,32 @@ class ListenerConfig(NamedTuple):
 
 
 class ListenerLimits(NamedTuple):
-    """How many connections to one listener may be open, and made in a second."""
+    """Per-listener limits on open connections and on new connections per second."""
 
     max_connections: int = INT_MAX
     max_connection_creation_rate: int = INT_MAX
 
 
 class ConnectionLimits(NamedTuple):
-    """How many connections may be open, and made in a second; may change while the broker runs."""
+    """Dynamic limits on open connections and on new connections per second."""
 
     max_connections: int = INT_MAX
     max_connections_per_ip: int = INT_MAX
     max_connections_per_ip_overrides: tuple[tuple[str, int], ...] = ()
     max_connection_creation_rate: int = INT_MAX
-    of_listeners: tuple[tuple[str, ListenerLimits], ...] = ()
-    """Those that have limits of their own, in lower case."""
+    listener_overrides: tuple[tuple[str, ListenerLimits], ...] = ()
+    """Per-listener limits by lowercase listener name."""
 
-    def of_listener(self, name: str) -> ListenerLimits:
-        """Return the limits of one listener; without own ones, as much as all may have together."""
-        for listener, limits in self.of_listeners:
+    def for_listener(self, name: str) -> ListenerLimits:
+        """Return the named listener's limits, which default to the broker-wide limits."""
+        for listener, limits in self.listener_overrides:
             if listener == name.lower():
                 return limits
         return ListenerLimits(self.max_connections, self.max_connection_creation_rate)
 
 
 class QuotaConfig(NamedTuple):
-    """How rates are sampled for the quotas of clients, and of changes of the cluster."""
+    """Sampling windows for client quotas and controller mutation quotas."""
 
     window_num: int = 11
     window_size_seconds: int = 1
@@ -212,13 +211,13 @@ class QuotaConfig(NamedTuple):
 
 
 class NetworkConfig(NamedTuple):
-    """Sockets and frames, and the limits on connections to begin with."""
+    """Listeners, socket options and the initial connection limits."""
 
     listeners: tuple[ListenerConfig, ...] = (
         ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092),
     )
     controller_listeners: tuple[ListenerConfig, ...] = ()
-    """Where administrators ask the controller; clients are not told of them."""
+    """Listeners for admin requests to the controller. They are not advertised to clients."""
     inter_broker_listener_name: str = "PLAINTEXT"
     socket_request_max_bytes: int = 104_857_600
     socket_send_buffer_bytes: int = 102_400
@@ -229,12 +228,12 @@ class NetworkConfig(NamedTuple):
 
 
 class BrokerConfig(NamedTuple):
-    """Identity, directories and the broker-wide rules of topics and requests."""
+    """General broker config: identity, directories, topic defaults and request limits."""
 
     node_id: int = 1
     rack: str | None = None
     cluster_id: str | None = None
-    """What log directories get when all are fresh; None for a random one."""
+    """Cluster ID to use when no log directory is formatted yet; None generates a random ID."""
     log_dirs: tuple[str, ...] = ()
     metadata_log_dir: str = ""
     num_partitions: int = 1
@@ -260,20 +259,20 @@ class BrokerConfig(NamedTuple):
     telemetry_max_bytes: int = 1_048_576
     http_listener: tuple[str, int] | None = ("127.0.0.1", 9404)
     logger_levels: tuple[tuple[str, str], ...] = ()
-    """Loggers with the levels they have at the start, in upper case."""
+    """(logger name, uppercase level) pairs applied at startup."""
     http_status_page: bool = True
     shutdown_timeout_ms: int = 20_000
 
 
 class MetricsConfig(NamedTuple):
-    """What the metrics page shows."""
+    """Selects the series exposed by the metrics endpoint."""
 
     families: tuple[str, ...] = ("odradek", "jmx", "kafka_exporter")
     per_partition: bool = True
 
 
-class GroupSettings(NamedTuple):
-    """What one group of the consumer protocol may have set for itself."""
+class PerGroupConfig(NamedTuple):
+    """The values that an individual KIP-848 consumer group can override."""
 
     session_timeout_ms: int = 45_000
     heartbeat_interval_ms: int = 5_000
@@ -281,23 +280,23 @@ class GroupSettings(NamedTuple):
 
 
 class ConsumerGroupConfig(NamedTuple):
-    """Groups of the consumer protocol (KIP-848): their defaults, and the bounds of what a group may set for itself."""
+    """Broker-level defaults and bounds for KIP-848 consumer groups."""
 
-    defaults: GroupSettings = GroupSettings()
-    lowest: GroupSettings = GroupSettings(45_000, 5_000, 0)
-    highest: GroupSettings = GroupSettings(60_000, 15_000, 15_000)
+    defaults: PerGroupConfig = PerGroupConfig()
+    minimums: PerGroupConfig = PerGroupConfig(45_000, 5_000, 0)
+    maximums: PerGroupConfig = PerGroupConfig(60_000, 15_000, 15_000)
     max_size: int = INT_MAX
     assignors: tuple[str, ...] = ("uniform", "range")
-    """The first one assigns where members name none."""
+    """The first assignor is used if no member requests one."""
     allows_upgrade: bool = True
-    """A group of the classic protocol with members may become one of the consumer protocol, and..."""
+    """Whether a non-empty classic group can be converted to a consumer group."""
     allows_downgrade: bool = True
-    """... the other way round."""
+    """Whether a non-empty consumer group can be converted to a classic group."""
     regex_refresh_interval_ms: int = 600_000
 
 
-class GroupConfig(NamedTuple):
-    """Consumer groups and the offsets topic."""
+class GroupCoordinatorConfig(NamedTuple):
+    """Config for the group coordinator and the offsets topic."""
 
     initial_rebalance_delay_ms: int = 3_000
     min_session_timeout_ms: int = 6_000
@@ -317,20 +316,20 @@ class GroupConfig(NamedTuple):
 
 
 class TransactionConfig(NamedTuple):
-    """Transactions and the topic of their state."""
+    """Config for the transaction coordinator and the transaction state topic."""
 
     max_timeout_ms: int = 900_000
     id_expiration_ms: int = 604_800_000
     abort_interval_ms: int = 10_000
-    """How often transactions past their timeout are looked for."""
+    """Interval between checks for timed-out transactions."""
     expire_interval_ms: int = 3_600_000
-    """How often idle transactional ids are looked for."""
+    """Interval between checks for expired transactional IDs."""
     topic_num_partitions: int = 50
     topic_segment_bytes: int = 104_857_600
 
 
 class VerificationConfig(NamedTuple):
-    """How the first append of a transaction is verified with the transaction coordinator."""
+    """Config for verifying a transaction's first append with the transaction coordinator."""
 
     partition_verification_enable: bool = True
     retry_backoff_ms: int = 20
@@ -348,25 +347,39 @@ _BROKER_ONLY_FIELDS = (
     "page_cache_budget_bytes",
     "delivery_clock_uncertainty_ms",
 )
-"""Fields of LogConfig that no topic can override; their keys carry our prefix."""
+"""LogConfig fields that topics cannot override. Their keys start with "odradek.log."."""
 
 _TOPIC_FIELDS = {f.name: f.name.replace("_", ".") for f in fields(LogConfig) if f.name not in _BROKER_ONLY_FIELDS}
-"""The other fields → topic keys."""
+"""Maps the remaining LogConfig fields to topic config keys."""
 
 _FIELDS_BY_KEY = {key: name for name, key in _TOPIC_FIELDS.items()}
 
 
-def log_config(values: Values, overrides: Mapping[str, str]) -> LogConfig:
-    """Build the view of one log from the broker's values and its topic's overrides."""
+def build_log_config(values: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
+    """Build the effective config of a topic's logs.
+
+    Args:
+        values: Broker config that the topic inherits from.
+        overrides: Stored topic configs.
+    """
     inherited = LogConfig(
         **{name: values.get("odradek.log." + name.replace("_", ".")) for name in _BROKER_ONLY_FIELDS},
         **{name: _topic_field(values, key, {}) for name, key in _TOPIC_FIELDS.items()},
     )
-    return with_overrides(inherited, values, overrides)
+    return apply_topic_overrides(inherited, values, overrides)
 
 
-def with_overrides(inherited: LogConfig, values: Values, overrides: Mapping[str, str]) -> LogConfig:
-    """Build the view of one log from what all logs inherit; for many topics this is the short way."""
+def apply_topic_overrides(inherited: LogConfig, values: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
+    """Derive a topic's LogConfig from the default one, which is cheaper than build_log_config.
+
+    Args:
+        inherited: LogConfig built from `values` with no overrides.
+        values: Broker config.
+        overrides: Stored topic configs.
+
+    Returns:
+        A new LogConfig, or `inherited` itself if no field is overridden.
+    """
     changed = {_FIELDS_BY_KEY[key]: _topic_field(values, key, overrides) for key in overrides if key in _FIELDS_BY_KEY}
     segment_bytes = values.topic_value("internal.segment.bytes", overrides)
     if segment_bytes is not None:
@@ -374,6 +387,6 @@ def with_overrides(inherited: LogConfig, values: Values, overrides: Mapping[str,
     return replace(inherited, **changed) if changed else inherited
 
 
-def _topic_field(values: Values, key: str, overrides: Mapping[str, str]) -> Any:
+def _topic_field(values: ConfigLookup, key: str, overrides: Mapping[str, str]) -> Any:
     value = values.topic_value(key, overrides)
     return frozenset(value) if isinstance(value, tuple) else value

@@ -31,7 +31,7 @@ RUN /opt/build/bin/python -m native.build \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
 # Kafka's scripts, each a line that calls ours; and what images of Confluent have, for those who wait on their scripts.
-RUN /opt/odradek/bin/python -m broker.cli.scripts /opt/kafka/bin \
+RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
     && install -d /opt/kafka/config /etc/kafka/docker /etc/confluent/docker \
     && ln -s /etc/kafka/docker/defaults.properties /opt/kafka/config/server.properties \
     && ln -s /etc/kafka/docker/run /etc/confluent/docker/run \

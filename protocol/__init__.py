@@ -1,5 +1,5 @@
-"""The Kafka wire protocol, sans-io: bytes in, messages out and back."""
+"""Sans-I/O implementation of the Kafka wire protocol and record formats."""
 
-from native import prefer_compiled
+from odradek import _compiled
 
-prefer_compiled()
+_compiled.activate()

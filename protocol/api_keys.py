@@ -1,14 +1,13 @@
-"""The ApiKey numbers of the Kafka protocol, and which of them only controllers serve.
+"""Kafka API keys, from the `apiKey` and `listeners` fields of Kafka's message schemas.
 
-Keys 4 to 7 belonged to ZooKeeper-era broker control and stay out: they are never advertised and never accepted.
-Source: the public message schemas (`apiKey`, `listeners`).
+Keys 4 to 7 were used only with ZooKeeper. They are neither advertised nor accepted.
 """
 
 from enum import IntEnum
 
 
 class ApiKey(IntEnum):
-    """What a request asks for; the first int16 of every request header."""
+    """The request type, sent as the first int16 of the request header."""
 
     PRODUCE = 0
     FETCH = 1
@@ -117,4 +116,4 @@ CONTROLLER_ONLY = frozenset(
         ApiKey.UPDATE_RAFT_VOTER,
     }
 )
-"""A client listener never offers these; a request for one closes the connection."""
+"""APIs that broker listeners do not advertise. Requesting one closes the connection."""

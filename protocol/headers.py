@@ -1,36 +1,48 @@
-"""Request and response headers, and which version of each an API version uses.
+"""The frame size prefix, and request and response headers.
 
-A request header is v2 (with a tagged section) in flexible versions, v1 otherwise; the client id is a string with int16
-length in both. A response header is v1 in flexible versions, v0 otherwise, and always v0 for ApiVersions: the client
-reads that answer before it knows what the broker speaks. For the same reason nothing after the correlation id is read
-of a version this broker does not know: its header may be one that it has never seen.
+Every request and response starts with an int32 size, so an oversized frame can be rejected before any of it is
+buffered.
+
+Flexible versions use request header v2 and response header v1; the others use v1 and v0. The client ID always has an
+int16 length. ApiVersions always uses response header v0, because the client reads it before it knows which versions the
+broker supports. For an unknown API version, parsing stops after the correlation ID, because the rest of the header may
+have an unknown layout.
 """
 
+from __future__ import annotations
+
+import struct
 from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
 
-from protocol.api_keys import ApiKey
-from protocol.compile_decode import read_tags
-from protocol.errors import ProtocolError
-from protocol.messages import VERSIONS
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.messages import VERSIONS
 
-_FIXED: Final = Struct(">hhih")
-_START: Final = Struct(">hhi")
+SIZE_PREFIX_BYTES: Final = 4
+
+_SIZE: Final = struct.Struct(">i")
+unpack_size: Final = _SIZE.unpack_from
+pack_size_into: Final = _SIZE.pack_into
+
+_FIXED_FIELDS: Final = Struct(">hhih")
+_COMMON_FIELDS: Final = Struct(">hhi")
 _CORRELATION_ID: Final = Struct(">i")
 
 _FLEXIBLE_REQUEST_SINCE: dict[int, int] = {int(key): versions.flexible_since for key, versions in VERSIONS.items()}
 _FLEXIBLE_RESPONSE_SINCE: dict[int, int] = {**_FLEXIBLE_REQUEST_SINCE}
 del _FLEXIBLE_RESPONSE_SINCE[ApiKey.API_VERSIONS]
-_KNOWN: dict[tuple[int, int], tuple[ApiKey, bool]] = {
+_KNOWN_VERSIONS: dict[tuple[int, int], tuple[ApiKey, bool]] = {
     (int(key), version): (key, version >= versions.flexible_since)
     for key, versions in VERSIONS.items()
-    for version in range(versions.first, versions.last + 1)
+    for version in range(versions.min_version, versions.max_version + 1)
 }
 
 
 class UnsupportedVersion(ProtocolError):
-    """The header names an API or a version that the schemas do not define."""
+    """The request uses an API key or version that the schemas do not define."""
 
     def __init__(self, api_key: int, api_version: int, correlation_id: int) -> None:
         super().__init__(f"api key {api_key} version {api_version} is not supported")
@@ -40,36 +52,44 @@ class UnsupportedVersion(ProtocolError):
 
 
 class RequestHeader(NamedTuple):
-    """What precedes the body of every request."""
+    """A decoded request header."""
 
     api_key: ApiKey
     api_version: int
     correlation_id: int
     client_id: str | None
     body_position: int
-    """Where in the frame the body begins."""
+    """Position of the request body in the frame."""
 
 
-_new_header: Final = tuple.__new__  # a third of the price of calling the class
+_new_header: Final = tuple.__new__  # three times as fast as calling the class
 
 
 def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeader:
-    """Decode the header of a frame (without its size).
+    """Decode a request header.
 
-    Raises: UnsupportedVersion for an unknown key or version, ProtocolError when the bytes are no header.
+    Args:
+        frame: The request without its size prefix.
+
+    Returns:
+        The header, including the position of the body.
+
+    Raises:
+        UnsupportedVersion: The API key or version is unknown.
+        ProtocolError: The header is malformed.
     """
     try:
-        api_key, api_version, correlation_id = _START.unpack_from(frame)
-        known = _KNOWN.get((api_key, api_version))
-        if known is None:
+        api_key, api_version, correlation_id = _COMMON_FIELDS.unpack_from(frame)
+        version_info = _KNOWN_VERSIONS.get((api_key, api_version))
+        if version_info is None:
             raise UnsupportedVersion(api_key, api_version, correlation_id)
-        length = _FIXED.unpack_from(frame)[3]
-        position = _FIXED.size
+        length = _FIXED_FIELDS.unpack_from(frame)[3]
+        position = _FIXED_FIELDS.size
         client_id = None
         if length >= 0:
             position += length
-            client_id = str(frame[_FIXED.size : position], "utf-8")
-        if known[1]:
+            client_id = str(frame[_FIXED_FIELDS.size : position], "utf-8")
+        if version_info[1]:
             if frame[position]:
                 position = read_tags(frame, position, len(frame))[1]
             else:
@@ -77,19 +97,32 @@ def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeade
     except (IndexError, StructError, UnicodeDecodeError) as error:
         raise ProtocolError(f"malformed request header: {error}") from error
     if position > len(frame):
-        raise ProtocolError("the frame ends within its header")
-    return _new_header(RequestHeader, (known[0], api_version, correlation_id, client_id, position))
+        raise ProtocolError("truncated request header")
+    return _new_header(RequestHeader, (version_info[0], api_version, correlation_id, client_id, position))
 
 
-def request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:
-    """Return the header a client puts before the body of a request."""
+def encode_request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:
+    """Encode a request header, without the size prefix.
+
+    Args:
+        api_key: Request type.
+        version: API version, which determines the header version.
+        correlation_id: ID that the broker echoes in its response.
+        client_id: Name of the client.
+    """
     name = client_id.encode()
-    header = _FIXED.pack(api_key, version, correlation_id, len(name)) + name
+    header = _FIXED_FIELDS.pack(api_key, version, correlation_id, len(name)) + name
     return header + b"\0" if version >= _FLEXIBLE_REQUEST_SINCE[api_key] else header
 
 
-def response_prefix(api_key: int, version: int, correlation_id: int) -> bytes:
-    """Return the header that precedes the body of a response."""
+def encode_response_header(api_key: int, version: int, correlation_id: int) -> bytes:
+    """Encode a response header, without the size prefix.
+
+    Args:
+        api_key: Request type.
+        version: API version, which determines the header version.
+        correlation_id: ID from the request header.
+    """
     prefix = _CORRELATION_ID.pack(correlation_id)
     flexible_since = _FLEXIBLE_RESPONSE_SINCE.get(api_key)
     return prefix if flexible_since is None or version < flexible_since else prefix + b"\0"

@@ -1,8 +1,8 @@
-"""Uuids as the protocol carries them: 16 raw bytes, shown as 22 characters of URL-safe base64.
+"""Kafka UUIDs: 16 bytes on the wire, displayed as 22 characters of URL-safe base64.
 
-All zero means "no id". Kafka keeps the ids below 100 for its own use (one is the metadata topic, some are log
-directories), so a random id is never one of them; and it never begins with '-', because tools would take the text for
-an option. Source: org.apache.kafka.common.Uuid.
+The zero UUID means "no ID". Values below 100 are reserved, for example for the metadata topic and special log directory
+IDs. Random IDs are never reserved values and never start with "-", which tools would parse as an option. Mirrors
+org.apache.kafka.common.Uuid.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -11,17 +11,27 @@ from collections.abc import Callable
 UUID_SIZE = 16
 ZERO_UUID = bytes(UUID_SIZE)
 ONE_UUID = bytes(15) + b"\x01"
-RESERVED_BELOW = 100
+RESERVED_UUID_COUNT = 100
 
 
 def format_uuid(uuid: bytes) -> str:
-    """Return the text form that tools print and `meta.properties` holds."""
+    """Format a 16-byte UUID as the base64 string used by tools and `meta.properties`."""
     assert len(uuid) == UUID_SIZE
     return urlsafe_b64encode(uuid)[:22].decode("ascii")
 
 
 def parse_uuid(text: str) -> bytes:
-    """Return the 16 bytes behind a text form, with or without its padding. Raises ValueError when it is not one."""
+    """Parse a base64 UUID.
+
+    Args:
+        text: 22 characters of URL-safe base64, with optional padding.
+
+    Returns:
+        The 16 raw bytes.
+
+    Raises:
+        ValueError: The text is not a valid UUID.
+    """
     text = text.removesuffix("==")
     if len(text) != 22 or not text.isascii() or not all(c.isalnum() or c in "-_" for c in text):
         raise ValueError(f"not a uuid: {text[:40]!r} (22 characters of URL-safe base64 expected)")
@@ -29,7 +39,14 @@ def parse_uuid(text: str) -> bytes:
 
 
 def random_uuid(rng_bytes: Callable[[int], bytes]) -> bytes:
-    """Return a fresh version 4 uuid made from `rng_bytes(16)`, drawn again while it is one Kafka would refuse."""
+    """Generate a version 4 UUID whose string form does not start with "-".
+
+    Args:
+        rng_bytes: Returns the requested number of random bytes.
+
+    Returns:
+        The 16 raw bytes.
+    """
     while True:
         raw = bytearray(rng_bytes(UUID_SIZE))
         raw[6] = raw[6] & 0x0F | 0x40

@@ -1,5 +1,5 @@
-"""Kafka's log on disk: synchronous, over an injected file system and clock."""
+"""The on-disk log in Kafka's format. Synchronous, over an injected file system and clock."""
 
-from native import prefer_compiled
+from odradek import _compiled
 
-prefer_compiled()
+_compiled.activate()

@@ -1,26 +1,26 @@
-"""Typed failures of storage: each carries data; the broker's one table turns classes into Kafka error codes."""
+"""Storage exceptions. The broker maps each class to a Kafka error code."""
 
 import errno
 from collections.abc import Sequence
 from typing import NamedTuple
 
-DISK_FAULTS = frozenset((errno.EIO, errno.EROFS, getattr(errno, "EUCLEAN", errno.EIO)))
-"""What a file system says when its disk is broken, whoever asks; a lack of space, memory or descriptors may pass."""
+DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, getattr(errno, "EUCLEAN", errno.EIO)))
+"""Errnos that indicate a failed disk. Running out of space, memory or descriptors may be transient."""
 
 
 class StorageError(Exception):
-    """Parent of every failure that storage raises on purpose."""
+    """Base class of all storage exceptions."""
 
 
 class RecordError(NamedTuple):
-    """One refused record: its index in the batch and why."""
+    """The index of a rejected record within its batch, and the error message."""
 
     batch_index: int
     message: str
 
 
 class OffsetOutOfRange(StorageError):
-    """A read or a log start move outside [log start, log end]."""
+    """A fetch offset or new log start offset is outside [log_start_offset, log_end_offset]."""
 
     def __init__(self, requested: int, log_start_offset: int, log_end_offset: int) -> None:
         super().__init__(f"offset {requested} is outside [{log_start_offset}, {log_end_offset}]")
@@ -30,7 +30,7 @@ class OffsetOutOfRange(StorageError):
 
 
 class StorageFailure(StorageError):
-    """The operating system refused a file operation: the directory that holds the file is no longer trusted."""
+    """A file operation failed, so the containing log directory can no longer be trusted."""
 
     def __init__(self, message: str, path: str | None = None) -> None:
         super().__init__(message)
@@ -46,7 +46,7 @@ class DirLocked(StorageError):
 
 
 class CorruptCheckpoint(StorageError):
-    """A checkpoint file has a wrong version, a wrong count or a malformed line."""
+    """A checkpoint file has an unknown version, a wrong entry count or a malformed line."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -55,7 +55,7 @@ class CorruptCheckpoint(StorageError):
 
 
 class CorruptIndex(StorageError):
-    """An index file contradicts its own format or its segment; it must be rebuilt."""
+    """An index file is malformed or inconsistent with its segment and must be rebuilt."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -64,7 +64,7 @@ class CorruptIndex(StorageError):
 
 
 class IndexTooSmall(StorageError):
-    """segment.index.bytes has no room for an entry, so no segment can be made; what there is stays readable."""
+    """No segment can be created because segment.index.bytes is below one entry. Reads still work."""
 
     def __init__(self, index_bytes: int, needed_bytes: int) -> None:
         super().__init__(f"segment.index.bytes={index_bytes} is too small for a new segment: {needed_bytes} are needed")
@@ -86,19 +86,19 @@ class InconsistentTopicId(StorageError):
         self.found = found
 
 
-class AppendRefused(StorageError):
-    """Parent of everything an append can be refused for because of what it holds."""
+class AppendRejected(StorageError):
+    """Base class of errors caused by the content of an appended batch."""
 
 
-class CorruptRecord(AppendRefused):
-    """CRC, size field or compressed payload do not hold together (CORRUPT_MESSAGE)."""
+class CorruptRecord(AppendRejected):
+    """The CRC, size field or compressed payload is invalid (CORRUPT_MESSAGE)."""
 
 
-class WrongChecksum(CorruptRecord):
-    """The CRC of a batch is not what its header says."""
+class ChecksumMismatch(CorruptRecord):
+    """The computed CRC of a batch differs from the CRC in its header."""
 
 
-class RecordTooLarge(AppendRefused):
+class RecordTooLarge(AppendRejected):
     """A batch is larger than max.message.bytes (MESSAGE_TOO_LARGE)."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
@@ -109,7 +109,7 @@ class RecordTooLarge(AppendRefused):
         self.limit_bytes = limit_bytes
 
 
-class RecordListTooLarge(AppendRefused):
+class RecordListTooLarge(AppendRejected):
     """A batch does not fit into one segment (RECORD_LIST_TOO_LARGE)."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
@@ -121,12 +121,12 @@ class RecordListTooLarge(AppendRefused):
         self.limit_bytes = limit_bytes
 
 
-class UnsupportedCompression(AppendRefused):
+class UnsupportedCompression(AppendRejected):
     """The codec is not allowed at this request version (UNSUPPORTED_COMPRESSION_TYPE)."""
 
 
-class RecordsRefused(AppendRefused):
-    """A batch refused for its records; `record_errors` names them when the fault is a record's own."""
+class RecordValidationError(AppendRejected):
+    """A batch failed validation. `record_errors` lists any individual records at fault."""
 
     def __init__(self, message: str, record_errors: Sequence[RecordError] = ()) -> None:
         super().__init__(message)
@@ -134,52 +134,52 @@ class RecordsRefused(AppendRefused):
         self.record_errors: list[RecordError] = list(record_errors)
 
 
-class InvalidRecord(RecordsRefused):
-    """Header or record structure is not acceptable (INVALID_RECORD)."""
+class InvalidRecord(RecordValidationError):
+    """The batch header or record structure is invalid (INVALID_RECORD)."""
 
 
 class InvalidMagic(InvalidRecord):
-    """The format of the batch is older than what is accepted."""
+    """The batch uses an unsupported legacy message format."""
 
 
 class InvalidOffsets(InvalidRecord):
-    """Offsets, sequence numbers or the number of records in the header do not fit each other."""
+    """The offsets, sequence numbers or record count in the batch header are inconsistent."""
 
 
 class MissingKeys(InvalidRecord):
-    """Records without a key for a compacted topic."""
+    """Records without a key were produced to a compacted topic."""
 
 
-class InvalidTimestamp(RecordsRefused):
-    """A timestamp outside the window, or a timestamp type producers may not set (INVALID_TIMESTAMP)."""
+class InvalidTimestamp(RecordValidationError):
+    """A timestamp is out of range, or the producer set the timestamp type (INVALID_TIMESTAMP)."""
 
 
-class ProducerRefused(AppendRefused):
-    """Parent of what the producer state refuses."""
+class ProducerStateError(AppendRejected):
+    """Base class of errors from producer state validation."""
 
 
-class OutOfOrderSequence(ProducerRefused):
+class OutOfOrderSequence(ProducerStateError):
     """The first sequence of a batch does not follow the last one (OUT_OF_ORDER_SEQUENCE_NUMBER)."""
 
 
-class InvalidProducerEpoch(ProducerRefused):
+class InvalidProducerEpoch(ProducerStateError):
     """A batch or marker carries an epoch older than the producer's (INVALID_PRODUCER_EPOCH)."""
 
 
-class InvalidTxnState(ProducerRefused):
-    """A non-transactional batch while the producer's transaction is open (INVALID_TXN_STATE)."""
+class InvalidTxnState(ProducerStateError):
+    """A producer with an ongoing transaction sent a non-transactional batch (INVALID_TXN_STATE)."""
 
 
-class TransactionCoordinatorFenced(ProducerRefused):
-    """A marker from a coordinator older than one seen before (TRANSACTION_COORDINATOR_FENCED)."""
+class TransactionCoordinatorFenced(ProducerStateError):
+    """A transaction marker has a stale coordinator epoch (TRANSACTION_COORDINATOR_FENCED)."""
 
 
 class LogClosed(StorageError):
     """The log was closed or deleted; nothing can be read from or written to it."""
 
 
-class Uncleanable(StorageError):
-    """A log cannot be compacted as it is; its data stays, and trying again changes nothing."""
+class UncleanableLog(StorageError):
+    """A log cannot be compacted and retrying will not help. Its data is left unchanged."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

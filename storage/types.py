@@ -1,4 +1,4 @@
-"""Plain values that every room of storage shares: partition names and origins of an append."""
+"""Value types shared by the storage packages."""
 
 from enum import IntEnum
 from typing import NamedTuple, NewType
@@ -10,7 +10,7 @@ ProducerId = NewType("ProducerId", int)
 
 
 class TopicPartition(NamedTuple):
-    """One partition of one topic, by name."""
+    """A topic name and partition number."""
 
     topic: str
     partition: int
@@ -20,13 +20,13 @@ class TopicPartition(NamedTuple):
 
 
 class AppendOrigin(IntEnum):
-    """Who wrote a batch; it decides how much the log checks and who assigns offsets."""
+    """The source of an append, which determines validation and offset assignment."""
 
     CLIENT = 0
-    """A produce request: everything is checked, the log assigns offsets."""
+    """A produce request. Fully validated; the log assigns offsets."""
     COORDINATOR = 1
-    """A group or transaction coordinator of this broker: control batches are legal, no sequence checks."""
+    """A group or transaction coordinator. Control batches are allowed and sequences are not checked."""
     RAFT = 2
-    """The metadata log: control batches and several batches are legal, the log assigns offsets."""
+    """The metadata log. Control batches and multiple batches are allowed; the log assigns offsets."""
     REPLICATION = 3
-    """A copy of the leader's bytes: offsets are kept, producer faults only warn."""
+    """Batches copied from the leader. Offsets are preserved and producer state errors are only logged."""

@@ -1,4 +1,4 @@
-"""Fixtures of the whole suite: broker processes in temporary directories, seeds, and the tools a test needs."""
+"""Suite-wide fixtures: broker processes, random seeds and external tools."""
 
 from __future__ import annotations
 
@@ -11,44 +11,42 @@ from typing import Any
 
 import pytest
 
-import native
-from tests.harness import java
-from tests.harness.broker import BrokerFactory, BrokerProcess, broker_class, reference_wanted
-from tests.harness.machine import is_ci, program
+from odradek import _compiled
+from tests.support import java
+from tests.support.broker import BrokerFactory, BrokerProcess, broker_class, is_reference_run
+from tests.support.prerequisites import is_ci, require_program
 
-# What takes long begins first, so that workers end together; the small files of the last rooms fill up what is left.
-ROOMS = ("container", "crash", "metrics", "conformance", "page", "cases", "faults", "property", "unit", "tidy")
+# Slow suites run first and small files last, so that all workers finish at about the same time.
+SUITE_ORDER = ("container", "crash", "metrics", "conformance", "page", "cases", "faults", "property", "unit", "tidy")
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Spread the suite over workers, if there are any."""
-    from tests.harness.spread import ByFile
+    """Distribute tests across pytest-xdist workers by file."""
+    from tests.support.xdist_scheduler import FileScheduling
 
-    return ByFile(config, log)
+    return FileScheduling(config, log)
 
 
 def pytest_report_header() -> str:
-    """Say which form of the hot modules is tested."""
-    native.prefer_compiled()
-    return f"odradek: {native.description()}"
+    """Report whether the compiled or pure Python modules are under test."""
+    return f"odradek: {_compiled.description()}"
 
 
 def _rank(item: pytest.Item) -> int:
-    room = item.path.relative_to(Path(__file__).parent).parts[0]
-    return ROOMS.index(room) if room in ROOMS else 0
+    suite = item.path.relative_to(Path(__file__).parent).parts[0]
+    return SUITE_ORDER.index(suite) if suite in SUITE_ORDER else 0
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order the tests, and skip what cannot run here.
+    """Order the tests and skip those that cannot run here.
 
-    JVM tests need a JVM; on CI its lack is a failure, since CI installs one. Tests of the sources run in `test-pure`.
+    A missing JVM skips JVM tests locally but fails them on CI. Tests marked `pure` run in `make test-pure`.
     """
     items.sort(key=_rank)
-    native.prefer_compiled()
-    reason = java.missing()
+    reason = java.unavailable_reason()
     for item in items:
-        if native.is_compiled() and item.get_closest_marker("pure"):
+        if _compiled.is_compiled() and item.get_closest_marker("pure"):
             item.add_marker(pytest.mark.skip(reason="the modules are compiled; make test-pure runs it"))
         if reason and item.get_closest_marker("jvm") and not is_ci():
             item.add_marker(pytest.mark.skip(reason=reason))
@@ -56,13 +54,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def seed() -> int:
-    """Give the seed of every random choice in this run; SEED=... replays one."""
+    """The random seed for this run. Set SEED to reproduce a run."""
     return int(os.environ.get("SEED") or random.SystemRandom().randrange(2**32))
 
 
 @pytest.fixture
 def rng(seed: int, request: pytest.FixtureRequest) -> random.Random:
-    """Give a random generator of the test's own; the seed is printed when the test fails."""
+    """A per-test random generator. The seed is printed if the test fails."""
     print(f"SEED={seed}")
     return random.Random(f"{seed}/{request.node.nodeid}")
 
@@ -70,13 +68,13 @@ def rng(seed: int, request: pytest.FixtureRequest) -> random.Random:
 def _check_and_close(brokers: list[BrokerProcess]) -> None:
     for broker in brokers:
         broker.close()
-    trouble = {repr(broker): lines for broker in brokers if (lines := broker.trouble())}
-    assert not trouble, f"the broker logged errors: {trouble}"
+    errors = {repr(broker): lines for broker in brokers if (lines := broker.logged_errors())}
+    assert not errors, f"the broker logged errors: {errors}"
 
 
 @pytest.fixture
 def broker_factory(tmp_path: Path) -> Iterator[BrokerFactory]:
-    """Give a function that makes brokers; all are closed, and their logs checked, at the end of the test.
+    """A factory for brokers, which are stopped and checked for logged errors at teardown.
 
     `make(properties, environment=..., arguments=..., start=True)`
     """
@@ -95,7 +93,7 @@ def broker_factory(tmp_path: Path) -> Iterator[BrokerFactory]:
 
 @pytest.fixture(scope="session")
 def shared_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
-    """Give the one broker that all tests share which neither stop nor configure it."""
+    """A broker shared by all tests that neither stop nor reconfigure it."""
     broker = broker_class()(tmp_path_factory.mktemp("shared-broker"))
     broker.start()
     yield broker
@@ -104,23 +102,23 @@ def shared_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPr
 
 @pytest.fixture
 def bootstrap(shared_broker: BrokerProcess) -> str:
-    """Give host:port of the shared broker."""
+    """The shared broker's host:port."""
     return shared_broker.bootstrap
 
 
 @pytest.fixture
 def unique() -> str:
-    """Give a name for this test's own topics and groups on the shared broker."""
+    """A unique name for this test's topics and groups on the shared broker."""
     return f"t{uuid.uuid4().hex[:10]}"
 
 
 @pytest.fixture(scope="session")
 def is_reference() -> bool:
-    """Tell whether the broker under test is Apache Kafka itself."""
-    return reference_wanted()
+    """Whether the broker under test is Apache Kafka."""
+    return is_reference_run()
 
 
 @pytest.fixture(scope="session")
 def kcat() -> str:
-    """Give the path of kcat; without it the test is skipped, on CI it fails."""
-    return program("kcat", "kafkacat", package="kcat")
+    """The path of kcat. If it is missing, the test is skipped locally and fails on CI."""
+    return require_program("kcat", "kafkacat", package="kcat")

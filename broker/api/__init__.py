@@ -1,1 +1,1 @@
-"""API families: one module per family of requests, and the table that joins them."""
+"""Kafka API handlers, the handler table and the request dispatcher."""

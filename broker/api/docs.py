@@ -1,121 +1,112 @@
-"""The handler table as Markdown: `python -m broker.api.docs` prints docs/apis.md.
+"""Generates docs/apis.md from the handler table. Run this module to print it.
 
-The families are looked at, not started: a route needs no collaborator to be named.
+Handlers are created without calling `__init__`, because listing their routes needs no dependencies.
 """
 
 from __future__ import annotations
 
 import sys
 
-from broker.api.acls import AclsApi
-from broker.api.alter_configs import AlterConfigsApi
-from broker.api.alter_log_dirs import AlterLogDirsApi
-from broker.api.cluster import ClusterApi
-from broker.api.cluster_admin import ClusterAdminApi
-from broker.api.configs import ConfigsApi
-from broker.api.credentials import CredentialsApi
-from broker.api.delete_records import DeleteRecordsApi
-from broker.api.elections import ElectionsApi
-from broker.api.fetch import FetchApi
-from broker.api.group_admin import GroupAdminApi
-from broker.api.group_classic import GroupClassicApi
-from broker.api.group_consumer import GroupConsumerApi
-from broker.api.group_find import GroupFindApi
-from broker.api.group_offsets import GroupOffsetsApi
-from broker.api.group_txn_offsets import GroupTxnOffsetsApi
-from broker.api.log_dirs import LogDirsApi
-from broker.api.offset_delete import OffsetDeleteApi
-from broker.api.offsets import OffsetsApi
-from broker.api.partition_transactions import PartitionTransactionsApi
-from broker.api.produce import ProduceApi
-from broker.api.producers import ProducersApi
-from broker.api.quotas import QuotasApi
-from broker.api.reassignments import ReassignmentsApi
-from broker.api.route import Route
-from broker.api.table import Family, join
-from broker.api.telemetry import TelemetryApi
-from broker.api.topics import TopicsApi
-from broker.api.transaction_admin import TransactionAdminApi
-from broker.api.transactions import TransactionsApi
-from broker.api.versions import VersionsApi
-from protocol.api_keys import CONTROLLER_ONLY, ApiKey
+from odradek.broker.api.admin.cluster import ClusterAdminApi
+from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
+from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
+from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersApi, ReassignmentsApi
+from odradek.broker.api.admin.quotas import ClientQuotasApi
+from odradek.broker.api.admin.security import AclsApi, ScramCredentialsApi
+from odradek.broker.api.admin.topics import TopicsApi
+from odradek.broker.api.fetch.handler import FetchApi
+from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
+from odradek.broker.api.groups.admin import GroupAdminApi
+from odradek.broker.api.groups.classic import ClassicGroupApi
+from odradek.broker.api.groups.consumer import ConsumerGroupApi
+from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
+from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
+from odradek.broker.api.handler_table import ApiHandler, build_handler_table
+from odradek.broker.api.metadata import MetadataApi
+from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.telemetry.handler import TelemetryApi
+from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
+from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
+from odradek.broker.api.versions import ApiVersionsApi
+from odradek.broker.network.route import Route
+from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
 
-FAMILIES: tuple[type[Family], ...] = (
+HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
     ProduceApi,
     FetchApi,
-    OffsetsApi,
+    ListOffsetsApi,
     DeleteRecordsApi,
-    ClusterApi,
+    MetadataApi,
     TopicsApi,
-    ConfigsApi,
+    DescribeConfigsApi,
     AlterConfigsApi,
     ReassignmentsApi,
-    ElectionsApi,
+    ElectLeadersApi,
     ClusterAdminApi,
-    CredentialsApi,
+    ScramCredentialsApi,
     AclsApi,
-    QuotasApi,
+    ClientQuotasApi,
     TelemetryApi,
-    LogDirsApi,
+    DescribeLogDirsApi,
     AlterLogDirsApi,
-    ProducersApi,
+    InitProducerIdApi,
     TransactionsApi,
     TransactionAdminApi,
     PartitionTransactionsApi,
-    GroupFindApi,
-    GroupClassicApi,
-    GroupConsumerApi,
+    FindCoordinatorApi,
+    ClassicGroupApi,
+    ConsumerGroupApi,
     GroupOffsetsApi,
-    GroupTxnOffsetsApi,
+    TxnOffsetCommitApi,
     OffsetDeleteApi,
     GroupAdminApi,
-    VersionsApi,
+    ApiVersionsApi,
 )
-"""What `broker.server` makes instances of; a test holds this list against what a running broker advertises."""
+"""The handlers that the broker instantiates. A test compares this list with a running broker's ApiVersions."""
 
 _INTRODUCTION = """\
 # APIs
 
 Generated from the handler table by `make docs`; do not edit.
 
-A version is served as Apache Kafka 4.3 serves it, or it is not advertised. A request outside these ranges closes the
-connection, but for ApiVersions, which then answers in its oldest layout.
+Every advertised version behaves as it does in Apache Kafka 4.3. A request outside these ranges closes the
+connection, except for ApiVersions, which returns a version 0 response.
 
 | Key | API | Versions | Handler |
 |---:|---|---|---|
 """
 
-_NOT_SERVED = """
-## Not served yet
+_UNSUPPORTED_SECTION = """
+## Not supported yet
 
 Declared in `protocol/messages/`, without a handler: {}.
 """
 
 
 def documented_routes() -> dict[ApiKey, Route]:
-    """Join the routes of every family."""
-    return join(family.__new__(family) for family in FAMILIES)
+    """Return the routes of all handler classes."""
+    return build_handler_table(handler_class.__new__(handler_class) for handler_class in HANDLER_CLASSES)
 
 
 def render_apis() -> str:
     """Render docs/apis.md."""
     routes = documented_routes()
-    rows = "".join(_row(route) for route in routes.values())
-    missing = [title_of(key) for key in ApiKey if key not in routes and key not in CONTROLLER_ONLY]
-    return _INTRODUCTION + rows + _NOT_SERVED.format(", ".join(missing))
+    rows = "".join(_render_row(route) for route in routes.values())
+    missing = [format_api_name(key) for key in ApiKey if key not in routes and key not in CONTROLLER_ONLY]
+    return _INTRODUCTION + rows + _UNSUPPORTED_SECTION.format(", ".join(missing))
 
 
-def title_of(key: ApiKey) -> str:
-    """Write an API's name as Kafka's documents do."""
+def format_api_name(key: ApiKey) -> str:
+    """Return the API's CamelCase name, as used in the Kafka documentation."""
     return "".join(word.capitalize() for word in key.name.split("_"))
 
 
-def _row(route: Route) -> str:
+def _render_row(route: Route) -> str:
     versions = f"{route.min_version} to {route.max_version}"
-    if route.served_from > route.min_version:
-        versions += f"; below {route.served_from} advertised for old clients, refused when used"
+    if route.accepted_from_version > route.min_version:
+        versions += f"; below {route.accepted_from_version} advertised for old clients, rejected when used"
     module = route.handler.__module__.replace(".", "/")
-    return f"| {int(route.api_key)} | {title_of(route.api_key)} | {versions} | `{module}.py` |\n"
+    return f"| {int(route.api_key)} | {format_api_name(route.api_key)} | {versions} | `{module}.py` |\n"
 
 
 if __name__ == "__main__":

@@ -1,24 +1,24 @@
-"""From exception to Kafka error code: the one table. Handlers never write a code for a failure that was raised.
+"""Maps exceptions to Kafka error codes. Handlers use this table instead of choosing codes themselves.
 
-A class is found by walking its ancestors, nearest first; what has no row is UNKNOWN_SERVER_ERROR and logged with its
-traceback, because then the fault is ours.
+Lookup follows the exception's MRO. An unmapped exception indicates a broker bug: it becomes UNKNOWN_SERVER_ERROR and is
+logged with its traceback.
 """
 
 from __future__ import annotations
 
 import logging
 
-from broker.api.route import RequestContext
-from broker.coordinator import errors as coordinator
-from broker.coordinator.transaction import errors as transaction
-from broker.metadata import errors as metadata
-from broker.partition import errors as partition
-from protocol.errors import ErrorCode
-from storage import errors as storage
+from odradek.broker.coordinator import errors as coordinator
+from odradek.broker.coordinator.transaction import errors as transaction
+from odradek.broker.metadata import errors as metadata
+from odradek.broker.network.route import RequestContext
+from odradek.broker.partition import errors as partition
+from odradek.protocol.errors import ErrorCode
+from odradek.storage import errors as storage
 
 logger = logging.getLogger(__name__)
 
-TABLE: dict[type[BaseException], ErrorCode] = {
+ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     # storage
     storage.OffsetOutOfRange: ErrorCode.OFFSET_OUT_OF_RANGE,
     storage.StorageFailure: ErrorCode.KAFKA_STORAGE_ERROR,
@@ -28,7 +28,7 @@ TABLE: dict[type[BaseException], ErrorCode] = {
     storage.CorruptIndex: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.IndexTooSmall: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.CorruptSnapshot: ErrorCode.KAFKA_STORAGE_ERROR,
-    storage.Uncleanable: ErrorCode.KAFKA_STORAGE_ERROR,
+    storage.UncleanableLog: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.InconsistentTopicId: ErrorCode.INCONSISTENT_TOPIC_ID,
     storage.CorruptRecord: ErrorCode.CORRUPT_MESSAGE,
     storage.RecordTooLarge: ErrorCode.MESSAGE_TOO_LARGE,
@@ -67,10 +67,10 @@ TABLE: dict[type[BaseException], ErrorCode] = {
     metadata.TopicDeletionDisabled: ErrorCode.TOPIC_DELETION_DISABLED,
     metadata.ControllerClosed: ErrorCode.NOT_CONTROLLER,
     metadata.UnsupportedMetadataVersion: ErrorCode.KAFKA_STORAGE_ERROR,
-    metadata.ForeignQuorum: ErrorCode.KAFKA_STORAGE_ERROR,
+    metadata.UnsupportedVoterSet: ErrorCode.KAFKA_STORAGE_ERROR,
     metadata.CorruptMetadata: ErrorCode.KAFKA_STORAGE_ERROR,
     # coordinators
-    coordinator.CoordinatorLoading: ErrorCode.COORDINATOR_LOAD_IN_PROGRESS,
+    coordinator.CoordinatorLoadInProgress: ErrorCode.COORDINATOR_LOAD_IN_PROGRESS,
     coordinator.CoordinatorNotAvailable: ErrorCode.COORDINATOR_NOT_AVAILABLE,
     coordinator.NotCoordinator: ErrorCode.NOT_COORDINATOR,
     coordinator.InvalidGroupId: ErrorCode.INVALID_GROUP_ID,
@@ -105,34 +105,46 @@ TABLE: dict[type[BaseException], ErrorCode] = {
     partition.FencedLeaderEpoch: ErrorCode.FENCED_LEADER_EPOCH,
     partition.UnknownLeaderEpoch: ErrorCode.UNKNOWN_LEADER_EPOCH,
     partition.NotEnoughReplicas: ErrorCode.NOT_ENOUGH_REPLICAS,
-    partition.RecordsMustStay: ErrorCode.POLICY_VIOLATION,
+    partition.DeleteRecordsPolicyViolation: ErrorCode.POLICY_VIOLATION,
     partition.PartitionOffline: ErrorCode.KAFKA_STORAGE_ERROR,
-    partition.SearchTakesTooLong: ErrorCode.REQUEST_TIMED_OUT,
-    partition.FutureNameTooLong: ErrorCode.INVALID_TOPIC_EXCEPTION,
+    partition.DeliverySearchTimeout: ErrorCode.REQUEST_TIMED_OUT,
+    partition.FutureLogNameTooLong: ErrorCode.INVALID_TOPIC_EXCEPTION,
     partition.LogDirNotFound: ErrorCode.LOG_DIR_NOT_FOUND,
     partition.LogDirOffline: ErrorCode.KAFKA_STORAGE_ERROR,
     partition.LogDirCordoned: ErrorCode.INVALID_REPLICA_ASSIGNMENT,
-    partition.NoReplicaHere: ErrorCode.REPLICA_NOT_AVAILABLE,
+    partition.ReplicaNotAvailable: ErrorCode.REPLICA_NOT_AVAILABLE,
 }
 
 
-def known_code(failure: BaseException) -> ErrorCode:
-    """Give the code the table has for `failure`, UNKNOWN_SERVER_ERROR when it has none.
+def lookup_error_code(failure: BaseException) -> ErrorCode:
+    """Map an exception to its Kafka error code without logging.
 
-    A refusal that was told its code keeps it.
+    Args:
+        failure: The exception. One that carries an explicit code keeps that code.
+
+    Returns:
+        The error code, or UNKNOWN_SERVER_ERROR if the exception is unmapped.
     """
-    if isinstance(failure, coordinator.Told):
-        return failure.told
+    if isinstance(failure, coordinator.ApiError):
+        return failure.error_code
     for ancestor in type(failure).__mro__:
-        code = TABLE.get(ancestor)
+        code = ERROR_CODES.get(ancestor)
         if code is not None:
             return code
     return ErrorCode.UNKNOWN_SERVER_ERROR
 
 
-def code_of(failure: BaseException, context: RequestContext) -> ErrorCode:
-    """Give the error code a client is told for `failure`."""
-    code = known_code(failure)
+def to_error_code(failure: BaseException, context: RequestContext) -> ErrorCode:
+    """Map an exception to its Kafka error code, logging it if it is unexpected.
+
+    Args:
+        failure: The exception raised while handling the request.
+        context: Identifies the request in the log.
+
+    Returns:
+        The error code, or UNKNOWN_SERVER_ERROR if the exception is unmapped.
+    """
+    code = lookup_error_code(failure)
     if code is ErrorCode.UNKNOWN_SERVER_ERROR:
         logger.error("request failed api=%d version=%d", context.api_key, context.api_version, exc_info=failure)
     return code

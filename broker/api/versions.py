@@ -1,12 +1,13 @@
-"""ApiVersions (key 18). Served: 0 to 4.
+"""Handler for ApiVersions (key 18), versions 0 to 4.
 
-- v1 throttle time; v3 flexible body, client software name and version, feature tags; v4 features whose minimum is 0.
-- The response header is always version 0, and a version we do not know is answered in the v0 layout: both are the
-  dispatcher's doing, since they must work without reading more than the head of the request.
-- The table is what the handler table serves, in ascending order; it does not depend on who asks.
-- Features: see `broker/metadata/controller/features.py` for why so few are finalized.
+- v1 adds the throttle time. v3 is flexible and adds the client software name and version and the feature fields. v4
+  adds features whose minimum level is 0.
+- The response header is always v0, and an unsupported version gets a v0 response. The dispatcher implements both,
+  because they must work from the request header alone.
+- Every client gets the full handler table, in ascending key order.
+- See `finalized_features` for the features that are finalized.
 
-Source: ApiVersionsResponse, KIP-35, KIP-511, KIP-584, KIP-1022.
+See KIP-35, KIP-511, KIP-584, KIP-1022 and Kafka's ApiVersionsResponse.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
-from broker.api.route import RequestContext, Route
-from broker.metadata.controller.features import SUPPORTED_FEATURES, finalized_features
-from broker.metadata.image import ClusterImage
-from protocol.api_keys import ApiKey
-from protocol.errors import ErrorCode
-from protocol.messages.api_versions import (
+from odradek.broker.metadata.controller.features import SUPPORTED_FEATURES, finalized_features
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.network.route import RequestContext, Route
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.api_versions import (
     ApiVersion,
     ApiVersionsRequest,
     ApiVersionsResponse,
@@ -34,21 +35,21 @@ FIRST_VERSION_WITH_ZERO_MINIMUM = 4
 _SOFTWARE_NAME = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 
 
-class VersionsApi:
-    """Tells clients what we serve."""
+class ApiVersionsApi:
+    """Handles ApiVersions."""
 
-    def __init__(self, table: Callable[[], Mapping[ApiKey, Route]], image: Callable[[], ClusterImage]) -> None:
+    def __init__(self, table: Callable[[], Mapping[ApiKey, Route]], image: Callable[[], MetadataImage]) -> None:
         self._table = table
         self._image = image
 
     def routes(self) -> tuple[Route, ...]:
-        """Name what this family serves."""
+        """Return the routes for the APIs that this handler serves."""
         return (Route(ApiKey.API_VERSIONS, 0, 4, self.api_versions),)
 
     async def api_versions(self, request: ApiVersionsRequest, context: RequestContext) -> ApiVersionsResponse:
-        """List the served APIs and features."""
+        """List the supported APIs and features."""
         version = context.api_version
-        if version >= FIRST_VERSION_WITH_SOFTWARE_NAME and not _names_software(request):
+        if version >= FIRST_VERSION_WITH_SOFTWARE_NAME and not _has_valid_software_info(request):
             return ApiVersionsResponse(error_code=ErrorCode.INVALID_REQUEST)
         if version >= FIRST_VERSION_WITH_SOFTWARE_NAME:
             context.software_name, context.software_version = (
@@ -74,7 +75,7 @@ class VersionsApi:
         )
 
 
-def _names_software(request: ApiVersionsRequest) -> bool:
+def _has_valid_software_info(request: ApiVersionsRequest) -> bool:
     return bool(
         _SOFTWARE_NAME.fullmatch(request.client_software_name)
         and _SOFTWARE_NAME.fullmatch(request.client_software_version)

@@ -1,1 +1,1 @@
-"""Background work, one kind a module."""
+"""Background log maintenance: flushes, checkpoints, retention, compaction and log directory moves."""

@@ -1,7 +1,7 @@
-"""Checkpoints and flushes: what makes a restart short and a deletion final.
+"""Periodic offset checkpoints, which shorten recovery and make record deletions permanent.
 
-Order within one round, for each directory: data are flushed before the recovery point that covers them is written;
-otherwise a crash of the machine would make recovery skip what never reached the disk.
+Data is always flushed before the recovery point that covers it is written. Otherwise recovery after a power failure
+would skip data that never reached the disk.
 """
 
 from __future__ import annotations
@@ -9,36 +9,45 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from broker.background.flushes import Flushes
-from broker.partition.manager import PartitionManager
-from broker.runtime.coalesced import Coalesced
-from broker.runtime.pools import Pools
-from broker.runtime.scheduler import Scheduler
-from config.views import LONG_MAX, LogManagerConfig
-from storage.dirs.manager import LogManager
-from storage.env.clock import Clock, monotonic_ms
-from storage.errors import StorageFailure
+from odradek.broker.background.durability import LogFlusher
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.batching import CoalescingJob
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.config.views import LONG_MAX, LogManagerConfig
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import Clock, monotonic_ms
+from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
 
 CHECKPOINT_POOL = "checkpoints"
 
-CATCH_UP_INTERVAL_MS = 1_000
-"""How soon a flushed segment, a copy or a move is noted."""
+PENDING_CHECKPOINT_INTERVAL_MS = 1_000
+"""Maximum delay before a flushed segment, a flushed future log or a completed move is checkpointed."""
 
 PURGE_INTERVAL_MS = 1_000
-"""How often removed files are looked for whose delay has passed."""
+"""Interval between checks for deleted files whose file.delete.delay.ms has expired."""
 
 
-class Checkpoints:
-    """Schedules what storage decides."""
+class CheckpointScheduler:
+    """Schedules checkpoint writes, delayed file deletion and producer expiration.
+
+    Args:
+        logs: Log manager that writes the checkpoint files.
+        partitions: Hosted partitions; notified when a log directory fails.
+        flusher: Flushes logs before their recovery points are written.
+        pools: Executors for disk I/O.
+        clock: Time source for deletion delays and producer expiration.
+        config: Task intervals.
+    """
 
     def __init__(
         self,
         logs: LogManager,
         partitions: PartitionManager,
-        flushes: Flushes,
-        pools: Pools,
+        flusher: LogFlusher,
+        pools: Executors,
         clock: Clock,
         config: LogManagerConfig,
     ) -> None:
@@ -47,99 +56,105 @@ class Checkpoints:
         self._pools = pools
         self._clock = clock
         self._config = config
-        self._flushes = flushes
-        self.save_log_starts = Coalesced(self._save_log_starts)
-        self.high_watermarks = Coalesced(self._write_high_watermarks)
-        self._save_recovery_points = Coalesced(self._write_recovery_points)
-        self.purge = Coalesced(self._purge)
-        # Since they were last written; set by note_flushed and note_moved.
-        self._has_flushed_copies = False
+        self._flusher = flusher
+        self.checkpoint_log_start_offsets = CoalescingJob(self._write_log_start_offsets)
+        self.checkpoint_high_watermarks = CoalescingJob(self._write_high_watermarks)
+        self._checkpoint_recovery_points = CoalescingJob(self._write_recovery_points)
+        self.purge = CoalescingJob(self._purge)
+        # Changes since the last checkpoint; set by on_future_log_flushed and on_log_moved.
+        self._has_flushed_future_logs = False
         self._has_moved_logs = False
 
     def start(self, scheduler: Scheduler) -> None:
-        """Begin the periodic work."""
-        if not all(log_dir.was_clean or log_dir.is_new for log_dir in self._logs.dirs):
-            self.note_moved()  # a crash between a move and these files has left lines of logs that are gone
+        """Register the periodic tasks with `scheduler`."""
+        if not all(log_dir.had_clean_shutdown or log_dir.is_new for log_dir in self._logs.dirs):
+            self.on_log_moved()  # a crash right after a move may have left stale checkpoint entries
         config = self._config
-        delay = config.initial_task_delay_ms
-        scheduler.every("recovery-points", config.flush_offset_checkpoint_interval_ms, self.flush, first_delay_ms=delay)
-        scheduler.every("recovery-points-after-rolls", CATCH_UP_INTERVAL_MS, self.catch_up)
+        initial_delay_ms = config.initial_task_delay_ms
+        scheduler.schedule_periodic(
+            "recovery-points", config.flush_offset_checkpoint_interval_ms, self.flush, initial_delay_ms=initial_delay_ms
+        )
+        scheduler.schedule_periodic(
+            "recovery-points-after-rolls", PENDING_CHECKPOINT_INTERVAL_MS, self.checkpoint_pending
+        )
         if 0 < config.flush_scheduler_interval_ms < LONG_MAX:
-            scheduler.every("flush.ms", config.flush_scheduler_interval_ms, self.flush_due)
-        scheduler.every("high-watermarks", config.high_watermark_checkpoint_interval_ms, self.high_watermarks)
+            scheduler.schedule_periodic("flush.ms", config.flush_scheduler_interval_ms, self.flush_dirty_logs)
+        scheduler.schedule_periodic(
+            "high-watermarks", config.high_watermark_checkpoint_interval_ms, self.checkpoint_high_watermarks
+        )
         if config.flush_start_offset_checkpoint_interval_ms:
-            scheduler.every(
+            scheduler.schedule_periodic(
                 "log-starts",
                 config.flush_start_offset_checkpoint_interval_ms,
-                self.save_log_starts,
-                first_delay_ms=delay,
+                self.checkpoint_log_start_offsets,
+                initial_delay_ms=initial_delay_ms,
             )
-        scheduler.every("purge", PURGE_INTERVAL_MS, self.purge)
-        scheduler.every("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
+        scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
+        scheduler.schedule_periodic("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
 
     async def flush(self) -> None:
-        """Make every log durable, then write how far."""
+        """Flush every log, then checkpoint the recovery points."""
         for partition in tuple(self._partitions):
             if partition.log.durability.has_unflushed_data and not partition.log.is_closed:
-                await self._flushes.flush(partition)
-        await self._save_recovery_points()
+                await self._flusher.flush(partition)
+        await self._checkpoint_recovery_points()
 
-    async def catch_up(self) -> None:
-        """Write what has changed much: a restart need not look at segments that were flushed once sealed, or copied.
+    async def checkpoint_pending(self) -> None:
+        """Checkpoint after rolls and moves, so that recovery can skip the segments flushed since.
 
-        Logs that come together share one write, which with many thousands of them takes its time.
+        All pending logs share one write, because a checkpoint of thousands of partitions is expensive.
         """
-        had_sealed = self._flushes.take_sealed()
-        had_copies, self._has_flushed_copies = self._has_flushed_copies, False
-        had_moved, self._has_moved_logs = self._has_moved_logs, False
-        if had_moved:
-            await self.rewrite()
-        elif had_sealed or had_copies:
-            await self._save_recovery_points()
+        has_flushed_sealed = self._flusher.poll_sealed_flushed()
+        has_flushed_future_logs, self._has_flushed_future_logs = self._has_flushed_future_logs, False
+        has_moved_logs, self._has_moved_logs = self._has_moved_logs, False
+        if has_moved_logs:
+            await self.checkpoint_all()
+        elif has_flushed_sealed or has_flushed_future_logs:
+            await self._checkpoint_recovery_points()
 
-    def note_flushed(self) -> None:
-        """Let the recovery point of a copy be written soon, with those of logs whose segments were flushed."""
-        self._has_flushed_copies = True
+    def on_future_log_flushed(self) -> None:
+        """Request a recovery point checkpoint because a future log was flushed."""
+        self._has_flushed_future_logs = True
 
-    def note_moved(self) -> None:
-        """Let the files of all directories be written soon: a log has left one of them for another."""
+    def on_log_moved(self) -> None:
+        """Request a rewrite of all checkpoint files because a log moved to another directory."""
         self._has_moved_logs = True
 
     async def _write_recovery_points(self) -> None:
         await self._write(self._logs.checkpoint_recovery_points)
 
-    def flush_due(self) -> None:
-        """Flush what flush.ms asks for."""
-        self._flushes.flush_due(tuple(self._partitions))
+    def flush_dirty_logs(self) -> None:
+        """Flush the logs whose flush.ms has elapsed."""
+        self._flusher.flush_dirty_logs(tuple(self._partitions))
 
-    async def rewrite(self) -> None:
-        """Write all that has changed: logs that have left a directory leave its files, those that came get a line."""
-        await self._save_recovery_points()
-        await self.save_log_starts()
-        await self.high_watermarks()
+    async def checkpoint_all(self) -> None:
+        """Checkpoint recovery points, log start offsets and high watermarks, dropping stale entries."""
+        await self._checkpoint_recovery_points()
+        await self.checkpoint_log_start_offsets()
+        await self.checkpoint_high_watermarks()
 
     async def _write_high_watermarks(self) -> None:
         await self._write(self._logs.checkpoint_high_watermarks)
 
-    async def _save_log_starts(self) -> None:
-        """Write the log starts that segment names do not tell, in every directory that takes it.
+    async def _write_log_start_offsets(self) -> None:
+        """Checkpoint the log start offsets that cannot be derived from segment file names.
 
-        When it returns, each start that was set before is durable or its directory is offline.
+        On return, every log start offset set before the call is durable or its directory is offline.
         """
         for _ in self._logs.dirs:
-            if await self._write(self._logs.checkpoint_log_starts):
-                return  # else the failure has taken a directory offline; the others are written again
+            if await self._write(self._logs.checkpoint_log_start_offsets):
+                return  # on failure one directory went offline, so retry for the others
 
-    async def after_maintenance(self) -> None:
-        """Do what falls due with a retention pass: unlink what has no delay, write the log starts if told so."""
+    async def after_retention_check(self) -> None:
+        """Purge expired files, and checkpoint log start offsets if they have no interval of their own."""
         await self.purge()
         if not self._config.flush_start_offset_checkpoint_interval_ms:
-            await self.save_log_starts()
+            await self.checkpoint_log_start_offsets()
 
     async def _purge(self) -> None:
-        """Make deletions durable, and unlink the files of deleted logs and removed segments whose delay has passed.
+        """Make deletions durable, then unlink deleted logs and segments whose delay has expired.
 
-        One at a time: the next one begins with what this one has left.
+        Purges never run concurrently.
         """
         due_ms = self._logs.deleted_logs.next_purge_ms()
         now_ms = monotonic_ms(self._clock)
@@ -149,19 +164,19 @@ class Checkpoints:
             await self._write(unlink, pool=log_dir.path)
 
     def expire_producers(self) -> None:
-        """Forget producers that were idle for too long."""
+        """Remove producers that have been idle for longer than producer.id.expiration.ms."""
         now_ms = self._clock.now_ms()
         for partition in self._partitions:
             partition.log.expire_producers(now_ms)
 
-    async def _write(self, call: Callable[[], object], *, pool: str = CHECKPOINT_POOL) -> bool:
-        """Run a write of storage's and tell whether it went well.
+    async def _write(self, write: Callable[[], object], *, pool: str = CHECKPOINT_POOL) -> bool:
+        """Run a storage write in an executor and return whether it succeeded.
 
-        A directory that fails it is given up here, on the thread that owns the logs.
+        On failure the log directory is taken offline here, on the event loop thread that owns the logs.
         """
         try:
-            await self._pools.io(pool, call)
+            await self._pools.run_io(pool, write)
         except StorageFailure as failure:
-            self._partitions.fail_dir_of(failure)
+            self._partitions.handle_storage_failure(failure)
             return False
         return True

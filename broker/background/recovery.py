@@ -1,8 +1,7 @@
-"""Loading all logs at the start and closing them at the end, in threads; and saying how far it has come.
+"""Loads all logs at startup and closes them at shutdown, in parallel and with progress reports.
 
-`num.recovery.threads.per.data.dir` threads work on each directory, all directories at once; closing, which does nothing
-but wait for the disk, takes more. Storage cuts the work into pieces and takes the results back; here is only who runs
-them. A dynamic change of the number is in force the next time that logs are loaded or closed.
+All directories are processed concurrently with `num.recovery.threads.per.data.dir` threads each. Closing is I/O-bound
+and may use more. A dynamic change of the thread count applies the next time logs are loaded or closed.
 """
 
 from __future__ import annotations
@@ -12,27 +11,37 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from broker.runtime.pools import Pools
-from broker.runtime.scheduler import Scheduler
-from storage.dirs.loading import DirLoading
-from storage.dirs.manager import ConfigFor, LogManager
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.storage.dirs.loader import LogDirLoader
+from odradek.storage.dirs.manager import LogConfigProvider, LogManager
 
-PROGRESS_EVERY_MS = 5_000
+PROGRESS_INTERVAL_MS = 5_000
 CLOSING_POOL = "closing"
-CLOSING_THREADS = 8
-"""So many at least close the logs of a directory: they wait for the disk, and a file system makes syncs that come at
-once durable together. Thousands of partitions close several times as fast as with two."""
+MIN_CLOSE_THREADS = 8
+"""Minimum threads per directory for closing logs.
+
+File systems batch concurrent fsyncs, so thousands of partitions close several times faster than with two threads.
+"""
 
 logger = logging.getLogger(__name__)
 
 
-class Recovery:
-    """Runs what storage.dirs.loading and storage.dirs.closing describe."""
+class LogRecoveryManager:
+    """Runs the LogDirLoader and LogDirCloser of each log directory in executors.
+
+    Args:
+        logs: Log manager whose logs are loaded and closed.
+        pools: Executors for disk I/O.
+        scheduler: Schedules the progress reports.
+        thread_count: Threads per log directory.
+        monotonic_ns: Monotonic clock.
+    """
 
     def __init__(
         self,
         logs: LogManager,
-        pools: Pools,
+        pools: Executors,
         scheduler: Scheduler,
         thread_count: int,
         monotonic_ns: Callable[[], int],
@@ -40,75 +49,90 @@ class Recovery:
         self._logs = logs
         self._pools = pools
         self._scheduler = scheduler
-        self.thread_count = thread_count  # a directory; replaced by a change of the setting
+        self.thread_count = thread_count  # per directory; dynamically reconfigurable
         self._monotonic_ns = monotonic_ns
         self._started_ns = 0  # set by load
         self._ended_ns = 0  # set by load, 0 until then
-        self._timer: asyncio.TimerHandle | None = None  # of the next report, while loading
+        self._timer: asyncio.TimerHandle | None = None  # next progress report
 
     @property
-    def seconds(self) -> float:
-        """Return how long loading has taken, so far or in all; 0 before it began."""
+    def elapsed_seconds(self) -> float:
+        """Time spent loading logs so far, or 0 if loading has not started."""
         end_ns = self._ended_ns or (self._monotonic_ns() if self._started_ns else 0)
         return (end_ns - self._started_ns) / 1e9
 
     @property
-    def directories(self) -> Sequence[DirLoading]:
-        """Return how each directory is or was loaded at this start."""
-        return self._logs.loading
+    def loaders(self) -> Sequence[LogDirLoader]:
+        """The loader of each log directory, with its progress."""
+        return self._logs.loaders
 
-    def where(self) -> str:
-        """Say in one line how far loading has come."""
-        return "; ".join(_progress_of(one, self.seconds) for one in self.directories if one.logs_left)
+    def describe_progress(self) -> str:
+        """Return a one-line progress summary, or an empty string if no logs remain to be loaded."""
+        return "; ".join(
+            _format_progress(loader, self.elapsed_seconds) for loader in self.loaders if loader.remaining_log_count
+        )
 
-    async def load(self, config_for: ConfigFor) -> None:
-        """Load the logs of all directories. Raises: what LogManager.load_all does."""
+    async def load(self, config_for: LogConfigProvider) -> None:
+        """Load the logs of all directories. An I/O error takes the affected directory offline.
+
+        Args:
+            config_for: Returns the log config of a partition.
+
+        Raises:
+            DuplicateLog: Two directories hold a log of the same partition.
+            CorruptRecord: A log is corrupt and cannot be recovered.
+        """
         self._started_ns = self._monotonic_ns()
-        loading = self._logs.begin_loading(config_for)
-        await asyncio.gather(*(self._pools.io(one.log_dir.path, one.prepare) for one in loading))
-        self._logs.ensure_unique()
-        await asyncio.gather(*(self._pools.io(one.log_dir.path, one.begin) for one in loading))
-        self._timer = self._scheduler.call_later(PROGRESS_EVERY_MS, self._report)
+        loaders = self._logs.begin_loading(config_for)
+        await asyncio.gather(*(self._pools.run_io(loader.log_dir.path, loader.prepare) for loader in loaders))
+        self._logs.ensure_no_duplicate_logs()
+        await asyncio.gather(*(self._pools.run_io(loader.log_dir.path, loader.begin) for loader in loaders))
+        self._timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
         try:
-            await asyncio.gather(*map(self._load_dir, loading))
+            await asyncio.gather(*map(self._load_dir, loaders))
         finally:
             self._timer.cancel()
             self._ended_ns = self._monotonic_ns()
         self._logs.finish_loading()
 
-    async def _load_dir(self, loading: DirLoading) -> None:
-        workers = [loading.add_worker() for _ in range(self.thread_count)]
-        path = loading.log_dir.path
-        await self._pools.together(path, [partial(loading.work, one) for one in workers[: loading.log_count]])
-        if loading.log_count and not loading.is_stopped:
+    async def _load_dir(self, loader: LogDirLoader) -> None:
+        workers = [loader.add_worker() for _ in range(self.thread_count)]
+        path = loader.log_dir.path
+        await self._pools.run_parallel(
+            path, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]]
+        )
+        if loader.log_count and not loader.is_stopped:
             logger.info(
                 "logs loaded dir=%s count=%d clean=%s scanned_bytes=%d cut_bytes=%d took_s=%.3f",
-                *(path, loading.log_count, loading.is_clean),
-                *(loading.scanned_bytes, loading.cut_bytes, self.seconds),
+                *(path, loader.log_count, loader.is_clean),
+                *(loader.scanned_bytes, loader.truncated_bytes, self.elapsed_seconds),
             )
 
-    def _report(self) -> None:
-        for one in self.directories:
-            if one.logs_left:
-                logger.info("loading logs %s", _progress_of(one, self.seconds))
-        self._timer = self._scheduler.call_later(PROGRESS_EVERY_MS, self._report)
+    def _log_progress(self) -> None:
+        for loader in self.loaders:
+            if loader.remaining_log_count:
+                logger.info("loading logs %s", _format_progress(loader, self.elapsed_seconds))
+        self._timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
 
     async def close(self) -> None:
-        """Close every log that is open, then leave checkpoints and markers. Never raises for a failed directory."""
-        closing = self._logs.begin_closing()
-        count = max(self.thread_count, CLOSING_THREADS)
+        """Close all logs, then write checkpoints and clean shutdown files. Directory failures are not raised."""
+        closers = self._logs.begin_closing()
+        thread_count = max(self.thread_count, MIN_CLOSE_THREADS)
         await asyncio.gather(
-            *(self._pools.together(one.log_dir.path, [one.work] * min(count, one.log_count)) for one in closing)
+            *(
+                self._pools.run_parallel(closer.log_dir.path, [closer.run_worker] * min(thread_count, closer.log_count))
+                for closer in closers
+            )
         )
-        await self._pools.io(CLOSING_POOL, partial(self._logs.finish_closing, closing))
+        await self._pools.run_io(CLOSING_POOL, partial(self._logs.finish_closing, closers))
 
 
-def _progress_of(loading: DirLoading, seconds: float) -> str:
-    scanned, total = loading.scanned_bytes, loading.bytes_to_scan
-    text = f"dir={loading.log_dir.path} left={loading.logs_left} of={loading.log_count}"
+def _format_progress(loader: LogDirLoader, seconds: float) -> str:
+    scanned, total = loader.scanned_bytes, loader.bytes_to_scan
+    text = f"dir={loader.log_dir.path} left={loader.remaining_log_count} of={loader.log_count}"
     if total:
-        done = scanned / total
+        fraction_done = scanned / total
         text += f" scanned_bytes={scanned} of_bytes={total} rate_bytes_per_s={int(scanned / max(seconds, 1e-3))}"
     else:
-        done = 1 - loading.logs_left / loading.log_count
-    return text + (f" estimate_s={int(seconds * (1 / done - 1))}" if 0 < done < 1 else "")
+        fraction_done = 1 - loader.remaining_log_count / loader.log_count
+    return text + (f" estimate_s={int(seconds * (1 / fraction_done - 1))}" if 0 < fraction_done < 1 else "")

@@ -1,8 +1,8 @@
-"""Retention: lets the oldest segments of each log go by log start, size and time, at every check interval.
+"""Periodically deletes segments that breach retention.ms, retention.bytes or the log start offset.
 
-Storage decides on the loop and changes the log there; renames and unlinks run in the I/O pool of the log's directory.
-Logs that are compacted and expire too go the same way, except while they are being compacted; the cleaner may ask for
-one as well. Source: Kafka's LogManager.cleanupLogs.
+Segments are detached on the event loop, then renamed and unlinked in the log directory's executor. Logs with
+`cleanup.policy=compact,delete` are skipped while being compacted; the log cleaner applies retention to them afterwards.
+Mirrors Kafka's LogManager.cleanupLogs.
 """
 
 from __future__ import annotations
@@ -12,84 +12,101 @@ import logging
 import os.path
 from collections.abc import Callable
 
-from broker.background.checkpoints import Checkpoints
-from broker.partition.manager import PartitionManager
-from broker.partition.partition import Partition
-from broker.runtime.pools import Pools
-from broker.runtime.scheduler import Scheduler
-from config.views import LogManagerConfig
-from storage.env.clock import Clock
-from storage.errors import StorageError, StorageFailure
-from storage.types import TopicPartition
+from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.config.views import LogManagerConfig
+from odradek.storage.env.clock import Clock
+from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
-PARTITIONS_PER_TURN = 32
-"""So many logs without anything to delete are looked at before the loop gets its turn, some 5 µs each."""
+PARTITIONS_PER_YIELD = 32
+"""Partitions checked between yields to the event loop; about 5 µs each when nothing is deleted."""
 
 
-def _never(tp: TopicPartition) -> bool:
+def _never_cleaning(tp: TopicPartition) -> bool:
     return False
 
 
-class Retention:
-    """Does to logs what storage decides."""
+class RetentionManager:
+    """Enforces retention on all hosted partitions.
+
+    Args:
+        partitions: Hosted partitions.
+        pools: Executors for disk I/O.
+        clock: Time source for retention.ms.
+        config: Check interval and initial delay.
+        checkpoints: Purges deleted files after each check.
+        is_cleaning: Returns whether a partition is being compacted and must be skipped.
+    """
 
     def __init__(
         self,
         partitions: PartitionManager,
-        pools: Pools,
+        pools: Executors,
         clock: Clock,
         config: LogManagerConfig,
-        checkpoints: Checkpoints,
+        checkpoints: CheckpointScheduler,
         *,
-        is_busy: Callable[[TopicPartition], bool] = _never,
+        is_cleaning: Callable[[TopicPartition], bool] = _never_cleaning,
     ) -> None:
         self._partitions = partitions
         self._pools = pools
         self._clock = clock
         self._config = config
         self._checkpoints = checkpoints
-        self._is_busy = is_busy
+        self._is_cleaning = is_cleaning
         # Written by run_once.
         self.last_run_seconds = 0.0
-        self.checked_count = 0  # logs, by the run that goes on or was the last one
-        self.to_check_count = 0
+        self.checked_count = 0  # logs checked by the current or most recent run
+        self.total_count = 0
 
     def start(self, scheduler: Scheduler) -> None:
-        """Begin the periodic work."""
+        """Register the periodic retention check with `scheduler`."""
         config = self._config
-        scheduler.every(
-            "retention", config.retention_check_interval_ms, self.run_once, first_delay_ms=config.initial_task_delay_ms
+        scheduler.schedule_periodic(
+            "retention",
+            config.retention_check_interval_ms,
+            self.run_once,
+            initial_delay_ms=config.initial_task_delay_ms,
         )
 
     async def run_once(self) -> None:
-        """Look at every log; unlink what has no delay."""
+        """Apply retention to every log, then unlink the files whose deletion delay has expired."""
         started_ns = self._clock.monotonic_ns()
         partitions = tuple(self._partitions)
-        self.checked_count, self.to_check_count = 0, len(partitions)
+        self.checked_count, self.total_count = 0, len(partitions)
         for number, partition in enumerate(partitions, 1):
-            await self.apply(partition)
+            await self.delete_old_segments(partition)
             self.checked_count = number
-            if number % PARTITIONS_PER_TURN == 0:
+            if number % PARTITIONS_PER_YIELD == 0:
                 await asyncio.sleep(0)
-        await self._checkpoints.after_maintenance()
+        await self._checkpoints.after_retention_check()
         self.last_run_seconds = (self._clock.monotonic_ns() - started_ns) / 1e9
 
-    async def apply(self, partition: Partition) -> int:
-        """Let everything go that has no reason to stay, but while the log is compacted; return how many segments went.
+    async def delete_old_segments(self, partition: Partition) -> int:
+        """Delete the segments that breach retention, unless the log is being compacted.
 
-        A disk that fails takes its directory offline; any other failure is this log's alone.
+        An I/O error takes the log directory offline. Other storage errors are logged and affect only this log.
+
+        Returns:
+            The number of segments deleted.
         """
         log, count = partition.log, 0
         try:
-            while not self._is_busy(log.tp) and (removal := log.retain(self._clock.now_ms())) is not None:
-                partition.wake()  # whoever waits for more at a removed offset must learn that it is gone
-                await self._pools.io(os.path.dirname(log.path), removal.rename)
-                log.removed(removal)
+            while (
+                not self._is_cleaning(log.tp) and (removal := log.delete_old_segments(self._clock.now_ms())) is not None
+            ):
+                partition.wake_waiters()  # delayed fetches at a deleted offset must be completed
+                await self._pools.run_io(os.path.dirname(log.path), removal.rename)
+                log.complete_deletion(removal)
                 count += removal.segment_count
         except StorageFailure as failure:
-            self._partitions.fail_dir_of(failure)
-        except StorageError as failure:  # a log that makes no sense, or whose settings let no segment be rolled
+            self._partitions.handle_storage_failure(failure)
+        except StorageError as failure:  # the log is corrupt, or its config prevents a roll
             logger.error("cannot apply retention partition=%s reason=%s", partition.tp, failure)
         return count

@@ -1,1 +1,1 @@
-"""Coordinators: state machines over internal topics."""
+"""Group and transaction coordinators: state machines persisted in internal topics."""

@@ -1,40 +1,41 @@
-"""Why a coordinator refuses a command: one class per protocol error.
+"""Coordinator exceptions, one class per protocol error.
 
-Which code a class has on the wire says `broker.api.errors`, and coordinators are given a function that knows it: a
-refusal that belongs to one member, partition or group of a larger request travels as an ErrorCode inside the result.
+`odradek.broker.api.errors` maps them to error codes. Coordinators receive that mapping as a function, because an
+error for a
+single member, partition or group of a request is returned as an ErrorCode inside the result.
 """
 
 from __future__ import annotations
 
-from protocol.errors import ErrorCode
+from odradek.protocol.errors import ErrorCode
 
 
 class CoordinatorError(Exception):
-    """A command was refused; nothing changed and nothing was written."""
+    """A command was rejected without changing state or writing records."""
 
 
-class CoordinatorLoading(CoordinatorError):
-    """The shard still replays its partition."""
+class CoordinatorLoadInProgress(CoordinatorError):
+    """The shard is still replaying its partition."""
 
 
 class CoordinatorNotAvailable(CoordinatorError):
-    """The coordinator stops, or its internal topic is being created."""
+    """The coordinator is shutting down, or its internal topic is being created."""
 
 
 class NotCoordinator(CoordinatorError):
-    """No active shard serves this group here."""
+    """This broker has no active shard for the group or transactional id."""
 
 
 class InvalidGroupId(CoordinatorError):
-    """The group id is empty where a name is needed."""
+    """The group id is empty."""
 
 
 class InvalidSessionTimeout(CoordinatorError):
-    """The session timeout lies outside the broker's bounds."""
+    """The session timeout is outside the range that the broker allows."""
 
 
 class GroupIdNotFound(CoordinatorError):
-    """No group of that name exists."""
+    """The group does not exist."""
 
     def __init__(self, group_id: str, reason: str | None = None) -> None:
         super().__init__(reason or f"Group {group_id} not found.")
@@ -46,62 +47,62 @@ class NonEmptyGroup(CoordinatorError):
 
 
 class UnknownMemberId(CoordinatorError):
-    """The group has no such member, or no member where one is required."""
+    """The member id is unknown to the group, or is required and missing."""
 
 
 class FencedInstanceId(CoordinatorError):
-    """Another member now holds this static instance id."""
+    """Another member has registered with this group instance id."""
 
 
 class IllegalGeneration(CoordinatorError):
-    """The member speaks of another generation than the current one."""
+    """The generation id in the request is not the current one."""
 
 
 class RebalanceInProgress(CoordinatorError):
-    """The group is between two generations."""
+    """The group is rebalancing."""
 
 
-class Told(CoordinatorError):
-    """The client is told a code that only the moment knows."""
+class ApiError(CoordinatorError):
+    """Coordinator error whose Kafka error code is chosen at the raise site."""
 
-    def __init__(self, told: ErrorCode, reason: str) -> None:
-        super().__init__(f"{reason}: {told.name}")
-        self.told = told
+    def __init__(self, error_code: ErrorCode, reason: str) -> None:
+        super().__init__(f"{reason}: {error_code.name}")
+        self.error_code = error_code
 
 
-class NotInTransaction(Told):
-    """The transaction that a commit is to be part of could not be verified."""
+class TransactionVerificationFailed(ApiError):
+    """Transaction verification failed for a transactional offset commit."""
 
-    def __init__(self, told: ErrorCode) -> None:
-        super().__init__(told, "transaction not verified")
+    def __init__(self, error_code: ErrorCode) -> None:
+        super().__init__(error_code, "transaction not verified")
 
 
 class InvalidRequest(CoordinatorError):
-    """A field of the request cannot be."""
+    """A request field has an invalid value."""
 
 
 class UnsupportedVersion(CoordinatorError):
-    """The member needs a newer version of the request."""
+    """The member must use a newer request version."""
 
 
 class UnsupportedAssignor(CoordinatorError):
-    """The broker has no such assignor."""
+    """The requested server-side assignor is not available."""
 
 
 class InvalidRegularExpression(CoordinatorError):
-    """A subscription's regular expression does not compile."""
+    """A client-supplied regular expression does not compile."""
 
 
 class GroupMaxSizeReached(CoordinatorError):
-    """The group takes no further member."""
+    """The group has reached its maximum size."""
 
 
 class FencedMemberEpoch(CoordinatorError):
-    """The member speaks of an epoch it is not in; it must give everything up and join again."""
+    """The member epoch is fenced. The member must abandon its partitions and rejoin."""
 
 
 class StaleMemberEpoch(CoordinatorError):
-    """The member's epoch is not the one its request needs; a later heartbeat brings it."""
+    """The member epoch is stale. The member can retry after a heartbeat updates it."""
 
 
 class UnreleasedInstanceId(CoordinatorError):
@@ -109,31 +110,31 @@ class UnreleasedInstanceId(CoordinatorError):
 
 
 class InconsistentGroupProtocol(CoordinatorError):
-    """The member's protocols cannot be part of the group."""
+    """The member's protocols are incompatible with the group's."""
 
 
-class WriteFailed(Told):
+class WriteFailed(ApiError):
     """The records of a command could not be appended."""
 
-    def __init__(self, told: ErrorCode) -> None:
-        super().__init__(told, "append failed")
+    def __init__(self, error_code: ErrorCode) -> None:
+        super().__init__(error_code, "append failed")
 
 
-_WRITE_CODES: dict[ErrorCode, ErrorCode] = {
-    # The partition cannot take the write now: let the client retry.
+_APPEND_ERROR_CODES: dict[ErrorCode, ErrorCode] = {
+    # The partition is temporarily unavailable, so the client should retry.
     ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: ErrorCode.COORDINATOR_NOT_AVAILABLE,
     ErrorCode.NOT_ENOUGH_REPLICAS: ErrorCode.COORDINATOR_NOT_AVAILABLE,
     ErrorCode.REQUEST_TIMED_OUT: ErrorCode.COORDINATOR_NOT_AVAILABLE,
-    # The partition is not ours any more: let the client look for its coordinator.
+    # This broker no longer serves the partition, so the client should rediscover its coordinator.
     ErrorCode.NOT_LEADER_OR_FOLLOWER: ErrorCode.NOT_COORDINATOR,
     ErrorCode.KAFKA_STORAGE_ERROR: ErrorCode.NOT_COORDINATOR,
-    # The group is too large for one batch: no retry helps.
+    # The group does not fit in one batch. Retrying cannot help.
     ErrorCode.MESSAGE_TOO_LARGE: ErrorCode.UNKNOWN_SERVER_ERROR,
     ErrorCode.RECORD_LIST_TOO_LARGE: ErrorCode.UNKNOWN_SERVER_ERROR,
     ErrorCode.INVALID_FETCH_SIZE: ErrorCode.UNKNOWN_SERVER_ERROR,
 }
 
 
-def write_error_code(code: ErrorCode) -> ErrorCode:
-    """Translate the error of an internal append into what the client of the coordinator is told."""
-    return _WRITE_CODES.get(code, code)
+def map_append_error(code: ErrorCode) -> ErrorCode:
+    """Map an internal topic append error to the error code returned to the client."""
+    return _APPEND_ERROR_CODES.get(code, code)

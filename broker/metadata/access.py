@@ -1,4 +1,4 @@
-"""Who is let in, who may do what, and how fast: credentials, ACLs and client quotas of the image, and their records.
+"""SCRAM credentials, ACLs and client quotas in the metadata image, and their records.
 
 Source: ScramImage, AclsImage, ClientQuotasImage.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from protocol.stored.cluster import (
+from odradek.protocol.stored.cluster import (
     AccessControlEntryRecord,
     ClientQuotaRecord,
     EntityData,
@@ -18,14 +18,14 @@ from protocol.stored.cluster import (
 )
 
 QuotaEntity = tuple[tuple[str, str | None], ...]
-"""Type and name of each part, by type; no name stands for all of a type that have no quota of their own."""
+"""(entity type, name) pairs sorted by type. A name of None is the default entity of that type."""
 
 CredentialKey = tuple[str, int]
 """User and mechanism."""
 
 
-class Credential(NamedTuple):
-    """What a user's password is checked against. Nothing but the iterations may be shown to anybody."""
+class ScramCredential(NamedTuple):
+    """A stored SCRAM credential. Only the iteration count may be disclosed."""
 
     salt: bytes
     stored_key: bytes
@@ -33,11 +33,11 @@ class Credential(NamedTuple):
     iterations: int
 
     def __repr__(self) -> str:
-        return f"Credential([hidden], iterations={self.iterations})"
+        return f"ScramCredential([hidden], iterations={self.iterations})"
 
 
 class Acl(NamedTuple):
-    """One rule; numbers are those of the protocol."""
+    """An ACL binding. The integer fields hold wire protocol codes."""
 
     resource_type: int
     resource_name: str
@@ -49,40 +49,47 @@ class Acl(NamedTuple):
 
 
 class AccessImage(NamedTuple):
-    """All of them, as of one offset of the metadata log."""
+    """The quotas, credentials and ACLs at one metadata log offset."""
 
     quotas: Mapping[QuotaEntity, Mapping[str, float]] = {}
-    credentials: Mapping[CredentialKey, Credential] = {}
+    credentials: Mapping[CredentialKey, ScramCredential] = {}
     acls: Mapping[bytes, Acl] = {}
 
 
 def quota_entity(parts: Mapping[str, str | None]) -> QuotaEntity:
-    """Return the entity of these types and names."""
+    """Build a quota entity.
+
+    Args:
+        parts: Entity name by entity type. None selects the default entity.
+
+    Returns:
+        The entity in its canonical, hashable form.
+    """
     return tuple(sorted(parts.items(), key=lambda part: part[0]))
 
 
-class AccessDraft:
-    """The next AccessImage in the making; copies what records touch."""
+class AccessImageBuilder:
+    """Builds the next AccessImage, copying only the mappings that records modify."""
 
     def __init__(self, base: AccessImage) -> None:
         self._base = base
         self._quotas: dict[QuotaEntity, dict[str, float]] = {}
-        self._credentials: dict[CredentialKey, Credential] | None = None
+        self._credentials: dict[CredentialKey, ScramCredential] | None = None
         self._acls: dict[bytes, Acl] | None = None
 
     def replay(self, record: object) -> bool:
-        """Apply a record; False when it is of another kind."""
+        """Apply a quota, credential or ACL record. Return False for any other record type."""
         match record:
             case ClientQuotaRecord():
-                self._quota(record)
+                self._replay_quota(record)
             case UserScramCredentialRecord():
-                self._editable_credentials()[record.name, record.mechanism] = Credential(
+                self._mutable_credentials()[record.name, record.mechanism] = ScramCredential(
                     record.salt, record.stored_key, record.server_key, record.iterations
                 )
             case RemoveUserScramCredentialRecord():
-                self._editable_credentials().pop((record.name, record.mechanism), None)
+                self._mutable_credentials().pop((record.name, record.mechanism), None)
             case AccessControlEntryRecord():
-                self._editable_acls()[record.id] = Acl(
+                self._mutable_acls()[record.id] = Acl(
                     record.resource_type,
                     record.resource_name,
                     record.pattern_type,
@@ -92,23 +99,23 @@ class AccessDraft:
                     record.permission_type,
                 )
             case RemoveAccessControlEntryRecord():
-                self._editable_acls().pop(record.id, None)
+                self._mutable_acls().pop(record.id, None)
             case _:
                 return False
         return True
 
-    def finish(self) -> AccessImage:
-        """Return what there is now; parts that no record touched stay the same objects."""
+    def build(self) -> AccessImage:
+        """Return the new image, which shares unmodified mappings with the base image."""
         base = self._base
         if not self._quotas and self._credentials is None and self._acls is None:
             return base
         return AccessImage(
-            self._finish_quotas() if self._quotas else base.quotas,
+            self._build_quotas() if self._quotas else base.quotas,
             base.credentials if self._credentials is None else self._credentials,
             base.acls if self._acls is None else self._acls,
         )
 
-    def _quota(self, record: ClientQuotaRecord) -> None:
+    def _replay_quota(self, record: ClientQuotaRecord) -> None:
         entity = quota_entity({part.entity_type: part.entity_name for part in record.entity})
         values = self._quotas.get(entity)
         if values is None:
@@ -118,33 +125,33 @@ class AccessDraft:
         else:
             values[record.key] = record.value
 
-    def _finish_quotas(self) -> Mapping[QuotaEntity, Mapping[str, float]]:
+    def _build_quotas(self) -> Mapping[QuotaEntity, Mapping[str, float]]:
         quotas = {**self._base.quotas, **self._quotas}
         return {entity: values for entity, values in quotas.items() if values}
 
-    def _editable_credentials(self) -> dict[CredentialKey, Credential]:
+    def _mutable_credentials(self) -> dict[CredentialKey, ScramCredential]:
         if self._credentials is None:
             self._credentials = dict(self._base.credentials)
         return self._credentials
 
-    def _editable_acls(self) -> dict[bytes, Acl]:
+    def _mutable_acls(self) -> dict[bytes, Acl]:
         if self._acls is None:
             self._acls = dict(self._base.acls)
         return self._acls
 
 
 def quota_record(entity: QuotaEntity, key: str, value: float | None) -> ClientQuotaRecord:
-    """Return the record that sets a quota, or that removes it when there is no value."""
+    """Return a record that sets a quota, or removes it if the value is None."""
     return ClientQuotaRecord(
-        entity=[EntityData(entity_type=kind, entity_name=name) for kind, name in entity],
+        entity=[EntityData(entity_type=entity_type, entity_name=name) for entity_type, name in entity],
         key=key,
         value=0.0 if value is None else value,
         remove=value is None,
     )
 
 
-def credential_record(key: CredentialKey, credential: Credential) -> UserScramCredentialRecord:
-    """Return the record that states a credential."""
+def credential_record(key: CredentialKey, credential: ScramCredential) -> UserScramCredentialRecord:
+    """Convert a credential to its metadata record."""
     name, mechanism = key
     return UserScramCredentialRecord(
         name=name,
@@ -157,7 +164,7 @@ def credential_record(key: CredentialKey, credential: Credential) -> UserScramCr
 
 
 def acl_record(acl_id: bytes, acl: Acl) -> AccessControlEntryRecord:
-    """Return the record that states a rule."""
+    """Convert an ACL to its metadata record."""
     return AccessControlEntryRecord(
         id=acl_id,
         resource_type=acl.resource_type,

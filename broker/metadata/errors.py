@@ -1,47 +1,47 @@
-"""What a metadata command is refused for: one class a reason, the text that admin tools print in `str()`.
+"""Metadata and controller errors. Their messages are returned to clients and printed by admin tools.
 
-The classes name the Kafka error; `broker/api/errors.py` holds the number of each.
+Classes are named after the Kafka error. The API layer maps them to error codes.
 """
 
 from __future__ import annotations
 
-from broker.runtime.failures import Consequence
+from odradek.broker.runtime.errors import SecondaryError
 
 
 class MetadataError(Exception):
-    """Parent of every refusal of the metadata room."""
+    """Base class for metadata errors."""
 
 
 class InvalidRequest(MetadataError):
-    """The request contradicts itself (INVALID_REQUEST)."""
+    """The request is malformed or inconsistent (INVALID_REQUEST)."""
 
 
 class InvalidTopic(MetadataError):
-    """A topic name that is not legal or collides with another (INVALID_TOPIC_EXCEPTION)."""
+    """The topic name is illegal or collides with another topic (INVALID_TOPIC_EXCEPTION)."""
 
 
 class TopicAlreadyExists(MetadataError):
-    """The topic to be created exists (TOPIC_ALREADY_EXISTS)."""
+    """The topic already exists (TOPIC_ALREADY_EXISTS)."""
 
 
 class UnknownTopicOrPartition(MetadataError):
-    """No topic of that name (UNKNOWN_TOPIC_OR_PARTITION)."""
+    """The topic or partition does not exist (UNKNOWN_TOPIC_OR_PARTITION)."""
 
 
 class UnknownTopicId(MetadataError):
-    """No topic of that id (UNKNOWN_TOPIC_ID)."""
+    """No topic has this id (UNKNOWN_TOPIC_ID)."""
 
 
 class InvalidPartitions(MetadataError):
-    """A partition count that makes no sense (INVALID_PARTITIONS)."""
+    """The partition count is invalid (INVALID_PARTITIONS)."""
 
 
 class InvalidReplicationFactor(MetadataError):
-    """A replication factor that makes no sense or cannot be reached (INVALID_REPLICATION_FACTOR)."""
+    """The replication factor is invalid or cannot be satisfied (INVALID_REPLICATION_FACTOR)."""
 
 
 class InvalidReplicaAssignment(MetadataError):
-    """A manual assignment that cannot be carried out (INVALID_REPLICA_ASSIGNMENT)."""
+    """The manual replica assignment is invalid (INVALID_REPLICA_ASSIGNMENT)."""
 
 
 class NoReassignmentInProgress(MetadataError):
@@ -61,47 +61,47 @@ class EligibleLeadersNotAvailable(MetadataError):
 
 
 class InvalidUpdateVersion(MetadataError):
-    """A feature that does not exist, or a level it cannot be set to (INVALID_UPDATE_VERSION)."""
+    """The feature is unknown or cannot be set to this level (INVALID_UPDATE_VERSION)."""
 
 
 class BrokerIdNotRegistered(MetadataError):
-    """No broker of that id (BROKER_ID_NOT_REGISTERED)."""
+    """No broker is registered with this id (BROKER_ID_NOT_REGISTERED)."""
 
 
 class UnsupportedVersion(MetadataError):
-    """What is asked for needs another version of something (UNSUPPORTED_VERSION)."""
+    """The operation is not supported at the current version (UNSUPPORTED_VERSION)."""
 
 
 class DuplicateResource(MetadataError):
-    """The request names one thing twice (DUPLICATE_RESOURCE)."""
+    """The request lists the same resource twice (DUPLICATE_RESOURCE)."""
 
 
 class ResourceNotFound(MetadataError):
-    """What is named does not exist (RESOURCE_NOT_FOUND)."""
+    """The resource does not exist (RESOURCE_NOT_FOUND)."""
 
 
 class UnacceptableCredential(MetadataError):
-    """A credential that does not meet the rules (UNACCEPTABLE_CREDENTIAL)."""
+    """The credential does not meet the requirements (UNACCEPTABLE_CREDENTIAL)."""
 
 
 class UnsupportedMechanism(MetadataError):
-    """A SASL mechanism nobody knows (UNSUPPORTED_SASL_MECHANISM)."""
+    """The SASL mechanism is unknown (UNSUPPORTED_SASL_MECHANISM)."""
 
 
 class SecurityDisabled(MetadataError):
-    """There is no authorizer (SECURITY_DISABLED)."""
+    """No authorizer is configured (SECURITY_DISABLED)."""
 
 
 class InvalidConfiguration(MetadataError):
-    """A config that does not exist, has a bad value, or cannot take the operation asked for (INVALID_CONFIG)."""
+    """The config key, value or operation is invalid (INVALID_CONFIG)."""
 
 
 class PolicyViolation(MetadataError):
-    """The request asks for more than one request may (POLICY_VIOLATION)."""
+    """The request exceeds a per-request limit (POLICY_VIOLATION)."""
 
 
 class ThrottlingQuotaExceeded(MetadataError):
-    """Who asks has changed so much of late that it has to wait (THROTTLING_QUOTA_EXCEEDED); the code says it all."""
+    """The controller mutation quota is exceeded (THROTTLING_QUOTA_EXCEEDED). Has no message."""
 
 
 class TopicDeletionDisabled(MetadataError):
@@ -112,13 +112,13 @@ class UnsupportedMetadataVersion(MetadataError):
     """The metadata log needs a newer broker than this one."""
 
 
-class ForeignQuorum(MetadataError):
-    """The metadata log belongs to a quorum that this node is not the only voter of."""
+class UnsupportedVoterSet(MetadataError):
+    """This node is not the only voter of the quorum that wrote the metadata log."""
 
 
 class CorruptMetadata(MetadataError):
-    """The metadata log or a snapshot holds what cannot be replayed."""
+    """The metadata log or a snapshot cannot be replayed."""
 
 
-class ControllerClosed(MetadataError, Consequence):
+class ControllerClosed(MetadataError, SecondaryError):
     """The controller stopped, or its log failed, before the command was committed."""

@@ -1,8 +1,7 @@
-"""The cluster image: what the metadata log says at one offset, as immutable values.
+"""The metadata image: an immutable view of the cluster at one metadata log offset.
 
-An image is never changed. `apply.py` replays records on top of one and yields the next image and the delta between
-both; readers keep a reference as long as they like. The mappings are plain dicts behind a read-only type: whoever
-holds an image must not write to them.
+MetadataImageBuilder derives each image from the previous one, so readers may keep a reference indefinitely. The
+mappings are plain dicts with a read-only type and must not be modified.
 
 Source: the image/* classes of Kafka's metadata module.
 """
@@ -11,13 +10,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from broker.metadata.access import AccessImage
-from protocol.uuids import RESERVED_BELOW
-from storage.types import TopicPartition
+from odradek.broker.metadata.access import AccessImage
+from odradek.protocol.uuids import RESERVED_UUID_COUNT
+from odradek.storage.types import TopicPartition
 
 NO_LEADER = -1
 LOST_DIR = (2).to_bytes(16, "big")
-"""Stands for a directory that failed before anybody knew which one it was."""
+"""Placeholder id for a log directory that failed before its id was known."""
 TOPIC_RESOURCE = 2
 BROKER_RESOURCE = 4
 CLIENT_METRICS_RESOURCE = 16
@@ -30,7 +29,7 @@ RetainedKey = tuple[str, ...]
 
 
 class PartitionImage(NamedTuple):
-    """One partition: who leads, since when, and where its replicas live."""
+    """A partition's leader, epochs and replica assignment."""
 
     leader: int
     leader_epoch: int
@@ -38,7 +37,7 @@ class PartitionImage(NamedTuple):
     replicas: tuple[int, ...]
     isr: tuple[int, ...]
     directories: tuple[bytes, ...]
-    """A log directory id for each replica; all zero while the broker has not chosen one."""
+    """The log directory id of each replica. All zeros until the broker assigns one."""
     removing_replicas: tuple[int, ...] = ()
     adding_replicas: tuple[int, ...] = ()
     eligible_leader_replicas: tuple[int, ...] = ()
@@ -47,7 +46,7 @@ class PartitionImage(NamedTuple):
 
 
 class TopicImage(NamedTuple):
-    """One topic; the partition number is the position in `partitions`."""
+    """A topic. `partitions` is indexed by partition id."""
 
     name: str
     topic_id: bytes
@@ -55,7 +54,7 @@ class TopicImage(NamedTuple):
 
 
 class EndpointImage(NamedTuple):
-    """Where a registered broker listens."""
+    """An advertised listener of a registered broker."""
 
     name: str
     host: str
@@ -64,7 +63,7 @@ class EndpointImage(NamedTuple):
 
 
 class FeatureRange(NamedTuple):
-    """The levels of a feature that a registered node can run at."""
+    """The range of feature levels that a registered node supports."""
 
     name: str
     min_level: int
@@ -84,25 +83,32 @@ class BrokerImage(NamedTuple):
     in_controlled_shutdown: bool
     log_dirs: tuple[bytes, ...]
     cordoned_log_dirs: tuple[bytes, ...] | None = None
-    """Those that take no new replicas; None until the broker has told, which it does from 4.3-IV0 on."""
+    """Directories that accept no new replicas. None until reported, which requires 4.3-IV0."""
 
     def endpoint(self, listener_name: str) -> EndpointImage | None:
-        """Return the address for clients that came through a listener, or None when the broker has none there."""
+        """Look up an advertised endpoint.
+
+        Args:
+            listener_name: The listener that the client connected to.
+
+        Returns:
+            The endpoint, or None if the broker has no such listener.
+        """
         return next((endpoint for endpoint in self.endpoints if endpoint.name == listener_name), None)
 
     def has_online_dir(self, directory_id: bytes) -> bool:
-        """Tell whether a replica that metadata place there can be served; in doubt it can.
+        """Return whether a log directory is online, assuming that it is when this is unknown.
 
-        A broker that registered before directories had ids names none of them. Source: DirectoryId.isOnline.
+        Registrations that predate directory ids list no directories. Source: DirectoryId.isOnline.
         """
-        if int.from_bytes(directory_id, "big") < RESERVED_BELOW:
+        if int.from_bytes(directory_id, "big") < RESERVED_UUID_COUNT:
             return directory_id != LOST_DIR
         return not self.log_dirs or directory_id in self.log_dirs
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterImage:
-    """The whole cluster as of `end_offset` (exclusive) of the metadata log."""
+class MetadataImage:
+    """The cluster metadata as of `end_offset` (exclusive) in the metadata log."""
 
     cluster_id: str
     topics_by_name: Mapping[str, TopicImage] = field(default_factory=dict)
@@ -111,12 +117,11 @@ class ClusterImage:
     features: Mapping[str, int] = field(default_factory=dict)
     configs: Mapping[ConfigResource, Mapping[str, str]] = field(default_factory=dict)
     kraft_version: int = 0
-    """Level of the quorum's own feature: control records state it, not feature records."""
+    """The `kraft.version` level, which is stored in control records rather than feature records."""
     next_producer_id: int = -1
     access: AccessImage = field(default_factory=AccessImage)
     retained: Mapping[RetainedKey, object] = field(default_factory=dict)
-    """Records of kinds this broker does not act upon (delegation tokens, controllers): the last one of each identity,
-    so that a snapshot gives them back unchanged."""
+    """The latest uninterpreted record per key (delegation tokens, controllers), preserved for snapshots."""
     end_offset: int = 0
     epoch: int = 0
     last_timestamp_ms: int = -1
@@ -124,7 +129,7 @@ class ClusterImage:
     """Offset of the last change of a feature level."""
 
     def topic_config(self, name: str) -> Mapping[str, str]:
-        """Return the overrides of a topic, empty when it has none."""
+        """Return the named topic's config overrides, which may be empty."""
         return self.configs.get((TOPIC_RESOURCE, name), {})
 
     def partition(self, topic_partition: TopicPartition) -> PartitionImage | None:
@@ -135,7 +140,7 @@ class ClusterImage:
         return topic.partitions[topic_partition.partition]
 
     def offline_replicas(self, partition: PartitionImage) -> list[int]:
-        """Return the replicas nobody can serve: their broker is away or has lost their directory."""
+        """Return the ids of replicas whose broker is unregistered or fenced, or whose directory is offline."""
         return [
             replica
             for replica, directory in zip(partition.replicas, partition.directories, strict=False)
@@ -143,12 +148,12 @@ class ClusterImage:
         ]
 
     def active_brokers(self) -> list[BrokerImage]:
-        """Return the brokers that may lead and be told to clients, by id."""
+        """Return the unfenced brokers, sorted by id."""
         return [broker for _, broker in sorted(self.brokers.items()) if not broker.fenced]
 
 
 class PartitionDelta(NamedTuple):
-    """One partition that came, changed or went, with the topic it belongs to."""
+    """A created, changed or deleted partition and its topic."""
 
     topic: TopicImage
     partition: int
@@ -156,38 +161,45 @@ class PartitionDelta(NamedTuple):
 
     @property
     def topic_partition(self) -> TopicPartition:
-        """Return the partition's name."""
+        """The topic name and partition id."""
         return TopicPartition(self.topic.name, self.partition)
 
 
-class Delta(NamedTuple):
-    """What differs between two images. Deletions come first: a name may go and come again in one delta."""
+class MetadataDelta(NamedTuple):
+    """The difference between two images. Apply deletions first, since one delta can recreate a topic."""
 
     deleted_topics: tuple[TopicImage, ...] = ()
     created_topics: tuple[TopicImage, ...] = ()
     deleted_partitions: tuple[PartitionDelta, ...] = ()
-    """Those of deleted topics."""
+    """Partitions of deleted topics."""
     created_partitions: tuple[PartitionDelta, ...] = ()
-    """Those of created topics and those that were added to existing ones."""
+    """Partitions of new topics, and partitions added to existing topics."""
     changed_partitions: tuple[PartitionDelta, ...] = ()
     changed_configs: frozenset[ConfigResource] = frozenset()
     brokers_changed: bool = False
     features_changed: bool = False
 
 
-def full_delta(image: ClusterImage) -> Delta:
-    """Return the delta from nothing to `image`: what a subscriber is told first."""
+def full_delta(image: MetadataImage) -> MetadataDelta:
+    """Build the initial delta for a subscriber.
+
+    Args:
+        image: The current image.
+
+    Returns:
+        The delta from an empty image to `image`.
+    """
     topics = tuple(image.topics_by_name.values())
-    return Delta(
+    return MetadataDelta(
         created_topics=topics,
-        created_partitions=tuple(entry for topic in topics for entry in partitions_of(topic)),
+        created_partitions=tuple(entry for topic in topics for entry in iter_partitions(topic)),
         changed_configs=frozenset(image.configs),
         brokers_changed=True,
         features_changed=True,
     )
 
 
-def partitions_of(topic: TopicImage) -> Iterator[PartitionDelta]:
+def iter_partitions(topic: TopicImage) -> Iterator[PartitionDelta]:
     """Yield every partition of a topic as a delta entry."""
-    for number, partition in enumerate(topic.partitions):
-        yield PartitionDelta(topic, number, partition)
+    for partition_id, partition in enumerate(topic.partitions):
+        yield PartitionDelta(topic, partition_id, partition)

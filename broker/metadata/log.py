@@ -1,42 +1,41 @@
-"""ClusterLog: the single-voter `__cluster_metadata-0`, with its quorum state and snapshots.
+"""The single-voter KRaft log `__cluster_metadata-0` and its `quorum-state` file.
 
-The log is a Kafka partition log; what makes it a quorum's log are a control batch with the leader change at the start
-of each epoch, the quorum's version and voters after the first one, and the `quorum-state` file. One voter elects
-itself: beginning an epoch is raising the number, durably, and writing the leader change. A record counts as committed
-once it is on disk.
+This is an ordinary partition log in which each epoch starts with a leader change control batch. The first such batch
+also holds the KRaft version and the voter set. The only voter elects itself, and a record is committed once it is
+flushed.
 
-Starting an epoch, in this order:
-1. `quorum-state` with the new epoch, synced; else a crash could write two different histories under one epoch.
-2. the leader change batch, which opens the epoch in the log.
+To start an epoch:
+1. Write and fsync `quorum-state`. Otherwise a crash could produce two different histories in one epoch.
+2. Append the leader change batch.
 
 Source: KafkaRaftClient, LeaderState.appendLeaderChangeMessage, KafkaMetadataLog.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
-from broker.metadata.apply import MetadataDraft
-from broker.metadata.controller.features import (
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller.features import (
     KRAFT_VERSION_LEVEL,
     METADATA_VERSION,
     METADATA_VERSION_LEVEL,
     bootstrap_records,
 )
-from broker.metadata.errors import CorruptMetadata, ForeignQuorum, PolicyViolation
-from broker.metadata.framing import control_batch, data_batch, iter_cluster_batches
-from broker.metadata.image import ClusterImage
-from broker.metadata.quorum_state import QuorumState, read_quorum_state, write_quorum_state
-from broker.metadata.retention import SnapshotFile
-from broker.metadata.snapshot import (
+from odradek.broker.metadata.errors import CorruptMetadata, PolicyViolation, UnsupportedVoterSet
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
+from odradek.broker.metadata.snapshot import (
     BOOTSTRAP_FILE,
     PART_SUFFIX,
-    SUFFIX,
+    SNAPSHOT_SUFFIX,
     QuorumRecords,
+    SnapshotFile,
     SnapshotId,
     decode_snapshot,
     encode_snapshot,
@@ -45,10 +44,10 @@ from broker.metadata.snapshot import (
     list_snapshots,
     write_snapshot,
 )
-from protocol.records.batch import BatchHeader
-from protocol.records.errors import RecordsError
-from protocol.stored.cluster import FeatureLevelRecord
-from protocol.stored.raft import (
+from odradek.protocol.records.batch import BatchHeader
+from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.stored.cluster import FeatureLevelRecord
+from odradek.protocol.stored.raft import (
     Endpoint,
     KRaftVersionFeature,
     KRaftVersionRecord,
@@ -57,22 +56,72 @@ from protocol.stored.raft import (
     VotersRecord,
     VotersVoter,
 )
-from storage.env.clock import Clock, monotonic_ms
-from storage.env.fs import FileSystem
-from storage.errors import StorageFailure
-from storage.log.deletions import unlink_files
-from storage.log.flush import FlushPlan
-from storage.log.partition_log import PartitionLog
-from storage.log.removal import Removal
-from storage.types import AppendOrigin
+from odradek.protocol.uuids import ZERO_UUID, format_uuid
+from odradek.storage.env.clock import Clock, monotonic_ms
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.deletion_queue import unlink_files
+from odradek.storage.log.durability import FlushPlan
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.retention import SegmentDeletion
+from odradek.storage.segment.names import QUORUM_STATE
+from odradek.storage.types import AppendOrigin
+
+QUORUM_STATE_VERSION = 1
 
 logger = logging.getLogger(__name__)
 
 READ_BYTES = 1024 * 1024
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-"""What a Kafka quorum allows one batch, hence one command."""
+"""Kafka's maximum KRaft batch size, which also limits the size of one command."""
 SNAPSHOT_HEADER_BYTES = 64 * 1024
-"""Holds the first batch of a snapshot, the quorum's voters included."""
+"""Large enough for a snapshot's first batch, including the voter set."""
+
+
+class QuorumState(NamedTuple):
+    """The latest known epoch and its leader (-1 if unknown).
+
+    Stored in `quorum-state` as one JSON line with Kafka's field names and order. Source: FileQuorumStateStore,
+    QuorumStateData.
+    """
+
+    leader_id: int
+    leader_epoch: int
+
+
+MAX_EPOCH = 2**31 - 1
+
+
+def read_quorum_state(fs: FileSystem, directory: str) -> QuorumState | None:
+    """Return the stored state, or None if there is no file. Raise CorruptMetadata if it is invalid."""
+    path = f"{directory}/{QUORUM_STATE}"
+    try:
+        content = fs.read_file(path)
+    except FileNotFoundError:
+        return None
+    try:
+        fields = json.loads(content)
+        state = QuorumState(int(fields["leaderId"]), int(fields["leaderEpoch"]))
+        if not 0 <= state.leader_epoch < MAX_EPOCH:
+            raise ValueError(f"leaderEpoch {state.leader_epoch} is not between 0 and {MAX_EPOCH - 1}")
+        return state
+    except (ValueError, KeyError, TypeError) as error:
+        raise CorruptMetadata(f"{path} is not a valid quorum state file: {error}") from error
+
+
+def write_quorum_state(fs: FileSystem, directory: str, state: QuorumState) -> None:
+    """Replace the stored state atomically. Blocks on disk I/O."""
+    fields = {
+        "leaderId": state.leader_id,
+        "leaderEpoch": state.leader_epoch,
+        "votedId": -1,
+        "votedDirectoryId": format_uuid(ZERO_UUID),
+        "data_version": QUORUM_STATE_VERSION,
+    }
+    path = f"{directory}/{QUORUM_STATE}"
+    fs.write_file(path + ".tmp", json.dumps(fields, separators=(",", ":")).encode())
+    fs.rename(path + ".tmp", path)
+    fs.sync_dir(directory)
 
 
 class Voter(NamedTuple):
@@ -83,11 +132,11 @@ class Voter(NamedTuple):
     listener_name: str = "CONTROLLER"
     host: str = "127.0.0.1"
     port: int = 9093
-    """Where a controller listener would be; a Kafka node that takes the directory over listens there."""
+    """Nominal controller port, used if an Apache Kafka node takes over the directory."""
 
 
-class ClusterLog:
-    """Append, commit, replay and snapshot of the metadata log. Synchronous; the caller picks threads."""
+class MetadataLog:
+    """Appends to, replays and snapshots the metadata log. Synchronous; the caller chooses the thread."""
 
     def __init__(self, fs: FileSystem, clock: Clock, log: PartitionLog, voter: Voter, cluster_id: str) -> None:
         self._fs = fs
@@ -100,37 +149,42 @@ class ClusterLog:
         self.epoch = 0
         self._quorum = QuorumRecords(0, None)
         # Changed by every append and snapshot.
-        self._level = METADATA_VERSION_LEVEL
+        self._metadata_version = METADATA_VERSION_LEVEL
         self.records_since_snapshot = 0
         self.bytes_since_snapshot = 0
 
     @property
     def voter(self) -> Voter:
-        """Return the quorum's only member."""
+        """The quorum's only voter."""
         return self._voter
 
     @property
     def end_offset(self) -> int:
-        """Return the offset of the next record."""
+        """The offset of the next record."""
         return self._log.log_end_offset
 
-    def load(self) -> tuple[ClusterImage, bool]:
-        """Return the image at the end of the log, and whether an unfinished transaction must be aborted.
+    def load(self) -> tuple[MetadataImage, bool]:
+        """Load the latest snapshot and replay the log after it. Blocks on disk I/O.
 
-        Raises: CorruptMetadata, ForeignQuorum. Blocking: disk.
+        Returns:
+            The image at the log end, and whether an open transaction must be aborted.
+
+        Raises:
+            CorruptMetadata: Records are missing or cannot be replayed.
+            UnsupportedVoterSet: This node is not the only voter.
         """
-        base, self._quorum = self._newest_snapshot()
+        base, self._quorum = self._load_latest_snapshot()
         if base.end_offset > self._log.log_end_offset:
-            # The log was lost or cut below its snapshot: everything committed is in the snapshot.
+            # The log was lost or truncated below the snapshot, which contains everything that was committed.
             self._log.truncate_fully_and_start_at(base.end_offset)
         if base.end_offset < self._log.log_start_offset:
             raise CorruptMetadata(
                 f"{self._directory} starts at offset {self._log.log_start_offset}, above its snapshot's end "
                 f"{base.end_offset}"
             )
-        draft = MetadataDraft(base)
+        builder = MetadataImageBuilder(base)
         epoch, timestamp_ms = base.epoch, base.last_timestamp_ms
-        for header, messages in self._batches_from(base.end_offset):
+        for header, messages in self._read_batches(base.end_offset):
             epoch, timestamp_ms = header.partition_leader_epoch, header.max_timestamp
             self.bytes_since_snapshot += header.size_bytes
             self.records_since_snapshot += header.record_count
@@ -138,44 +192,54 @@ class ClusterLog:
                 if header.is_control:
                     self._replay_control(message)
                 elif offset >= base.end_offset:
-                    draft.replay(message, offset)
-        unfinished = draft.transaction_start_offset >= 0
-        image, _ = draft.finish(end_offset=self._log.log_end_offset, epoch=epoch, timestamp_ms=timestamp_ms)
+                    builder.replay(message, offset)
+        has_open_transaction = builder.transaction_start_offset >= 0
+        image, _ = builder.build(end_offset=self._log.log_end_offset, epoch=epoch, timestamp_ms=timestamp_ms)
         self._ensure_sole_voter()
-        self._level = image.features.get(METADATA_VERSION, METADATA_VERSION_LEVEL)
+        self._metadata_version = image.features.get(METADATA_VERSION, METADATA_VERSION_LEVEL)
         self.epoch = epoch
-        return image, unfinished
+        return image, has_open_transaction
 
     def begin_epoch(self) -> int:
-        """Become leader of the next epoch and return its number. Blocking: disk."""
+        """Become leader in the next epoch and return that epoch. Blocks on disk I/O."""
         stored = read_quorum_state(self._fs, self._directory)
         epoch = max(self.epoch, -1 if stored is None else stored.leader_epoch) + 1
         write_quorum_state(self._fs, self._directory, QuorumState(self._voter.node_id, epoch))
         self.epoch = epoch
-        # The record is written at its first version, as the reference does: directory ids stay out of it.
+        # Like Kafka, write version 0 of the record, which has no directory ids.
         voter = LeaderChangeVoter(voter_id=self._voter.node_id)
         messages: list[LeaderChangeMessage | KRaftVersionRecord | VotersRecord] = [
             LeaderChangeMessage(leader_id=self._voter.node_id, voters=[voter], granting_voters=[voter])
         ]
-        messages.extend(self._changed_quorum())
+        messages.extend(self._update_quorum_records())
         now_ms = self._clock.now_ms()
-        self._append(control_batch(messages, base_offset=self._log.log_end_offset, epoch=epoch, timestamp_ms=now_ms))
+        self._append(
+            build_control_batch(messages, base_offset=self._log.log_end_offset, epoch=epoch, timestamp_ms=now_ms)
+        )
         return epoch
 
     @property
     def kraft_version(self) -> int:
-        """Return the quorum's own version."""
+        """The quorum's `kraft.version` level."""
         return self._quorum.kraft_version
 
     def append(self, records: Sequence[object]) -> int:
-        """Write records as one batch, all or none, and return the offset of the first.
+        """Append records atomically as one batch.
 
-        Raises: PolicyViolation when the batch would be larger than readers accept, StorageError.
+        Args:
+            records: Metadata records in replay order.
+
+        Returns:
+            The offset of the first record.
+
+        Raises:
+            PolicyViolation: The batch would exceed MAX_BATCH_BYTES.
+            StorageError: The write failed.
         """
         base_offset = self._log.log_end_offset
-        batch = data_batch(
+        batch = build_data_batch(
             records,
-            level=self._level,
+            metadata_version=self._metadata_version,
             base_offset=base_offset,
             epoch=self.epoch,
             timestamp_ms=self._clock.now_ms(),
@@ -186,60 +250,62 @@ class ClusterLog:
         self.records_since_snapshot += len(records)
         for record in records:
             if isinstance(record, FeatureLevelRecord) and record.name == METADATA_VERSION:
-                self._level = record.feature_level  # readers switch behind this record, so the next batch is in it
+                self._metadata_version = record.feature_level  # takes effect from the next batch
         return base_offset
 
-    def flush_plan(self) -> FlushPlan | None:
-        """Return the sync that makes everything appended so far durable, or None when nothing is due."""
-        return self._log.durability.flush_plan()
+    def plan_flush(self) -> FlushPlan | None:
+        """Return a plan that flushes all appended records, or None if they are already durable."""
+        return self._log.durability.plan_flush()
 
-    def committed(self, plan: FlushPlan | None, end_offset: int) -> None:
-        """Note that everything below `end_offset` is on disk after `plan` ran."""
+    def on_committed(self, plan: FlushPlan | None, end_offset: int) -> None:
+        """Advance the high watermark to `end_offset` after `plan` has run."""
         if plan is not None:
-            self._log.durability.flushed(plan)
+            self._log.durability.on_flush_completed(plan)
         self._log.advance_high_watermark(end_offset)
 
-    def commit_failed(self, plan: FlushPlan) -> None:
-        """Give back a plan whose run failed."""
-        self._log.durability.flush_failed(plan)
+    def on_commit_failed(self, plan: FlushPlan) -> None:
+        """Release a flush plan that failed."""
+        self._log.durability.on_flush_failed(plan)
 
-    def snapshot(self, image: ClusterImage) -> None:
-        """Write a snapshot of a committed image. Touches no log state: may run in a thread. Blocking: cpu, disk.
+    def create_snapshot(self, image: MetadataImage) -> None:
+        """Write a snapshot of a committed image. Blocks, but modifies no log state and may run in an executor.
 
-        Raises: StorageFailure.
+        Raises:
+            StorageFailure: The snapshot could not be written.
         """
         content = encode_snapshot(
             image_records(image),
-            level=image.features.get(METADATA_VERSION, METADATA_VERSION_LEVEL),
+            metadata_version=image.features.get(METADATA_VERSION, METADATA_VERSION_LEVEL),
             epoch=image.epoch,
             last_timestamp_ms=image.last_timestamp_ms,
             now_ms=self._clock.now_ms(),
             quorum=self._quorum,
         )
-        with self._on_disk("write a snapshot in"):
+        with self._translate_io_errors("write a snapshot in"):
             write_snapshot(self._fs, self._directory, SnapshotId(image.end_offset, image.epoch).file_name, content)
 
-    def snapshot_written(self, image: ClusterImage) -> None:
-        """Count from the new snapshot on."""
+    def on_snapshot_created(self, image: MetadataImage) -> None:
+        """Reset the counters that trigger the next snapshot."""
         self.records_since_snapshot = self._log.log_end_offset - image.end_offset
         self.bytes_since_snapshot = 0
 
     @property
     def size_bytes(self) -> int:
-        """Return the bytes of the log's segments."""
+        """The total size of the log segments."""
         return self._log.size_bytes
 
-    def snapshot_files(self) -> list[SnapshotFile]:
-        """Return the snapshots that can be told apart, oldest first. Touches no log state. Blocking: disk.
+    def list_snapshot_files(self) -> list[SnapshotFile]:
+        """Return the snapshots with a valid header, oldest first. Blocks, and may run in an executor.
 
-        Raises: StorageFailure.
+        Raises:
+            StorageFailure: The directory or a snapshot could not be read.
         """
         files = []
-        with self._on_disk("list the snapshots in"):
+        with self._translate_io_errors("list the snapshots in"):
             snapshots = list_snapshots(self._fs, self._directory)
         for snapshot_id in reversed(snapshots):
-            path = self._path_of(snapshot_id)
-            with self._on_disk("read a snapshot in"):
+            path = self._snapshot_path(snapshot_id)
+            with self._translate_io_errors("read a snapshot in"):
                 file = self._fs.open(path, writable=False)
                 try:
                     size_bytes, head = file.size(), file.read_at(SNAPSHOT_HEADER_BYTES, 0)
@@ -247,82 +313,83 @@ class ClusterLog:
                     file.close()
             try:
                 files.append(SnapshotFile(snapshot_id, size_bytes, last_contained_timestamp(head)))
-            except (CorruptMetadata, RecordsError) as corrupt:
-                logger.warning("snapshot passed over path=%s reason=%s", path, corrupt)
+            except (CorruptMetadata, RecordsError) as error:
+                logger.warning("skipping corrupt snapshot path=%s reason=%s", path, error)
         return files
 
-    def remove_snapshot(self, snapshot_id: SnapshotId) -> None:
-        """Remove a snapshot that a newer one makes superfluous. Raises: StorageFailure. Blocking: disk."""
-        with self._on_disk("remove a snapshot in"):
-            self._fs.unlink(self._path_of(snapshot_id))
+    def delete_snapshot(self, snapshot_id: SnapshotId) -> None:
+        """Delete a superseded snapshot, or raise StorageFailure. Blocks on disk I/O."""
+        with self._translate_io_errors("remove a snapshot in"):
+            self._fs.unlink(self._snapshot_path(snapshot_id))
 
-    def start_at(self, snapshot_id: SnapshotId) -> None:
-        """Begin the log at the end of a snapshot; what lies below leaves through `let_go`."""
+    def advance_log_start(self, snapshot_id: SnapshotId) -> None:
+        """Move the log start offset to a snapshot's end offset. Follow with `delete_old_segments`."""
         self._log.increment_log_start_offset(snapshot_id.end_offset)
 
-    def let_go(self) -> Removal | None:
-        """Detach segments wholly below the log start, None when there are none; see PartitionLog.retain."""
-        return self._log.retain(self._clock.now_ms())
+    def delete_old_segments(self) -> SegmentDeletion | None:
+        """Detach segments entirely below the log start offset and return the pending removal, if any."""
+        return self._log.delete_old_segments(self._clock.now_ms())
 
-    def removed(self, removal: Removal) -> None:
-        """Note that a removal's files have their new names; they are unlinked later."""
-        self._log.removed(removal)
+    def on_segments_renamed(self, removal: SegmentDeletion) -> None:
+        """Schedule the renamed files of a removal for deletion."""
+        self._log.complete_deletion(removal)
 
     def take_due_deletions(self) -> Callable[[], None] | None:
-        """Take out the removed segments' files that are due: a call that unlinks them, or None."""
-        paths = self._log.deletions.take_due(monotonic_ms(self._clock))
+        """Return a callable that unlinks the files whose delete delay has passed, or None if there are none."""
+        paths = self._log.deletions.pop_due(monotonic_ms(self._clock))
         return partial(unlink_files, self._fs, paths) if paths else None
 
     def close(self) -> None:
-        """Flush and close the log. Blocking: disk."""
+        """Flush and close the log. Blocks on disk I/O."""
         self._log.close()
 
     def fail(self) -> None:
-        """Let go of the files of a log that can no longer be trusted; nothing is written."""
-        self._log.fail()
+        """Close the files of a failed log without writing to them."""
+        self._log.close_without_flush()
 
     def _append(self, batch: bytearray) -> None:
         self._log.append(batch, leader_epoch=self.epoch, origin=AppendOrigin.RAFT)
         self.bytes_since_snapshot += len(batch)
 
     @contextmanager
-    def _on_disk(self, doing: str) -> Iterator[None]:
-        """Let what the disk does wrong leave as a failure of the directory."""
+    def _translate_io_errors(self, action: str) -> Iterator[None]:
+        """Convert OSError to a StorageFailure for the log's directory."""
         try:
             yield
         except OSError as error:
-            raise StorageFailure(f"cannot {doing} {self._directory}: {error}", self._directory) from error
+            raise StorageFailure(f"cannot {action} {self._directory}: {error}", self._directory) from error
 
-    def _path_of(self, snapshot_id: SnapshotId) -> str:
+    def _snapshot_path(self, snapshot_id: SnapshotId) -> str:
         return f"{self._directory}/{snapshot_id.file_name}"
 
-    def _newest_snapshot(self) -> tuple[ClusterImage, QuorumRecords]:
+    def _load_latest_snapshot(self) -> tuple[MetadataImage, QuorumRecords]:
         for entry in self._fs.list_dir(self._directory):
-            if entry.name.endswith(SUFFIX + PART_SUFFIX):
+            if entry.name.endswith(SNAPSHOT_SUFFIX + PART_SUFFIX):
                 self._fs.unlink(f"{self._directory}/{entry.name}")
         for snapshot_id in list_snapshots(self._fs, self._directory):
-            content = self._fs.read_file(self._path_of(snapshot_id))
+            content = self._fs.read_file(self._snapshot_path(snapshot_id))
             try:
                 return decode_snapshot(content, snapshot_id, self._cluster_id)
-            except CorruptMetadata as corrupt:
-                logger.warning("snapshot skipped dir=%s reason=%s", self._directory, corrupt)
+            except CorruptMetadata as error:
+                logger.warning("snapshot skipped dir=%s reason=%s", self._directory, error)
         if self._log.log_start_offset > 0:
             raise CorruptMetadata(
-                f"{self._directory} starts at offset {self._log.log_start_offset} and no snapshot covers what is below"
+                f"{self._directory} starts at offset {self._log.log_start_offset} and no snapshot covers the earlier "
+                f"records"
             )
-        return ClusterImage(self._cluster_id), QuorumRecords(0, None)
+        return MetadataImage(self._cluster_id), QuorumRecords(0, None)
 
-    def _batches_from(self, offset: int) -> Iterator[tuple[BatchHeader, list[tuple[int, object]]]]:
+    def _read_batches(self, offset: int) -> Iterator[tuple[BatchHeader, list[tuple[int, object]]]]:
         end = self._log.log_end_offset
         while offset < end:
-            region = self._log.read(offset, max_bytes=READ_BYTES, bound=end, min_one_batch=True).region
+            region = self._log.read(offset, max_bytes=READ_BYTES, max_offset=end, min_one_batch=True).region
             if region is None:
                 raise CorruptMetadata(f"{self._directory} ends at offset {offset}, before its end offset {end}")
             try:
                 data = region.read()
             finally:
                 region.release()
-            for header, messages in iter_cluster_batches(data):
+            for header, messages in iter_metadata_batches(data):
                 yield header, messages
                 offset = header.next_offset
 
@@ -336,27 +403,27 @@ class ClusterLog:
         voters = self._quorum.voters
         if voters is not None and {voter.voter_id for voter in voters.voters} != {self._voter.node_id}:
             ids = sorted(voter.voter_id for voter in voters.voters)
-            raise ForeignQuorum(
+            raise UnsupportedVoterSet(
                 f"{self._directory} belongs to the quorum of nodes {ids}, not to node {self._voter.node_id} alone"
             )
 
-    def _changed_quorum(self) -> Iterator[KRaftVersionRecord | VotersRecord]:
-        """Yield what the quorum must learn at this epoch: its version and voters in a new log, a new address later.
+    def _update_quorum_records(self) -> Iterator[KRaftVersionRecord | VotersRecord]:
+        """Yield a new epoch's control records: version and voters for a new log, or changed voters later.
 
-        A log from a Kafka node with static voters (version 0) stays as it is.
+        A log written by Kafka with static voters (`kraft.version` 0) is left unchanged.
         """
-        ours = voters_record(self._voter)
+        local_voters = voters_record(self._voter)
         if self._log.log_end_offset == 0:
             yield KRaftVersionRecord(k_raft_version=KRAFT_VERSION_LEVEL)
-            yield ours
-            self._quorum = QuorumRecords(KRAFT_VERSION_LEVEL, ours)
-        elif self._quorum.kraft_version > 0 and self._quorum.voters != ours:
-            yield ours
-            self._quorum = self._quorum._replace(voters=ours)
+            yield local_voters
+            self._quorum = QuorumRecords(KRAFT_VERSION_LEVEL, local_voters)
+        elif self._quorum.kraft_version > 0 and self._quorum.voters != local_voters:
+            yield local_voters
+            self._quorum = self._quorum._replace(voters=local_voters)
 
 
 def voters_record(voter: Voter) -> VotersRecord:
-    """Return the quorum of one."""
+    """Return a voter set that contains only `voter`."""
     return VotersRecord(
         voters=[
             VotersVoter(
@@ -372,19 +439,24 @@ def voters_record(voter: Voter) -> VotersRecord:
 
 
 def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_dir: str, voter: Voter) -> None:
-    """Write what `kafka-storage format --standalone` leaves in a fresh metadata directory.
+    """Format a new metadata directory like `kafka-storage format --standalone`. Blocks on disk I/O.
 
-    The bootstrap file in the log dir holds the first feature levels, the snapshot at offset 0 the quorum's voters; a
-    Kafka node needs both before there is a log. Blocking: disk.
+    The bootstrap file holds the initial feature levels, and the snapshot at offset 0 holds the voters. Apache Kafka
+    needs both to start without a log.
     """
     now_ms = clock.now_ms()
     bootstrap = encode_snapshot(
-        iter(bootstrap_records()), level=METADATA_VERSION_LEVEL, epoch=0, last_timestamp_ms=0, now_ms=now_ms
+        iter(bootstrap_records()), metadata_version=METADATA_VERSION_LEVEL, epoch=0, last_timestamp_ms=0, now_ms=now_ms
     )
     fs.make_dirs(partition_dir)
     write_snapshot(fs, log_dir, BOOTSTRAP_FILE, bootstrap)
     quorum = QuorumRecords(KRAFT_VERSION_LEVEL, voters_record(voter))
     empty = encode_snapshot(
-        iter(()), level=METADATA_VERSION_LEVEL, epoch=0, last_timestamp_ms=now_ms, now_ms=now_ms, quorum=quorum
+        iter(()),
+        metadata_version=METADATA_VERSION_LEVEL,
+        epoch=0,
+        last_timestamp_ms=now_ms,
+        now_ms=now_ms,
+        quorum=quorum,
     )
     write_snapshot(fs, partition_dir, SnapshotId(0, 0).file_name, empty)

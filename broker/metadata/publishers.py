@@ -1,42 +1,166 @@
-"""Publishers: who is told about each committed change, in the order in which they subscribed."""
+"""Delivery of committed metadata changes to subscribers, and a subscriber that logs those changes."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from itertools import islice
+from typing import TypeVar
 
-from broker.metadata.image import ClusterImage, Delta, full_delta
+from odradek.broker.metadata.image import (
+    BROKER_RESOURCE,
+    CLIENT_METRICS_RESOURCE,
+    GROUP_RESOURCE,
+    TOPIC_RESOURCE,
+    MetadataDelta,
+    MetadataImage,
+    full_delta,
+)
+from odradek.config.definition import HIDDEN, ConfigKey
+from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS
+from odradek.protocol.uuids import format_uuid
 
-Publisher = Callable[[Delta, ClusterImage], None]
+MetadataPublisher = Callable[[MetadataDelta, MetadataImage], None]
 
-Preparer = Callable[[Delta, ClusterImage], Awaitable[None]]
-"""Does beside the loop what publishing a step would make the loop wait for; the step is not public yet."""
+PrePublishHook = Callable[[MetadataDelta, MetadataImage], Awaitable[None]]
+"""Runs before a delta becomes visible, to move blocking work off the event loop."""
+
+logger = logging.getLogger(__name__)
+
+MAX_LINES_PER_DELTA = 20
 
 
-class Publishers:
-    """An ordered list of subscribers. A publisher is synchronous; one that fails stops the controller."""
+LogLine = tuple[str, tuple[object, ...]]
+"""A log format string and its arguments."""
 
-    __slots__ = ("_preparers", "_publishers")
+RESOURCES: Mapping[int, tuple[str, Mapping[str, ConfigKey]]] = {
+    TOPIC_RESOURCE: ("topic", TOPIC_KEYS),
+    BROKER_RESOURCE: ("broker", BROKER_KEYS),
+    CLIENT_METRICS_RESOURCE: ("client-metrics", CLIENT_METRICS_KEYS),
+    GROUP_RESOURCE: ("group", GROUP_KEYS),
+}
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class MetadataPublishers:
+    """An ordered list of synchronous publishers. An exception in one stops the controller."""
+
+    __slots__ = ("_hooks", "_publishers")
 
     def __init__(self) -> None:
-        self._publishers: list[Publisher] = []
-        self._preparers: list[Preparer] = []
+        self._publishers: list[MetadataPublisher] = []
+        self._hooks: list[PrePublishHook] = []
 
-    def subscribe(self, publisher: Publisher, prepare: Preparer | None = None) -> None:
-        """Add a subscriber behind the present ones."""
+    def subscribe(self, publisher: MetadataPublisher, prepare: PrePublishHook | None = None) -> None:
+        """Append a publisher and its optional pre-publish hook."""
         self._publishers.append(publisher)
         if prepare is not None:
-            self._preparers.append(prepare)
+            self._hooks.append(prepare)
 
-    async def prepare(self, delta: Delta, image: ClusterImage) -> None:
-        """Let everybody who wants get ready for a step that is about to be published."""
-        for prepare in self._preparers:
+    async def prepare(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Run the pre-publish hooks for a delta."""
+        for prepare in self._hooks:
             await prepare(delta, image)
 
-    def publish(self, delta: Delta, image: ClusterImage) -> None:
-        """Tell everybody about one step."""
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Call every publisher in subscription order."""
         for publisher in self._publishers:
             publisher(delta, image)
 
-    def publish_all(self, image: ClusterImage) -> None:
-        """Tell everybody about a whole image, as the step from nothing."""
+    def publish_initial(self, image: MetadataImage) -> None:
+        """Publish a complete image as a delta from the empty image."""
         self.publish(full_delta(image), image)
+
+
+class MetadataChangeLogger:
+    """Logs changes to topics, configs, features, quotas, credentials and ACLs.
+
+    Config values that DescribeConfigs would hide are redacted.
+
+    Args:
+        image: The baseline image, whose contents are not logged.
+    """
+
+    def __init__(self, image: MetadataImage) -> None:
+        self._previous = image
+
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Log up to MAX_LINES_PER_DELTA changes, and the number of omitted ones.
+
+        Args:
+            delta: Changes since the previous image.
+            image: The new committed image.
+        """
+        previous, self._previous = self._previous, image
+        lines = _describe_changes(previous, delta, image)
+        for message, arguments in islice(lines, MAX_LINES_PER_DELTA):
+            logger.info(message, *arguments)
+        if omitted_count := sum(1 for _ in lines):
+            logger.info("further metadata changes omitted count=%d", omitted_count)
+
+
+def _describe_changes(previous: MetadataImage, delta: MetadataDelta, image: MetadataImage) -> Iterator[LogLine]:
+    yield from _describe_topic_changes(previous, delta)
+    for resource in sorted(delta.changed_configs):
+        yield from _describe_config_changes(
+            resource, previous.configs.get(resource, {}), image.configs.get(resource, {})
+        )
+    if previous.features:  # skip the bootstrap levels of a new cluster
+        for name, old, new in _diff(previous.features, image.features):
+            yield "feature changed feature=%s level=%s before=%s", (name, new or 0, old or 0)
+    if image.access is not previous.access:
+        yield from _describe_access_changes(previous, image)
+
+
+def _describe_topic_changes(previous: MetadataImage, delta: MetadataDelta) -> Iterator[LogLine]:
+    for topic in delta.deleted_topics:
+        yield "topic deleted topic=%s id=%s", (topic.name, format_uuid(topic.topic_id))
+    added = {entry.topic.topic_id: entry.topic for entry in delta.created_partitions}
+    for topic_id, topic in added.items():
+        existing = previous.topics_by_id.get(topic_id)
+        text = "topic created" if existing is None else "partitions added"
+        if existing is None or len(existing.partitions) < len(topic.partitions):
+            yield f"{text} topic=%s id=%s partitions=%d", (topic.name, format_uuid(topic_id), len(topic.partitions))
+
+
+def _describe_config_changes(
+    resource: tuple[int, str], old: Mapping[str, str], new: Mapping[str, str]
+) -> Iterator[LogLine]:
+    resource_type, name = resource
+    label, definitions = RESOURCES.get(resource_type, (str(resource_type), {}))
+
+    def format_entry(key: str, value: str | None) -> str:
+        if value is None:
+            return f"{key} (removed)"
+        definition = definitions.get(key)
+        return f"{key}={HIDDEN if definition is None or definition.is_sensitive else value}"
+
+    changed = ", ".join(format_entry(key, value) for key, _, value in _diff(old, new))
+    if changed:
+        yield "configs changed %s=%s %s", (label, name or "(default)", changed)
+
+
+def _describe_access_changes(previous: MetadataImage, image: MetadataImage) -> Iterator[LogLine]:
+    for entity, _, quotas in _diff(previous.access.quotas, image.access.quotas):
+        entity_text = " ".join(f"{entity_type}={'(default)' if name is None else name}" for entity_type, name in entity)
+        quota_text = ", ".join(f"{key}={value:g}" for key, value in sorted((quotas or {}).items()))
+        yield "quotas changed %s %s", (entity_text, quota_text or "(removed)")
+    for (user, mechanism), _, credential in _diff(previous.access.credentials, image.access.credentials):
+        action = "removed" if credential is None else "set"
+        yield f"credential {action} user=%s mechanism=%d", (user, mechanism)
+    for _, old, new in _diff(previous.access.acls, image.access.acls):
+        yield ("acl removed %s", (old,)) if new is None else ("acl added %s", (new,))
+
+
+def _diff(old: Mapping[K, V], new: Mapping[K, V]) -> Iterator[tuple[K, V | None, V | None]]:
+    """Yield (key, old value, new value) for each entry that differs."""
+    if old is new:
+        return
+    for key, value in old.items():
+        if key not in new:
+            yield key, value, None
+    for key, value in new.items():
+        if old.get(key) != value:
+            yield key, old.get(key), value

@@ -1,10 +1,10 @@
-"""Snapshots: image ↔ records, and the `<end offset>-<epoch>.checkpoint` files that hold them.
+"""Encoding, storage and retention of metadata snapshots (`<end offset>-<epoch>.checkpoint`).
 
-A file is a control batch (snapshot header, then the quorum's version and voters), batches of records that rebuild the
-image, and a control batch with the snapshot footer. Offsets inside count from 0; the name says where the log goes on.
-A file without its footer was never finished. Files are written beside their name (`.part`), synced, renamed.
+A file has a control batch (header, KRaft version and voters), the record batches that rebuild the image, and a footer
+control batch. Offsets within it start at 0, and its name gives the log offset at which replay continues. A file without
+a footer is incomplete. Files are written with a `.part` suffix, fsynced and renamed.
 
-Source: RecordsSnapshotWriter, FileRawSnapshotWriter, Snapshots (names); image/*Image.write (order of records).
+Source: RecordsSnapshotWriter, FileRawSnapshotWriter, Snapshots (names); image/*Image.write (record order).
 """
 
 from __future__ import annotations
@@ -14,71 +14,66 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from broker.metadata.access import access_records
-from broker.metadata.apply import MetadataDraft
-from broker.metadata.controller.brokers import broker_record
-from broker.metadata.controller.features import METADATA_VERSION
-from broker.metadata.controller.partitions import partition_record
-from broker.metadata.errors import CorruptMetadata
-from broker.metadata.framing import control_batch, data_batch, iter_cluster_batches
-from broker.metadata.image import ClusterImage
-from protocol.stored.cluster import (
-    ConfigRecord,
-    FeatureLevelRecord,
-    ProducerIdsRecord,
-    TopicRecord,
-)
-from protocol.stored.raft import KRaftVersionRecord, SnapshotFooterRecord, SnapshotHeaderRecord, VotersRecord
-from storage.env.fs import FileSystem
+from odradek.broker.metadata.access import access_records
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller.brokers import broker_record
+from odradek.broker.metadata.controller.features import METADATA_VERSION
+from odradek.broker.metadata.controller.partitions import partition_record
+from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
+from odradek.protocol.stored.cluster import ConfigRecord, FeatureLevelRecord, ProducerIdsRecord, TopicRecord
+from odradek.protocol.stored.raft import KRaftVersionRecord, SnapshotFooterRecord, SnapshotHeaderRecord, VotersRecord
+from odradek.storage.env.fs import FileSystem
 
-SUFFIX = ".checkpoint"
+SNAPSHOT_SUFFIX = ".checkpoint"
 PART_SUFFIX = ".part"
 BOOTSTRAP_FILE = "bootstrap.checkpoint"
 
 RECORDS_PER_BATCH = 1_000
 """Keeps a batch far below the 8 MiB that readers accept."""
 
-_NAME = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
+_FILE_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 
 
 class SnapshotId(NamedTuple):
-    """What a snapshot covers: everything below `end_offset`, whose last record was written in `epoch`."""
+    """A snapshot's exclusive end offset and the epoch of its last record."""
 
     end_offset: int
     epoch: int
 
     @property
     def file_name(self) -> str:
-        """Return the name of the file."""
-        return f"{self.end_offset:020d}-{self.epoch:010d}{SUFFIX}"
+        """The snapshot's file name."""
+        return f"{self.end_offset:020d}-{self.epoch:010d}{SNAPSHOT_SUFFIX}"
 
 
 class QuorumRecords(NamedTuple):
-    """The quorum's own state that every snapshot repeats."""
+    """The KRaft version and voter set, which every snapshot includes."""
 
     kraft_version: int
     voters: VotersRecord | None
 
 
 def parse_snapshot_name(name: str) -> SnapshotId | None:
-    """Return what a finished snapshot covers, or None for any other file."""
-    match = _NAME.fullmatch(name)
+    """Parse a snapshot file name, or return None for any other name."""
+    match = _FILE_NAME_PATTERN.fullmatch(name)
     return None if match is None else SnapshotId(int(match[1]), int(match[2]))
 
 
-def image_records(image: ClusterImage) -> Iterator[object]:
-    """Yield records that rebuild `image`: `metadata.version` first, since it tells how to read the rest."""
+def image_records(image: MetadataImage) -> Iterator[object]:
+    """Yield the records that rebuild `image`, starting with `metadata.version`, which readers need first."""
     if METADATA_VERSION in image.features:
         yield FeatureLevelRecord(name=METADATA_VERSION, feature_level=image.features[METADATA_VERSION])
-    for name, level in sorted(image.features.items()):
+    for name, metadata_version in sorted(image.features.items()):
         if name != METADATA_VERSION:
-            yield FeatureLevelRecord(name=name, feature_level=level)
+            yield FeatureLevelRecord(name=name, feature_level=metadata_version)
     for broker in image.brokers.values():
         yield broker_record(broker)
     for topic in image.topics_by_id.values():
         yield TopicRecord(name=topic.name, topic_id=topic.topic_id)
-        for number, partition in enumerate(topic.partitions):
-            yield partition_record(topic.topic_id, number, partition)
+        for partition_id, partition in enumerate(topic.partitions):
+            yield partition_record(topic.topic_id, partition_id, partition)
     for (resource_type, resource_name), values in image.configs.items():
         for key, value in sorted(values.items()):
             yield ConfigRecord(resource_type=resource_type, resource_name=resource_name, name=key, value=value)
@@ -91,13 +86,13 @@ def image_records(image: ClusterImage) -> Iterator[object]:
 def encode_snapshot(
     records: Iterator[object],
     *,
-    level: int,
+    metadata_version: int,
     epoch: int,
     last_timestamp_ms: int,
     now_ms: int,
     quorum: QuorumRecords | None = None,
 ) -> bytes:
-    """Return the content of a snapshot file. Blocking: cpu, for large images."""
+    """Encode the contents of a snapshot file. CPU-intensive for large images."""
     header: list[SnapshotHeaderRecord | KRaftVersionRecord | VotersRecord] = [
         SnapshotHeaderRecord(last_contained_log_timestamp=last_timestamp_ms)
     ]
@@ -105,22 +100,26 @@ def encode_snapshot(
         header.append(KRaftVersionRecord(k_raft_version=quorum.kraft_version))
         if quorum.voters is not None:
             header.append(quorum.voters)
-    batches = [control_batch(header, base_offset=0, epoch=epoch, timestamp_ms=now_ms)]
+    batches = [build_control_batch(header, base_offset=0, epoch=epoch, timestamp_ms=now_ms)]
     offset = len(header)
     while chunk := list(islice(records, RECORDS_PER_BATCH)):
-        batches.append(data_batch(chunk, level=level, base_offset=offset, epoch=epoch, timestamp_ms=now_ms))
+        batches.append(
+            build_data_batch(
+                chunk, metadata_version=metadata_version, base_offset=offset, epoch=epoch, timestamp_ms=now_ms
+            )
+        )
         offset += len(chunk)
-    batches.append(control_batch([SnapshotFooterRecord()], base_offset=offset, epoch=epoch, timestamp_ms=now_ms))
+    batches.append(build_control_batch([SnapshotFooterRecord()], base_offset=offset, epoch=epoch, timestamp_ms=now_ms))
     return b"".join(batches)
 
 
-def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tuple[ClusterImage, QuorumRecords]:
-    """Return the image and quorum state of a snapshot file. Raises CorruptMetadata when it is not whole."""
-    draft = MetadataDraft(ClusterImage(cluster_id))
+def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tuple[MetadataImage, QuorumRecords]:
+    """Decode a snapshot into its image and quorum records, or raise CorruptMetadata."""
+    builder = MetadataImageBuilder(MetadataImage(cluster_id))
     timestamp_ms = -1
     quorum = QuorumRecords(0, None)
-    finished = False
-    for _, messages in iter_cluster_batches(data):
+    has_footer = False
+    for _, messages in iter_metadata_batches(data):
         for offset, message in messages:
             match message:
                 case SnapshotHeaderRecord():
@@ -130,17 +129,17 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
                 case VotersRecord():
                     quorum = quorum._replace(voters=message)
                 case SnapshotFooterRecord():
-                    finished = True
+                    has_footer = True
                 case _:
-                    draft.replay(message, offset)
-    if not finished:
+                    builder.replay(message, offset)
+    if not has_footer:
         raise CorruptMetadata(f"snapshot {snapshot_id.file_name} has no footer")
-    image, _ = draft.finish(end_offset=snapshot_id.end_offset, epoch=snapshot_id.epoch, timestamp_ms=timestamp_ms)
+    image, _ = builder.build(end_offset=snapshot_id.end_offset, epoch=snapshot_id.epoch, timestamp_ms=timestamp_ms)
     return image, quorum
 
 
 def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: bytes) -> None:
-    """Make a snapshot file appear whole or not at all. Blocking: disk."""
+    """Write a snapshot file atomically. Blocks on disk I/O."""
     path = f"{directory}/{file_name}"
     fs.write_file(path + PART_SUFFIX, content)
     fs.rename(path + PART_SUFFIX, path)
@@ -148,14 +147,61 @@ def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: byte
 
 
 def last_contained_timestamp(data: bytes) -> int:
-    """Return the timestamp of the last record that a snapshot covers; the beginning of its file is enough."""
-    header = next((message for _, messages in iter_cluster_batches(data) for _, message in messages), None)
+    """Return the timestamp of the last record that a snapshot covers. Needs only the first batch."""
+    header = next((message for _, messages in iter_metadata_batches(data) for _, message in messages), None)
     if not isinstance(header, SnapshotHeaderRecord):
         raise CorruptMetadata("a snapshot does not begin with its header")
     return header.last_contained_log_timestamp
 
 
 def list_snapshots(fs: FileSystem, directory: str) -> Sequence[SnapshotId]:
-    """Return the finished snapshots in a directory, newest first."""
-    found = (parse_snapshot_name(entry.name) for entry in fs.list_dir(directory))
-    return sorted((snapshot for snapshot in found if snapshot is not None), reverse=True)
+    """Return the complete snapshots in a directory, newest first."""
+    snapshot_ids = (parse_snapshot_name(entry.name) for entry in fs.list_dir(directory))
+    return sorted((snapshot for snapshot in snapshot_ids if snapshot is not None), reverse=True)
+
+
+class SnapshotFile(NamedTuple):
+    """A complete snapshot on disk."""
+
+    id: SnapshotId
+    size_bytes: int
+    last_timestamp_ms: int
+    """Timestamp of the last log record that the snapshot covers."""
+
+
+class MetadataRetention(NamedTuple):
+    """The `metadata.max.retention.*` limits. A negative value means unlimited."""
+
+    max_bytes: int
+    max_ms: int
+
+
+UNLIMITED_RETENTION = MetadataRetention(max_bytes=-1, max_ms=-1)
+
+
+def snapshot_deletion_reason(
+    snapshots: Sequence[SnapshotFile], retention: MetadataRetention, *, log_size_bytes: int, now_ms: int
+) -> str | None:
+    """Decide whether to delete the oldest snapshot. The latest snapshot is never deleted.
+
+    After a deletion the log starts at the next snapshot's end offset, so the image can always be rebuilt from the
+    oldest remaining snapshot. Source: KafkaMetadataLog.cleanSnapshots.
+
+    Args:
+        snapshots: Existing snapshots, oldest first.
+        retention: Limits on the combined size of log and snapshots, and on the age of a snapshot's last record.
+        log_size_bytes: Total size of the log segments.
+        now_ms: Current time in epoch milliseconds.
+
+    Returns:
+        A description of the breached limit, or None to keep the snapshot.
+    """
+    if len(snapshots) < 2:
+        return None
+    size_bytes = log_size_bytes + sum(snapshot.size_bytes for snapshot in snapshots)
+    if 0 <= retention.max_bytes < size_bytes:
+        return f"size {size_bytes} exceeds metadata.max.retention.bytes={retention.max_bytes}"
+    age_ms = now_ms - snapshots[0].last_timestamp_ms
+    if 0 <= retention.max_ms < age_ms:
+        return f"age {age_ms} exceeds metadata.max.retention.ms={retention.max_ms}"
+    return None

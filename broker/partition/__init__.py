@@ -1,1 +1,1 @@
-"""Partitions hosted here: leadership, append, read and parked requests."""
+"""Hosted partitions: leadership, appends, reads and delayed operations."""

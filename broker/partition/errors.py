@@ -1,12 +1,12 @@
-"""Failures of the partition room: each says which partition and what this broker knows of it."""
+"""Errors raised by partition operations."""
 
 from __future__ import annotations
 
-from broker.runtime.failures import Consequence
+from odradek.broker.runtime.errors import SecondaryError
 
 
 class PartitionError(Exception):
-    """Parent of what can be wrong with a partition as a place to read from or write to."""
+    """Base class for partition errors."""
 
 
 class UnknownPartition(PartitionError):
@@ -22,7 +22,12 @@ class InconsistentTopicIdRequested(PartitionError):
 
 
 class NotLeader(PartitionError):
-    """The partition exists, but this broker does not lead it."""
+    """The partition exists, but this broker is not its leader.
+
+    Args:
+        leader_id: The current leader, or -1 if there is none.
+        leader_epoch: The current leader epoch.
+    """
 
     def __init__(self, leader_id: int, leader_epoch: int) -> None:
         super().__init__(f"led by broker {leader_id} in epoch {leader_epoch}")
@@ -31,48 +36,48 @@ class NotLeader(PartitionError):
 
 
 class FencedLeaderEpoch(PartitionError):
-    """The request carries an older leader epoch than ours."""
+    """The request's leader epoch is older than the current one."""
 
 
 class UnknownLeaderEpoch(PartitionError):
-    """The request carries a newer leader epoch than ours."""
+    """The request's leader epoch is newer than the current one."""
 
 
 class NotEnoughReplicas(PartitionError):
-    """acks=all, and fewer replicas are in sync than min.insync.replicas asks for."""
+    """The ISR is smaller than min.insync.replicas for an acks=all append."""
 
 
-class PartitionOffline(PartitionError, Consequence):
+class PartitionOffline(PartitionError, SecondaryError):
     """The log directory of the partition has failed."""
 
 
-class RecordsMustStay(PartitionError):
-    """The topic's cleanup policy does not let records be deleted."""
+class DeleteRecordsPolicyViolation(PartitionError):
+    """The topic's cleanup.policy does not allow DeleteRecords."""
 
 
-class SearchTakesTooLong(PartitionError):
-    """The time of the request is up, and what is due is not known; the search goes on."""
+class DeliverySearchTimeout(PartitionError):
+    """The request timed out waiting for the delivery watermark. The search continues in the background."""
 
 
-class MoveRefused(PartitionError):
-    """Parent of what is wrong with a move to another log directory."""
+class LogDirMoveError(PartitionError):
+    """Base class for rejected log directory moves."""
 
 
-class FutureNameTooLong(MoveRefused):
-    """The folder of the copy would have a longer name than file systems take."""
+class FutureLogNameTooLong(LogDirMoveError):
+    """The future log's directory name would exceed the file system limit."""
 
 
-class LogDirNotFound(MoveRefused):
-    """The path is none of log.dirs."""
+class LogDirNotFound(LogDirMoveError):
+    """The path is not in log.dirs."""
 
 
-class LogDirOffline(MoveRefused):
-    """The directory has failed; or another one has, which may have a copy of the partition already."""
+class LogDirOffline(LogDirMoveError):
+    """The target directory is offline, or another offline directory may already hold a future log."""
 
 
-class LogDirCordoned(MoveRefused):
-    """The directory takes no new logs."""
+class LogDirCordoned(LogDirMoveError):
+    """The directory is cordoned and accepts no new logs."""
 
 
-class NoReplicaHere(MoveRefused):
-    """This broker has no replica of the partition; the directory is remembered for when it gets one."""
+class ReplicaNotAvailable(LogDirMoveError):
+    """This broker has no replica of the partition. The directory is saved as its preferred location."""

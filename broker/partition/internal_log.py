@@ -1,4 +1,4 @@
-"""The partitions of one internal topic, as coordinators write and replay them."""
+"""Read and write access to an internal topic for coordinators."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
-from broker.partition.manager import PartitionManager
-from broker.partition.markers import append_marker
-from broker.partition.partition import Marker
-from config.views import LogConfig
-from protocol.records.batch import iter_batches, parse_header
-from storage.errors import StorageFailure
-from storage.log.partition_log import PartitionLog
-from storage.log.validator import ValidatedBatch
-from storage.producers.verification import Verification
-from storage.types import AppendOrigin, TopicPartition
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.partition.transactions import append_marker
+from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import iter_batches, parse_header
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.validator import ValidatedBatch
+from odradek.storage.producers.verification import VerificationGuard
+from odradek.storage.types import AppendOrigin, TopicPartition
 
-SCAN_BYTES = 4 * 1024 * 1024
-"""How much is read at a time while a coordinator loads."""
+LOAD_BUFFER_BYTES = 4 * 1024 * 1024
+"""Size of each read while a coordinator loads its state."""
 
 
-def _validated(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
-    """Give what a validation would find of a batch that was built here just now; None where it has to look."""
+def _try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
+    """Return the validation result for a broker-built batch, or None if it needs full validation."""
     if (
         len(batch) > config.max_message_bytes
         or config.compression_type != "producer"
@@ -32,54 +32,84 @@ def _validated(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
     return ValidatedBatch(parse_header(batch), None)
 
 
-RunBeside = Callable[[str, Callable[[], bytes]], Awaitable[bytes]]
-"""Runs a read in a thread of the log directory that is named first."""
+RunInExecutor = Callable[[str, Callable[[], bytes]], Awaitable[bytes]]
+"""Runs a read in the executor of the given log directory."""
 
 
-class InternalLog:
-    """A coordinator's door into its topic."""
+class InternalTopicLog:
+    """Appends to and replays the partitions of a coordinator's state topic.
 
-    def __init__(self, topic: str, partitions: PartitionManager, run_beside: RunBeside) -> None:
+    Args:
+        topic: Name of the internal topic.
+        partitions: The hosted partitions.
+        run_in_executor: Runs blocking reads.
+    """
+
+    def __init__(self, topic: str, partitions: PartitionManager, run_in_executor: RunInExecutor) -> None:
         self._topic = topic
         self._partitions = partitions
-        self._run_beside = run_beside
+        self._run_in_executor = run_in_executor
 
-    async def append(self, partition: int, batch: bytearray, verification: Verification | None = None) -> int:
-        """Append one batch and give the offset after it; the high watermark has passed it.
+    async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
+        """Append a batch and wait until the high watermark has passed it.
 
-        A flush that is due is waited for, and a log that is being replaced. Write-backs are not: a coordinator writes
-        little, and groups wait behind it. With a verification the batch may begin a transaction.
+        Waits for a required flush or a log replacement. Writeback backpressure is bypassed, because coordinator writes
+        are small and groups block on them.
 
-        Raises: broker.partition.errors, storage.errors.
+        Args:
+            partition: Partition index.
+            batch: One encoded record batch.
+            verification: Allows the batch to begin a transaction, if given.
+
+        Returns:
+            The offset after the batch.
+
+        Raises:
+            PartitionError: The partition is unknown, offline or not led by this broker.
+            StorageError: The batch was rejected or the write failed.
         """
-        found = self._partitions.get(self._topic, partition)
-        while found.is_on_hold:
-            await found.room()
-            found = self._partitions.get(self._topic, partition)
-        validated = _validated(batch, found.log.config)
+        hosted = self._partitions.get(self._topic, partition)
+        while hosted.is_replacing_log:
+            await hosted.wait_for_append_capacity()
+            hosted = self._partitions.get(self._topic, partition)
+        validated = _try_skip_validation(batch, hosted.log.config)
         if verification is None:
-            result = found.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+            result = hosted.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         else:
-            with found.log.transactions.in_hand(verification):
-                result = found.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+            with hosted.log.transactions.use_guard(verification):
+                result = hosted.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         end_offset = result.last_offset + 1
-        if found.is_held(end_offset):
-            await found.durable(end_offset)
+        if hosted.is_awaiting_disk(end_offset):
+            await hosted.wait_until_durable(end_offset)
         return end_offset
 
-    async def append_marker(self, partition: int, marker: Marker) -> int:
-        """Append a marker, likewise. Raises: broker.partition.errors, storage.errors."""
+    async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
+        """Append a transaction marker. Waits and raises like `append`.
+
+        Args:
+            partition: Partition index.
+            marker: The commit or abort marker.
+
+        Returns:
+            The offset after the marker.
+        """
         return await append_marker(self._partitions, TopicPartition(self._topic, partition), marker)
 
     async def scan(self, partition: int) -> AsyncIterator[memoryview]:
-        """Give the stored batches one at a time, from the log start to the high watermark.
+        """Read a partition in an executor, since the page cache is cold after startup.
 
-        What is read lies in no cache after a start, so a thread reads it.
-        Raises: StorageFailure, after the directory was given up.
+        Args:
+            partition: Partition index.
+
+        Yields:
+            Each batch from the log start offset to the high watermark.
+
+        Raises:
+            StorageFailure: A read failed and the log directory was taken offline.
         """
         hosted = self._partitions.get(self._topic, partition)
         offset = hosted.log.log_start_offset
-        while offset < (log := hosted.log).high_watermark:  # which another one may have replaced meanwhile
+        while offset < (log := hosted.log).high_watermark:  # the log may be replaced between reads
             data = await self._read(log, offset)
             if not data:
                 return
@@ -90,23 +120,23 @@ class InternalLog:
 
     async def _read(self, log: PartitionLog, offset: int) -> memoryview:
         try:
-            found = log.read(offset, max_bytes=SCAN_BYTES, bound=log.high_watermark, min_one_batch=True)
-            if found.region is None:
+            result = log.read(offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True)
+            if result.region is None:
                 return memoryview(b"")
             try:
-                read = partial(found.region.read, log.config.read_buffer_cap_bytes)
-                return memoryview(await self._run_beside(os.path.dirname(log.path), read))
+                read = partial(result.region.read, log.config.read_buffer_cap_bytes)
+                return memoryview(await self._run_in_executor(os.path.dirname(log.path), read))
             finally:
-                found.region.release()
+                result.region.release()
         except OSError as error:
             failure = StorageFailure(f"cannot read {log.path}: {error}", log.path)
-            self._partitions.fail_dir_of(failure)
+            self._partitions.handle_storage_failure(failure)
             raise failure from error
         except StorageFailure as failure:
-            self._partitions.fail_dir_of(failure)
+            self._partitions.handle_storage_failure(failure)
             raise
 
     def leader_epoch(self, partition: int) -> int:
-        """Give the epoch of our leadership, -1 for a partition that is not hosted here."""
-        found = self._partitions.find((self._topic, partition))
-        return found.leader_epoch if found is not None else -1
+        """Return the leader epoch of a partition, or -1 if this broker does not host it."""
+        hosted = self._partitions.find((self._topic, partition))
+        return hosted.leader_epoch if hosted is not None else -1

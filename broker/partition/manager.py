@@ -1,4 +1,4 @@
-"""The partitions hosted here: follows the metadata, creates and deletes logs, finds a partition for a request."""
+"""The registry of hosted partitions, which creates and deletes logs as the metadata changes."""
 
 from __future__ import annotations
 
@@ -7,67 +7,77 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from broker.metadata.image import (
+from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     NO_LEADER,
     TOPIC_RESOURCE,
-    ClusterImage,
-    Delta,
+    MetadataDelta,
+    MetadataImage,
     PartitionDelta,
     PartitionImage,
     TopicImage,
 )
-from broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
-from broker.partition.partition import Partition
-from broker.partition.traffic import Traffic
-from broker.partition.work import Deliveries, DiskWork
-from config.views import LogConfig
-from protocol.uuids import ZERO_UUID
-from storage.dirs.log_dir import LogDir
-from storage.dirs.manager import LogManager
-from storage.errors import InconsistentTopicId, StorageError, StorageFailure
-from storage.types import TopicPartition
+from odradek.broker.partition.durability import DeliveryService, PartitionIo
+from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
+from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.topic_stats import BrokerTopicStats
+from odradek.config.views import LogConfig
+from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.errors import InconsistentTopicId, StorageError, StorageFailure
+from odradek.storage.types import TopicPartition
 
 logger: Final = logging.getLogger(__name__)
 
-FEW_LOGS: Final = 4
-"""So many logs are created on the loop, half a millisecond each; more would keep other clients waiting."""
+MAX_INLINE_LOG_CREATIONS: Final = 4
+"""Maximum number of logs to create on the event loop, at about 0.5 ms each."""
 
-ConfigFor = Callable[[str, ClusterImage], LogConfig]
-OnDirLost = Callable[[LogDir, StorageFailure], None]
-"""Told once of each directory that has failed, after its partitions went offline."""
+LogConfigProvider = Callable[[str, MetadataImage], LogConfig]
+DirFailureCallback = Callable[[LogDir, StorageFailure], None]
+"""Called once per failed directory, after its partitions have gone offline."""
 
 
 class PartitionManager:
-    """Hosts partitions; a publisher of the metadata tells it what there is."""
+    """Hosts this broker's partitions and keeps them in sync with the metadata image.
+
+    Args:
+        logs: The local logs and log directories.
+        node_id: This broker's id.
+        get_log_config: Returns a topic's log config in a given image.
+        now_ms: Returns the time in epoch milliseconds.
+        on_dir_failure: Called once per failed log directory.
+        background_io: Performs flushes, direct writes and writeback.
+        delivery_scheduler: Releases scheduled records when they are due.
+    """
 
     def __init__(
         self,
         logs: LogManager,
         node_id: int,
-        config_for: ConfigFor,
+        get_log_config: LogConfigProvider,
         now_ms: Callable[[], int],
-        on_dir_lost: OnDirLost,
-        disk_work: DiskWork,
-        deliveries: Deliveries,
+        on_dir_failure: DirFailureCallback,
+        background_io: PartitionIo,
+        delivery_scheduler: DeliveryService,
     ) -> None:
         self._logs = logs
-        self._disk_work = disk_work
-        self._deliveries = deliveries
+        self._background_io = background_io
+        self._delivery_scheduler = delivery_scheduler
         self._now_ms = now_ms
         self._node_id = node_id
-        self._config_for = config_for
-        self._on_dir_lost = on_dir_lost
-        self._lost_dirs: set[str] = set()  # the paths that on_dir_lost was told of
+        self._get_log_config = get_log_config
+        self._on_dir_failure = on_dir_failure
+        self._reported_dirs: set[str] = set()  # paths already passed to on_dir_failure
         self._hosted: dict[tuple[str, int], Partition] = {}
         self._offline: set[tuple[str, int]] = set()
-        # Replicas whose directory was away when we started, by the epoch in which nobody leads them.
+        # Leader epoch of each replica whose directory was already offline at startup.
         self._leaderless: dict[tuple[str, int], int] = {}
-        # Where the logs were that have gone with their directory while we served them.
-        self._lost: dict[TopicPartition, LogDir] = {}
-        self.traffic = Traffic()
-        self._has_image = False  # set with the first image, which tells which of the loaded logs are still wanted
-        self.find = self._hosted.get  # (topic, partition) → Partition or None; the hot path's door
+        # Directory of each log that went offline while the broker was running.
+        self._failed_dir_by_partition: dict[TopicPartition, LogDir] = {}
+        self.topic_stats = BrokerTopicStats()
+        self._has_image = False  # the first image determines which loaded logs are strays
+        self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
 
     def __iter__(self) -> Iterator[Partition]:
         return iter(self._hosted.values())
@@ -77,181 +87,232 @@ class PartitionManager:
 
     @property
     def offline_count(self) -> int:
-        """Partitions whose directory has failed."""
+        """The number of partitions whose log directory is offline."""
         return len(self._offline) + len(self._leaderless)
 
-    def say_away(self) -> None:
-        """Log how many partitions have no leader after a start because their logs are not here."""
+    def log_offline_partitions(self) -> None:
+        """Log the number of partitions that are leaderless after startup because their logs are missing."""
         if self._leaderless:
             logger.error(
-                "logs of partitions are not here partitions=%d first=%s-%d",
+                "partition logs are missing partitions=%d first=%s-%d",
                 len(self._leaderless),
                 *min(self._leaderless),
             )
 
     def get(self, topic: str, partition: int) -> Partition:
-        """Find a partition. Raises: UnknownPartition, PartitionOffline, NotLeader for one that is led by nobody."""
-        found = self._hosted.get((topic, partition))
-        if found is not None:
-            return found
+        """Look up a hosted partition.
+
+        Args:
+            topic: Topic name.
+            partition: Partition index.
+
+        Returns:
+            The partition, which this broker does not necessarily lead.
+
+        Raises:
+            UnknownPartition: This broker has no such replica.
+            PartitionOffline: Its log directory has failed.
+            NotLeader: It has no leader because its log was missing at startup.
+        """
+        hosted = self._hosted.get((topic, partition))
+        if hosted is not None:
+            return hosted
         if (topic, partition) in self._offline:
             raise PartitionOffline(f"The log directory of partition {topic}-{partition} has failed.")
         if (topic, partition) in self._leaderless:
             raise NotLeader(NO_LEADER, self._leaderless[topic, partition])
         raise UnknownPartition(f"This broker has no partition {topic}-{partition}.")
 
-    def whereabouts(self, image: ClusterImage) -> dict[TopicPartition, bytes]:
-        """Return the id of the directory that has the current log of each partition, or had it until it failed."""
-        where = {}
+    def directory_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
+        """Report the actual location of each partition's current log.
+
+        Args:
+            image: Used to skip logs of deleted or recreated topics.
+
+        Returns:
+            Directory id by partition, including directories that have failed since startup.
+        """
+        assignments = {}
         for tp, log in self._logs.logs.items():
-            topic, log_dir = image.topics_by_name.get(tp.topic), self._logs.dir_of(tp)
+            topic, log_dir = image.topics_by_name.get(tp.topic), self._logs.dir_for_partition(tp)
             if topic is not None and log_dir is not None and log.topic_id in (None, topic.topic_id):
-                where[tp] = log_dir.directory_id
-        where.update((tp, log_dir.directory_id) for tp, log_dir in self._lost.items())
-        return where
+                assignments[tp] = log_dir.directory_id
+        assignments.update((tp, log_dir.directory_id) for tp, log_dir in self._failed_dir_by_partition.items())
+        return assignments
 
-    def fail_dir_of(self, failure: StorageFailure) -> None:
-        """Take the directory a failure happened in offline, and its partitions with it."""
-        log_dir = self._logs.dir_at(failure.path)
+    def handle_storage_failure(self, failure: StorageFailure) -> None:
+        """Take the log directory in which an I/O error occurred offline, along with its partitions.
+
+        Args:
+            failure: The error. Ignored if its path is outside `log.dirs`.
+        """
+        log_dir = self._logs.dir_for_path(failure.path)
         if log_dir is not None:
-            self.fail_dir(log_dir, failure)
+            self.handle_log_dir_failure(log_dir, failure)
 
-    def fail_dir(self, log_dir: LogDir, failure: StorageFailure) -> None:
-        """Take a directory of `log.dirs` offline, and its partitions with it."""
+    def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
+        """Take a log directory and its partitions offline.
+
+        Args:
+            log_dir: One of `log.dirs`. It may already be offline.
+            failure: The cause.
+        """
         if log_dir.is_online:
             self._logs.fail_dir(log_dir, failure)
-        self._follow_lost_dirs()
+        self._process_failed_dirs()
 
-    def _follow_lost_dirs(self) -> None:
-        """Take note of directories that have failed, also where storage has noticed first."""
+    def _process_failed_dirs(self) -> None:
+        """Handle newly failed directories, including those that the storage layer detected itself."""
         failed = [log_dir for log_dir in self._logs.dirs if not log_dir.is_online]
         if failed:
-            self._drop_lost()
+            self._remove_offline_partitions()
         for log_dir in failed:
-            if log_dir.failure is not None and log_dir.path not in self._lost_dirs:
-                self._lost_dirs.add(log_dir.path)
-                self._on_dir_lost(log_dir, log_dir.failure)
+            if log_dir.failure is not None and log_dir.path not in self._reported_dirs:
+                self._reported_dirs.add(log_dir.path)
+                self._on_dir_failure(log_dir, log_dir.failure)
 
-    def _drop_lost(self) -> None:
-        """Stop hosting partitions whose log went with its directory."""
+    def _remove_offline_partitions(self) -> None:
+        """Stop hosting partitions whose log directory has failed."""
         for partition in tuple(self._hosted.values()):
             tp = partition.tp
             if tp not in self._logs.logs:
-                log_dir = self._logs.dir_at(partition.log.path)
-                if log_dir is not None and not partition.is_on_hold:  # else a whole copy is where the metadata say
-                    self._lost[tp] = log_dir
+                log_dir = self._logs.dir_for_path(partition.log.path)
+                # during a replacement, the directory in the metadata has a complete copy
+                if log_dir is not None and not partition.is_replacing_log:
+                    self._failed_dir_by_partition[tp] = log_dir
                 self._offline.add(tp)
                 del self._hosted[tp]
-                partition.leave(PartitionOffline(f"The log directory of partition {tp} has failed."))
+                partition.stop(PartitionOffline(f"The log directory of partition {tp} has failed."))
 
-    def missing_logs(self, delta: Delta, image: ClusterImage) -> Callable[[], list[StorageFailure]] | None:
-        """Give a call that creates the logs a step needs, for a thread, or None when they are few.
+    def plan_log_creation(
+        self, delta: MetadataDelta, image: MetadataImage
+    ) -> Callable[[], list[StorageFailure]] | None:
+        """Plan the creation of new logs in an executor, before a delta is published.
 
-        It returns the failures of directories on the way, for `fail_dir_of`. Publishing then finds the logs; what could
-        not be created is left to it, which tries again and says why.
+        `publish` retries any log that could not be created and reports the error.
+
+        Args:
+            delta: The changes that are about to be published.
+            image: The resulting image.
+
+        Returns:
+            A blocking callable that creates the logs and returns failures for `handle_storage_failure`, or None if
+            there are few enough logs to create on the event loop.
         """
         missing = [
-            placed
-            for placed in delta.created_partitions
-            if self._node_id in placed.image.replicas and placed.topic_partition not in self._logs.logs
+            entry
+            for entry in delta.created_partitions
+            if self._node_id in entry.image.replicas and entry.topic_partition not in self._logs.logs
         ]
-        if len(missing) <= FEW_LOGS:
+        if len(missing) <= MAX_INLINE_LOG_CREATIONS:
             return None
-        configs = {placed.topic.name: self._config_for(placed.topic.name, image) for placed in missing}
+        configs = {entry.topic.name: self._get_log_config(entry.topic.name, image) for entry in missing}
 
         def create() -> list[StorageFailure]:
             failures: list[StorageFailure] = []
-            for placed in missing:
+            for entry in missing:
                 with suppress(StorageError):
                     self._logs.create(
-                        placed.topic_partition,
-                        placed.topic.topic_id,
-                        configs[placed.topic.name],
-                        directory_id=self._directory_id(placed.image),
+                        entry.topic_partition,
+                        entry.topic.topic_id,
+                        configs[entry.topic.name],
+                        directory_id=self._directory_id(entry.image),
                         on_failure=lambda log_dir, failure: failures.append(failure),
                     )
             return failures
 
         return create
 
-    def _directory_id(self, placed: PartitionImage) -> bytes:
-        """Return the directory that the metadata names for this broker's replica."""
-        return placed.directories[placed.replicas.index(self._node_id)]
+    def _directory_id(self, state: PartitionImage) -> bytes:
+        """Return the directory id that the metadata assigns to this broker's replica."""
+        return state.directories[state.replicas.index(self._node_id)]
 
-    def landed(self, delta: Delta) -> dict[TopicPartition, bytes]:
-        """Return the directory id of each new log whose place the metadata could not know: with several directories."""
-        landed = {}
-        for placed in delta.created_partitions:
-            log_dir = self._logs.dir_of(placed.topic_partition)
-            if log_dir is not None and ZERO_UUID in placed.image.directories:
-                landed[placed.topic_partition] = log_dir.directory_id
-        return landed
+    def new_directory_assignments(self, delta: MetadataDelta) -> dict[TopicPartition, bytes]:
+        """Report the directories chosen for new logs on a broker with several log directories.
 
-    def publish(self, delta: Delta, image: ClusterImage) -> None:
-        """Bring the hosted partitions in line with a new image. Raises: nothing that a disk could cause."""
+        Args:
+            delta: A delta that has already been published.
+
+        Returns:
+            The directory id of each created partition that is still unassigned in the metadata.
+        """
+        assignments = {}
+        for entry in delta.created_partitions:
+            log_dir = self._logs.dir_for_partition(entry.topic_partition)
+            if log_dir is not None and ZERO_UUID in entry.image.directories:
+                assignments[entry.topic_partition] = log_dir.directory_id
+        return assignments
+
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Create, update and delete partitions to match an image. Disk errors are handled, not raised.
+
+        Args:
+            delta: Changes since the previous image.
+            image: The new committed image.
+        """
         is_first = not self._has_image
         if is_first:
             self._has_image = True
-            self._set_strays_aside(image)
+            self._mark_stray_logs(image)
         for topic in delta.deleted_topics:
-            self._delete(topic, image)
+            self._delete_topic(topic, image)
         configs: dict[str, LogConfig] = {}
-        for placed in delta.created_partitions:
-            self._host(placed, image, configs, is_new=not is_first)
-        for placed in delta.changed_partitions:
-            self._host(placed, image, configs, is_new=False)
-        for topic in self._reconfigured(delta, image):
+        for entry in delta.created_partitions:
+            self._create_or_update_partition(entry, image, configs, is_new=not is_first)
+        for entry in delta.changed_partitions:
+            self._create_or_update_partition(entry, image, configs, is_new=False)
+        for topic in self._topics_to_reconfigure(delta, image):
             self._reconfigure(topic, image)
-        self._follow_lost_dirs()
+        self._process_failed_dirs()
 
-    def _reconfigured(self, delta: Delta, image: ClusterImage) -> Iterable[TopicImage]:
-        """Name the topics whose settings may have changed: all of them when what they inherit has."""
+    def _topics_to_reconfigure(self, delta: MetadataDelta, image: MetadataImage) -> Iterable[TopicImage]:
+        """Return the topics whose config may have changed, which is all of them after a broker config change."""
         if not {(BROKER_RESOURCE, ""), (BROKER_RESOURCE, str(self._node_id))}.isdisjoint(delta.changed_configs):
             return image.topics_by_name.values()
         return [
             image.topics_by_name[name]
-            for kind, name in delta.changed_configs
-            if kind == TOPIC_RESOURCE and name in image.topics_by_name
+            for resource_type, name in delta.changed_configs
+            if resource_type == TOPIC_RESOURCE and name in image.topics_by_name
         ]
 
-    def _host(
-        self, placed: PartitionDelta, image: ClusterImage, configs: dict[str, LogConfig], *, is_new: bool
+    def _create_or_update_partition(
+        self, entry: PartitionDelta, image: MetadataImage, configs: dict[str, LogConfig], *, is_new: bool
     ) -> None:
-        if self._node_id not in placed.image.replicas:
+        if self._node_id not in entry.image.replicas:
             return
-        tp = placed.topic_partition
+        tp = entry.topic_partition
         partition = self._hosted.get(tp)
-        if partition is None and not is_new and self._is_away(placed):
+        if partition is None and not is_new and self._check_unavailable(entry):
             return
         if partition is None:
             config = configs.get(tp.topic)
             if config is None:
-                config = configs[tp.topic] = self._config_for(tp.topic, image)
-            partition = self._open(placed, config, is_new=is_new)
+                config = configs[tp.topic] = self._get_log_config(tp.topic, image)
+            partition = self._open_partition(entry, config, is_new=is_new)
             if partition is None:
                 return
             self._hosted[tp] = partition
-        now = placed.image
-        partition.follow(now.leader, now.leader_epoch, now.isr, len(now.replicas))
+        state = entry.image
+        partition.update_leader_and_isr(state.leader, state.leader_epoch, state.isr, len(state.replicas))
 
-    def _is_away(self, placed: PartitionDelta) -> bool:
-        """Tell whether the log of an older partition cannot be served in this run of the broker."""
-        tp, now = placed.topic_partition, placed.image
-        if tp in self._lost:
+    def _check_unavailable(self, entry: PartitionDelta) -> bool:
+        """Return whether an existing partition's log is unavailable until restart, and track it if leaderless."""
+        tp, state = entry.topic_partition, entry.image
+        if tp in self._failed_dir_by_partition:
             return True
-        if now.leader != NO_LEADER or tp in self._logs.logs:
+        if state.leader != NO_LEADER or tp in self._logs.logs:
             return False
-        self._leaderless[tp] = now.leader_epoch
+        self._leaderless[tp] = state.leader_epoch
         return True
 
-    def _open(self, placed: PartitionDelta, config: LogConfig, *, is_new: bool) -> Partition | None:
-        tp, topic_id = placed.topic_partition, placed.topic.topic_id
+    def _open_partition(self, entry: PartitionDelta, config: LogConfig, *, is_new: bool) -> Partition | None:
+        tp, topic_id = entry.topic_partition, entry.topic.topic_id
         try:
             log = self._logs.logs.get(tp)
             if log is None:
-                directory_id = self._directory_id(placed.image)
+                directory_id = self._directory_id(entry.image)
                 if not is_new:
-                    self._logs.ensure_not_elsewhere(tp, directory_id)
+                    self._logs.ensure_safe_to_recreate(tp, directory_id)
                 log = self._logs.create(tp, topic_id, config, directory_id=directory_id)
             elif log.topic_id is None:
                 log.assign_topic_id(topic_id)
@@ -263,56 +324,64 @@ class PartitionManager:
             return None
         self._offline.discard(tp)
         log.config = config
-        stats = self.traffic.of(tp.topic)
+        stats = self.topic_stats.get_or_create(tp.topic)
         return Partition(
-            tp, log, self._node_id, self._now_ms, self.fail_dir_of, self._disk_work, self._deliveries, stats
+            tp,
+            log,
+            self._node_id,
+            self._now_ms,
+            self.handle_storage_failure,
+            self._background_io,
+            self._delivery_scheduler,
+            stats,
         )
 
-    def _set_strays_aside(self, image: ClusterImage) -> None:
-        """Take logs out of the way whose topic is gone, or was created anew, since they were written.
+    def _mark_stray_logs(self, image: MetadataImage) -> None:
+        """Rename the logs of deleted or recreated topics as strays, keeping their files for the operator.
 
-        A crash between a deletion's commit and the rename of the directory leaves such a log behind; under its name
-        the topic's next incarnation could not be served. The files stay for an operator. Source: KAFKA-16234.
+        A crash between committing a deletion and renaming the directory leaves such a log, which would block a new
+        topic with the same name. Source: KAFKA-16234.
         """
 
         def is_current(tp: TopicPartition, topic_id: bytes | None) -> bool:
-            placed = image.partition(tp)
-            is_wanted = placed is not None and self._node_id in placed.replicas
-            return is_wanted and topic_id in (None, image.topics_by_name[tp.topic].topic_id)
+            state = image.partition(tp)
+            is_assigned = state is not None and self._node_id in state.replicas
+            return is_assigned and topic_id in (None, image.topics_by_name[tp.topic].topic_id)
 
-        def directory_of(tp: TopicPartition) -> bytes | None:
-            placed = image.partition(tp)
-            return self._directory_id(placed) if placed is not None else None
+        def assigned_directory(tp: TopicPartition) -> bytes | None:
+            state = image.partition(tp)
+            return self._directory_id(state) if state is not None else None
 
-        self._logs.settle_rivals(is_current)
+        self._logs.resolve_topic_id_conflicts(is_current)
         for tp, log in tuple(self._logs.logs.items()):
             if not is_current(tp, log.topic_id):
-                self._logs.set_stray(tp)
-        self._logs.settle_futures(is_current, directory_of)
+                self._logs.mark_stray(tp)
+        self._logs.reconcile_future_logs(is_current, assigned_directory)
 
-    def _delete(self, topic: TopicImage, image: ClusterImage) -> None:
-        delay_ms = self._config_for(topic.name, image).file_delete_delay_ms  # the broker's: the topic's went with it
+    def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> None:
+        # the broker default, since the topic's overrides are already deleted
+        delay_ms = self._get_log_config(topic.name, image).file_delete_delay_ms
         for index in range(len(topic.partitions)):
             tp = TopicPartition(topic.name, index)
             self._offline.discard(tp)
             self._leaderless.pop(tp, None)
-            self._lost.pop(tp, None)
+            self._failed_dir_by_partition.pop(tp, None)
             partition = self._hosted.pop(tp, None)
             if partition is not None:
                 partition.is_deleted = True
-                partition.leave(UnknownPartition(f"Topic {tp.topic} was deleted."))
+                partition.stop(UnknownPartition(f"Topic {tp.topic} was deleted."))
             try:
                 if partition is not None:
                     self._logs.delete(tp, delay_ms=delay_ms)
                 else:
-                    self._logs.drop_future(tp, delay_ms=delay_ms)  # the log itself went with its directory
+                    self._logs.drop_future(tp, delay_ms=delay_ms)  # the current log is in an offline directory
             except StorageFailure as failure:
                 logger.error("cannot delete a log partition=%s reason=%s", tp, failure)
-                self.fail_dir_of(failure)
-        self.traffic.forget(topic.name)
+                self.handle_storage_failure(failure)
+        self.topic_stats.remove_topic(topic.name)
 
-    def _reconfigure(self, topic: TopicImage, image: ClusterImage) -> None:
-        config = self._config_for(topic.name, image)
+    def _reconfigure(self, topic: TopicImage, image: MetadataImage) -> None:
+        config = self._get_log_config(topic.name, image)
         for index in range(len(topic.partitions)):
             partition = self._hosted.get((topic.name, index))
             if partition is not None:

@@ -1,12 +1,11 @@
-"""One partition hosted here: leadership, append, read. The data door into a log.
+"""A hosted partition: leadership, appends and read limits on top of its log.
 
-Invariant: log start ≤ last stable offset ≤ high watermark ≤ log end. While the in-sync set has one member, this broker,
-the high watermark follows the log end as soon as an append has returned (broker.partition.isr decides). Where settings
-ask for a flush after so many records, it stays below an append that made one due until that flush has ended. A log that
-is written past the page cache (preallocate=true) takes appends into memory; it stays below them until they are written.
+Invariant: log start offset <= last stable offset <= high watermark <= log end offset. While this broker is the only ISR
+member, the high watermark advances with each append. It is held back while an append awaits a flush required by the
+topic config, or is still buffered for a direct write (preallocate=true).
 
-An append never waits inside. Whoever answers for one asks `is_immediate` first: if it is not, `room` is awaited before
-the append and `durable` after it.
+`append` never suspends. Unless `can_append_inline` is set, callers must await `wait_for_append_capacity` before it and
+`wait_until_durable` after it.
 """
 
 from __future__ import annotations
@@ -16,42 +15,60 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from broker.metrics.instruments import TopicStats
-from broker.partition.errors import (
+from odradek.broker.partition.durability import AppendQueue, DeliveryService, DurabilityBarrier, PartitionIo
+from odradek.broker.partition.errors import (
+    DeleteRecordsPolicyViolation,
     FencedLeaderEpoch,
+    NotEnoughReplicas,
     NotLeader,
-    RecordsMustStay,
     UnknownLeaderEpoch,
 )
-from broker.partition.isr import ensure_enough, high_watermark
-from broker.partition.purgatory import Wakeable
-from broker.partition.waits import Backlog, HeldRecords
-from broker.partition.work import Deliveries, DiskWork
-from config.views import LONG_MAX, LogConfig
-from protocol.records.control import build_marker
-from storage.env.fs import Buffer
-from storage.errors import OffsetOutOfRange, StorageFailure
-from storage.log.append import AppendResult
-from storage.log.delivery import Delivery, StepBudget
-from storage.log.partition_log import PartitionLog
-from storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch, may_compress, validate
-from storage.types import AppendOrigin, TopicPartition
+from odradek.broker.partition.purgatory import PartitionWatcher
+from odradek.broker.runtime.instruments import TopicStats
+from odradek.config.views import LONG_MAX, LogConfig
+from odradek.protocol.records.control import build_marker
+from odradek.storage.delivery.watermark import DeliveryTracker, ScanBudget
+from odradek.storage.env.fs import Buffer
+from odradek.storage.errors import OffsetOutOfRange, StorageFailure
+from odradek.storage.log.append import AppendResult
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch, may_compress, validate
+from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
 
 READ_UNCOMMITTED: Final = 0
 READ_COMMITTED: Final = 1
 ACKS_ALL: Final = -1
-HIGH_WATERMARK: Final = -1  # the offset that asks to delete everything that is replicated
-_CROWDED: Final = "crowded"  # why the gate is closed
-_NOTHING: frozenset[str] = frozenset()  # one for all partitions: an empty set has 200 bytes, too
-_HELD: Final = "held"
+HIGH_WATERMARK: Final = -1  # DeleteRecords sentinel: delete up to the high watermark
+_PAUSE_BACKPRESSURE: Final = "backpressure"
+_NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
+_PAUSE_LOG_REPLACEMENT: Final = "log replacement"
 MAX_UNWRITTEN_BYTES = 16 * 1024 * 1024
-"""Appends wait above this, as with two full windows of write-back: what a direct write has not taken is memory."""
+"""Appends pause when more than this is buffered in memory for direct writes."""
 
 
-class Marker(NamedTuple):
-    """What is decided about the transaction of one producer."""
+def compute_high_watermark(isr: tuple[int, ...], node_id: int, current: int, log_end_offset: int) -> int:
+    """Return the offset below which every ISR member has all records.
+
+    This is the log end offset if this broker is the only member. Other members never acknowledge records, so otherwise
+    the high watermark does not move. Source: KIP-497; Partition.maybeIncrementLeaderHW.
+    """
+    return log_end_offset if isr == (node_id,) else current
+
+
+def check_min_isr(isr: tuple[int, ...], min_insync_replicas: int, replica_count: int, tp: TopicPartition) -> None:
+    """Raise NotEnoughReplicas if the ISR is below min.insync.replicas, capped at the replica count as in Kafka."""
+    required = min(min_insync_replicas, replica_count)
+    if len(isr) < required:
+        raise NotEnoughReplicas(
+            f"The size of the current ISR Set({', '.join(map(str, isr))}) is insufficient to satisfy the "
+            f"min.isr requirement of {required} for partition {tp}"
+        )
+
+
+class TransactionMarker(NamedTuple):
+    """The commit or abort decision for a producer's transaction."""
 
     producer_id: int
     producer_epoch: int
@@ -61,23 +78,34 @@ class Marker(NamedTuple):
 
 
 class Partition:
-    """A partition this broker has a replica of."""
+    """A partition with a replica on this broker.
+
+    Args:
+        tp: Topic name and partition index.
+        log: The local log.
+        node_id: This broker's id.
+        now_ms: Returns the time in epoch milliseconds.
+        on_failure: Takes the log directory offline after an I/O error.
+        background_io: Performs flushes, direct writes and writeback.
+        delivery_scheduler: Releases scheduled records when they are due.
+        stats: Counters shared by all partitions of the topic.
+    """
 
     __slots__ = (
-        "_backlog",
-        "_closed_for",
-        "_deliveries",
-        "_disk_work",
-        "_due_flush",
-        "_follows_end",
-        "_is_alone",
+        "_append_queue",
+        "_background_io",
+        "_commits_on_append",
+        "_delivery_scheduler",
+        "_flush_barrier",
+        "_is_sole_isr_leader",
         "_node_id",
         "_now_ms",
         "_on_failure",
-        "_planned_offset",
-        "_unwritten",
+        "_pause_reasons",
+        "_planned_flush_offset",
+        "_write_barrier",
+        "can_append_inline",
         "is_deleted",
-        "is_immediate",
         "isr",
         "leader_epoch",
         "leader_id",
@@ -96,46 +124,46 @@ class Partition:
         node_id: int,
         now_ms: Callable[[], int],
         on_failure: Callable[[StorageFailure], None],
-        disk_work: DiskWork,
-        deliveries: Deliveries,
+        background_io: PartitionIo,
+        delivery_scheduler: DeliveryService,
         stats: TopicStats,
     ) -> None:
         self.tp = tp
-        self.stats = stats  # of the topic, shared by its partitions
+        self.stats = stats
         self.log = log
         self._node_id = node_id
         self._now_ms = now_ms
         self._on_failure = on_failure
-        self._disk_work = disk_work
-        self._deliveries = deliveries
+        self._background_io = background_io
+        self._delivery_scheduler = delivery_scheduler
         self.leader_id = -1
         self.leader_epoch = -1
         self.isr: tuple[int, ...] = ()
         self.replica_count = 1
-        self._is_alone = False  # we lead and nobody else is in sync: the high watermark is the log end
+        self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self.is_deleted = False
-        self.is_immediate = True  # an append need wait neither before nor after
-        self.may_compress = False  # an append may have to compress what comes otherwise
-        self._follows_end = False  # alone, no flushes, no schedule: an append has nothing else to do
-        self._due_flush: HeldRecords | None = None  # since the first flush that an append made due
-        self._planned_offset = 0  # below it all is durable, or will be when the flush that runs has ended
-        self._unwritten: HeldRecords | None = None  # since the first append that went into memory
-        self._backlog: Backlog | None = None  # while appends have to wait
-        self._closed_for = _NOTHING  # why they have to, once more than the backlog is let in
-        self.waiters: set[Wakeable] = set()
-        self._take_charge()
+        self.can_append_inline = True  # no waiting is needed before or after an append
+        self.may_compress = False  # an append may have to recompress the batch
+        self._commits_on_append = False  # sole ISR member, with no flush policy or scheduled delivery
+        self._flush_barrier: DurabilityBarrier | None = None  # created when an append first requires a flush
+        self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
+        self._write_barrier: DurabilityBarrier | None = None  # created by the first buffered append
+        self._append_queue: AppendQueue | None = None  # exists only while appends have to wait
+        self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
+        self.waiters: set[PartitionWatcher] = set()
+        self._attach_log()
 
     def __repr__(self) -> str:
         return f"Partition({self.tp}, leader={self.leader_id}, epoch={self.leader_epoch}, log={self.log!r})"
 
     @property
     def is_leader(self) -> bool:
-        """Tell whether this broker leads the partition."""
+        """Whether this broker is the leader."""
         return self.leader_id == self._node_id
 
     @property
-    def delivery(self) -> Delivery | None:
-        """What is released here; None unless the topic is scheduled and this broker leads the partition."""
+    def delivery(self) -> DeliveryTracker | None:
+        """The scheduled delivery state, or None unless the topic is scheduled and this broker is the leader."""
         return self.log.delivery if self.is_leader and not self.is_deleted and not self.log.is_closed else None
 
     @property
@@ -143,73 +171,89 @@ class Partition:
         """The topic's id, 16 bytes."""
         return self.log.topic_id or bytes(16)
 
-    def follow(self, leader_id: int, leader_epoch: int, isr: tuple[int, ...], replica_count: int) -> None:
-        """Take over leadership as the metadata says; a new epoch of our own begins at the log end."""
+    def update_leader_and_isr(
+        self, leader_id: int, leader_epoch: int, isr: tuple[int, ...], replica_count: int
+    ) -> None:
+        """Apply the leader and ISR from the metadata. A new local leader epoch starts at the log end offset."""
         if leader_epoch > self.leader_epoch and leader_id == self._node_id:
             self.log.assign_epoch(leader_epoch)
         self.leader_id = leader_id
         self.leader_epoch = leader_epoch
         self.isr = isr
         self.replica_count = replica_count
-        self._is_alone = leader_id == self._node_id and isr == (leader_id,)
-        self._settle()
-        self._advance()
-        self._deliveries.follow(self)
+        self._is_sole_isr_leader = leader_id == self._node_id and isr == (leader_id,)
+        self._update_fast_path_flags()
+        self._maybe_increment_high_watermark()
+        self._delivery_scheduler.reschedule(self)
 
-    def _take_charge(self) -> None:
-        """Arrange with a new log who does the disk's work for it."""
+    def _attach_log(self) -> None:
+        """Enable transaction verification on the log and route its I/O to the background services."""
         self.log.transactions.require_verification()
-        self.log.direct_writes.defer()
-        self.log.durability.watch(on_rolled=self._on_rolled, on_window_full=self._on_window_full)
-        self._settle()
-        self._disk_work.flush_in_time(self)
+        self.log.direct_writes.enable_deferred_writes()
+        self.log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_window_full)
+        self._update_fast_path_flags()
+        self._background_io.flush_in_time(self)
 
-    def serve(self, log: PartitionLog) -> None:
-        """Serve another log with the same records, all of which are durable in it, from now on.
+    def replace_log(self, log: PartitionLog) -> None:
+        """Switch to another copy of the log.
 
-        Appends are on hold, and nothing that was appended before waits for the disk any more.
+        Call after `begin_log_replacement`, once no earlier append is waiting for the disk.
+
+        Args:
+            log: A fully flushed log with the same records.
         """
-        before, self.log = self.log, log
-        assert self.is_on_hold and log.log_end_offset == before.log_end_offset, (before, log)
-        log.config = before.config
-        log.transactions.take_over(before.transactions)
-        log.advance_high_watermark(before.high_watermark)
-        log.increment_log_start_offset(before.log_start_offset)
-        log.take_over_delivery(before)
+        previous, self.log = self.log, log
+        assert self.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
+        log.config = previous.config
+        log.transactions.inherit_from(previous.transactions)
+        log.advance_high_watermark(previous.high_watermark)
+        log.increment_log_start_offset(previous.log_start_offset)
+        log.inherit_delivery_state(previous)
         if self.is_leader:
             log.assign_epoch(self.leader_epoch)
-        self._unwritten = self._due_flush = None
-        self._planned_offset = 0
-        self._take_charge()
-        self._advance()
-        self._deliveries.follow(self)
-        self.wake()
+        self._write_barrier = self._flush_barrier = None
+        self._planned_flush_offset = 0
+        self._attach_log()
+        self._maybe_increment_high_watermark()
+        self._delivery_scheduler.reschedule(self)
+        self.wake_waiters()
 
     def reconfigure(self, config: LogConfig) -> None:
-        """Let other settings hold from the next append on; another delivery.mode shows and hides records at once."""
+        """Apply a new config from the next append. A delivery.mode change affects visibility immediately."""
         was_scheduled = self.log.delivery is not None
         self.log.config = config
-        self._settle()
-        self._disk_work.flush_in_time(self)
-        self._deliveries.follow(self)
+        self._update_fast_path_flags()
+        self._background_io.flush_in_time(self)
+        self._delivery_scheduler.reschedule(self)
         if was_scheduled:
-            self.wake()
+            self.wake_waiters()
 
-    def _settle(self) -> None:
-        """Derive from settings and state what the way of an append looks at."""
+    def _update_fast_path_flags(self) -> None:
+        """Recompute the flags cached for the append fast path."""
         config = self.log.config
         is_flushed_by_count = config.flush_on_append or config.flush_messages < LONG_MAX
-        is_holding = self._due_flush is not None and self._due_flush.is_holding
-        is_written_later = config.preallocate or self.log.direct_writes.has_unwritten
-        is_free = not is_flushed_by_count and not is_holding and not is_written_later
-        self.is_immediate = is_free and self._backlog is None
+        has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
+        uses_direct_writes = config.preallocate or self.log.direct_writes.has_unwritten
+        needs_no_disk_wait = not is_flushed_by_count and not has_pending_flush and not uses_direct_writes
+        self.can_append_inline = needs_no_disk_wait and self._append_queue is None
         self.may_compress = may_compress(config)
-        self._follows_end = is_free and self._is_alone and config.flush_ms == LONG_MAX and self.log.delivery is None
+        self._commits_on_append = (
+            needs_no_disk_wait
+            and self._is_sole_isr_leader
+            and config.flush_ms == LONG_MAX
+            and self.log.delivery is None
+        )
 
     def ensure_leader(self, current_leader_epoch: int = -1) -> None:
-        """Check that this broker leads, in the epoch the client believes in (-1: it does not say).
+        """Check that this broker is the leader in the client's epoch (KIP-320).
 
-        Raises: NotLeader, FencedLeaderEpoch, UnknownLeaderEpoch. Source: KIP-320.
+        Args:
+            current_leader_epoch: The epoch in the request, or -1 to skip the epoch check.
+
+        Raises:
+            FencedLeaderEpoch: The client's epoch is older.
+            UnknownLeaderEpoch: The client's epoch is newer.
+            NotLeader: This broker is not the leader.
         """
         if current_leader_epoch >= 0 and current_leader_epoch != self.leader_epoch:
             raise (FencedLeaderEpoch if current_leader_epoch < self.leader_epoch else UnknownLeaderEpoch)(str(self.tp))
@@ -225,17 +269,28 @@ class Partition:
         request_version: int = LATEST_REQUEST_VERSION,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
-        """Append one batch as leader and let waiting readers know. `validated`: see `validation`.
+        """Append one batch as leader and wake delayed fetches. Blocks for a page cache write.
 
-        The result may be given to others once `durable` has let its end pass.
+        Args:
+            records: One encoded record batch.
+            acks: The producer's acks. -1 enforces min.insync.replicas for client appends.
+            origin: The source of the batch, which determines how it is validated.
+            request_version: The Produce request version.
+            validated: The result of running `plan_validation`, or None to validate inline.
 
-        Raises: NotLeader, NotEnoughReplicas, storage.errors. Blocking: a write into the page cache.
+        Returns:
+            The assigned offsets, which must not be acknowledged until `wait_until_durable` returns.
+
+        Raises:
+            NotLeader: This broker is not the leader.
+            NotEnoughReplicas: The ISR is too small for acks=all.
+            StorageError: The batch was rejected or the write failed.
         """
         if self.leader_id != self._node_id:
             raise NotLeader(self.leader_id, self.leader_epoch)
         log = self.log
         if acks == ACKS_ALL and origin is AppendOrigin.CLIENT and len(self.isr) < self.replica_count:
-            ensure_enough(self.isr, self.log.config.min_insync_replicas, self.replica_count, self.tp)
+            check_min_isr(self.isr, self.log.config.min_insync_replicas, self.replica_count, self.tp)
         try:
             result = log.append(
                 records,
@@ -245,7 +300,7 @@ class Partition:
                 validated=validated,
             )
         except StorageFailure as failure:
-            self._on_failure(failure)  # a disk that has failed once is not asked again
+            self._on_failure(failure)  # a single I/O error takes the directory offline
             raise
         stats = self.stats
         stats.produce_requests += 1
@@ -253,18 +308,15 @@ class Partition:
             stats.bytes_in += len(records)
             end_offset = result.last_offset + 1
             stats.messages_in += end_offset - result.base_offset
-            if not self._follows_end:
+            if not self._commits_on_append:
                 self._after_append(result.base_offset, end_offset)
             elif log.advance_high_watermark(end_offset) and self.waiters:
-                self.wake()
+                self.wake_waiters()
         return result
 
-    def append_marker(self, marker: Marker) -> AppendResult:
-        """Append the end of a transaction as leader; the last stable offset may move with the high watermark.
-
-        Raises: NotLeader, storage.errors. Blocking: as append.
-        """
-        self.log.transactions.ensure_marker(marker.producer_id, marker.producer_epoch, marker.transaction_version)
+    def append_marker(self, marker: TransactionMarker) -> AppendResult:
+        """Append a transaction marker, which may advance the last stable offset. Blocks and raises like `append`."""
+        self.log.transactions.check_marker_epoch(marker.producer_id, marker.producer_epoch, marker.transaction_version)
         batch = build_marker(
             is_abort=not marker.is_commit,
             producer_id=marker.producer_id,
@@ -274,10 +326,19 @@ class Partition:
         )
         return self.append(batch, origin=AppendOrigin.COORDINATOR)
 
-    def validation(
-        self, records: Buffer, request_version: int, inflated: Buffer | None = None
+    def plan_validation(
+        self, records: Buffer, request_version: int, decompressed: Buffer | None = None
     ) -> Callable[[], ValidatedBatch]:
-        """Give the check of a produced batch as a call that shares no state, so that it may run beside the loop."""
+        """Prepare the validation of a produced batch for an executor.
+
+        Args:
+            records: One encoded record batch.
+            request_version: The Produce request version.
+            decompressed: The batch's decompressed records, if already available.
+
+        Returns:
+            A callable that shares no mutable state with the partition. Pass its result to `append`.
+        """
         return partial(
             validate,
             records,
@@ -285,206 +346,260 @@ class Partition:
             now_ms=self._now_ms(),
             origin=AppendOrigin.CLIENT,
             request_version=request_version,
-            inflated=inflated,
+            decompressed=decompressed,
         )
 
     def delete_records(self, offset: int) -> None:
-        """Move the log start forward to `offset`, or to the high watermark, but over nothing that is not due yet.
+        """Advance the log start offset, but not past records that are pending delivery.
 
-        Below the log start nothing happens. It is durable once the log starts have been written.
-        Raises: NotLeader, RecordsMustStay, OffsetOutOfRange.
+        The change is durable once the log start offset checkpoint has been written.
+
+        Args:
+            offset: The new log start offset, or -1 for the high watermark. A value below the current one has no effect.
+
+        Raises:
+            NotLeader: This broker is not the leader.
+            DeleteRecordsPolicyViolation: cleanup.policy does not include delete.
+            OffsetOutOfRange: The offset is below -1 or above the high watermark.
         """
         self.ensure_leader()
         log = self.log
         if not log.config.is_delete:
-            raise RecordsMustStay(f"records of {self.tp} can not be deleted due to the configured policy")
-        wanted = log.high_watermark if offset == HIGH_WATERMARK else offset
-        if not 0 <= wanted <= log.high_watermark:
-            raise OffsetOutOfRange(wanted, log.log_start_offset, log.high_watermark)
-        if log.increment_log_start_offset(self.visible(wanted)):
+            raise DeleteRecordsPolicyViolation(f"records of {self.tp} can not be deleted due to the configured policy")
+        target_offset = log.high_watermark if offset == HIGH_WATERMARK else offset
+        if not 0 <= target_offset <= log.high_watermark:
+            raise OffsetOutOfRange(target_offset, log.log_start_offset, log.high_watermark)
+        if log.increment_log_start_offset(self.visible_end_offset(target_offset)):
             logger.info("records deleted partition=%s log_start=%d", self.tp, log.log_start_offset)
-            self.wake()
+            self.wake_waiters()
 
     def _after_append(self, base_offset: int, end_offset: int) -> None:
         log = self.log
         if log.direct_writes.has_unwritten:
-            self._hold_unwritten(base_offset, end_offset)
-        if log.durability.is_flush_due(max(log.recovery_point, self._planned_offset)):
-            if self._due_flush is None:
-                self._due_flush = HeldRecords()
-            self._due_flush.hold(base_offset, end_offset)
-            self._settle()
-            self._disk_work.flush(self, end_offset)
+            self._schedule_direct_write(base_offset, end_offset)
+        if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
+            if self._flush_barrier is None:
+                self._flush_barrier = DurabilityBarrier()
+            self._flush_barrier.hold(base_offset, end_offset)
+            self._update_fast_path_flags()
+            self._background_io.flush(self, end_offset)
         elif log.config.flush_ms < LONG_MAX:
-            self._disk_work.flush_in_time(self)
-        self._advance()
-        if log.delivery is not None and log.delivery.watermark == base_offset:  # a new head of the line
-            self._deliveries.follow(self)
+            self._background_io.flush_in_time(self)
+        self._maybe_increment_high_watermark()
+        if log.delivery is not None and log.delivery.watermark == base_offset:  # this is now the first pending batch
+            self._delivery_scheduler.reschedule(self)
 
-    def _hold_unwritten(self, base_offset: int, end_offset: int) -> None:
-        if self._unwritten is None:
-            self._unwritten = HeldRecords()
-        self._unwritten.hold(base_offset, end_offset)
+    def _schedule_direct_write(self, base_offset: int, end_offset: int) -> None:
+        if self._write_barrier is None:
+            self._write_barrier = DurabilityBarrier()
+        self._write_barrier.hold(base_offset, end_offset)
         if self.log.direct_writes.unwritten_bytes > MAX_UNWRITTEN_BYTES:
-            self.close_gate()
-        self._disk_work.write(self)
+            self.pause_appends()
+        self._background_io.write(self)
 
-    def _advance(self) -> None:
+    def _maybe_increment_high_watermark(self) -> None:
         log = self.log
-        offset = high_watermark(self.isr, self._node_id, log.high_watermark, log.log_end_offset)
-        if self._due_flush is not None and offset > self._due_flush.bound:
-            offset = self._due_flush.bound
-        stable = log.last_stable_offset
+        offset = compute_high_watermark(self.isr, self._node_id, log.high_watermark, log.log_end_offset)
+        if self._flush_barrier is not None and offset > self._flush_barrier.bound:
+            offset = self._flush_barrier.bound
+        last_stable_offset = log.last_stable_offset
         if self.leader_id == self._node_id and log.advance_high_watermark(offset):
             delivery = log.delivery
-            if delivery is None or delivery.watermark > stable:
-                self.wake()  # else nobody sees more than before
+            if delivery is None or delivery.watermark > last_stable_offset:
+                self.wake_waiters()  # only if more records became visible
 
-    # --- direct writes, flushes and write-backs ---
+    # --- direct writes, flushes and writeback ---
 
-    def is_held(self, end_offset: int) -> bool:
-        """Tell whether an append that ends there waits for a write or a flush."""
-        unwritten, due_flush = self._unwritten, self._due_flush
-        if unwritten is not None and end_offset > unwritten.bound:
+    def is_awaiting_disk(self, end_offset: int) -> bool:
+        """Return whether the append ending at `end_offset` (exclusive) awaits a direct write or a flush."""
+        write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
+        if write_barrier is not None and end_offset > write_barrier.bound:
             return True
-        return due_flush is not None and end_offset > due_flush.bound
+        return flush_barrier is not None and end_offset > flush_barrier.bound
 
-    async def in_file(self, end_offset: int) -> None:
-        """Wait until everything below `end_offset` is in the files, be it in the page cache. Raises: as `durable`."""
-        if self._unwritten is not None:
-            await self._unwritten.wait(end_offset)
+    async def wait_until_written(self, end_offset: int) -> None:
+        """Wait until buffered records are written, though not necessarily flushed.
 
-    async def durable(self, end_offset: int) -> None:
-        """Wait until neither a direct write nor a due flush holds back what lies below `end_offset`.
+        Args:
+            end_offset: Exclusive end of the records to wait for.
 
-        Raises: PartitionOffline or UnknownPartition when the partition has gone meanwhile.
+        Raises:
+            PartitionError: The partition went offline or was deleted meanwhile.
         """
-        await self.in_file(end_offset)
-        if self._due_flush is not None:
-            await self._due_flush.wait(end_offset)
+        if self._write_barrier is not None:
+            await self._write_barrier.wait(end_offset)
 
-    def written(self) -> None:
-        """Note that the log has written some of what was in memory: it becomes visible."""
+    async def wait_until_durable(self, end_offset: int) -> None:
+        """Wait for any direct write or flush that the topic config requires before acknowledging.
+
+        Args:
+            end_offset: Exclusive end of the records to wait for.
+
+        Raises:
+            PartitionOffline: The log directory failed meanwhile.
+            UnknownPartition: The topic was deleted meanwhile.
+        """
+        await self.wait_until_written(end_offset)
+        if self._flush_barrier is not None:
+            await self._flush_barrier.wait(end_offset)
+
+    def on_written(self) -> None:
+        """Make the records of a completed direct write visible."""
         log = self.log
-        if self._unwritten is not None:
-            self._unwritten.let_go(log.direct_writes.written_end_offset)
+        if self._write_barrier is not None:
+            self._write_barrier.release(log.direct_writes.written_end_offset)
         if log.direct_writes.unwritten_bytes <= MAX_UNWRITTEN_BYTES:
-            self.open_gate()
-        self._settle()
-        self._advance()
+            self.resume_appends()
+        self._update_fast_path_flags()
+        self._maybe_increment_high_watermark()
 
     @property
-    def has_room(self) -> bool:
-        """Tell whether an append need not wait for its turn."""
-        return self._backlog is None
+    def has_append_capacity(self) -> bool:
+        """Whether an append can proceed without queueing."""
+        return self._append_queue is None
 
-    async def room(self) -> None:
-        """Wait for one's turn to append; the partition may have gone when this returns."""
-        if self._backlog is not None:
-            await self._backlog.wait()
+    async def wait_for_append_capacity(self) -> None:
+        """Wait in the append queue. The partition may be deleted or offline on return."""
+        if self._append_queue is not None:
+            await self._append_queue.wait()
 
     def _on_rolled(self) -> None:
-        self._disk_work.flush(self, self.log.durability.sealed_end_offset)
+        self._background_io.flush(self, self.log.durability.sealed_end_offset)
 
     def _on_window_full(self) -> None:
-        self._disk_work.write_back(self)
+        self._background_io.write_back(self)
 
-    def flush_planned(self, offset: int) -> None:
-        """Note that a flush begins, up to `offset`: appends after this are counted from there."""
-        self._planned_offset = offset
+    def on_flush_started(self, offset: int) -> None:
+        """Record the start of a flush.
 
-    def flushed(self, offset: int) -> None:
-        """Note that everything below `offset` is durable: what was held back for it becomes visible."""
-        due = self._due_flush
-        if due is not None and due.is_holding:
-            due.let_go(offset)
-            self._settle()
-            self._advance()
+        Args:
+            offset: Exclusive end of the flush, from which flush.messages now counts.
+        """
+        self._planned_flush_offset = offset
 
-    def close_gate(self) -> None:
-        """Let appends wait: two windows are on their way to the disk and a third one is full."""
-        self._close_gate(_CROWDED)
+    def on_flushed(self, offset: int) -> None:
+        """Make the records that were waiting for a flush visible.
 
-    def open_gate(self) -> None:
-        """Let appends go on as far as the disk is concerned."""
-        self._open_gate(_CROWDED)
+        Args:
+            offset: All records below this offset are durable.
+        """
+        barrier = self._flush_barrier
+        if barrier is not None and barrier.is_holding:
+            barrier.release(offset)
+            self._update_fast_path_flags()
+            self._maybe_increment_high_watermark()
 
-    def hold(self) -> None:
-        """Let appends wait until `release`: the log is about to be replaced."""
-        self._close_gate(_HELD)
+    def pause_appends(self) -> None:
+        """Apply backpressure, for example when two writeback windows are in flight and a third is full."""
+        self._pause(_PAUSE_BACKPRESSURE)
 
-    def release(self) -> None:
-        """Let appends go on that `hold` made wait."""
-        self._open_gate(_HELD)
+    def resume_appends(self) -> None:
+        """Lift the backpressure applied by `pause_appends`."""
+        self._resume(_PAUSE_BACKPRESSURE)
+
+    def begin_log_replacement(self) -> None:
+        """Pause appends until `end_log_replacement`, so that the log can be replaced."""
+        self._pause(_PAUSE_LOG_REPLACEMENT)
+
+    def end_log_replacement(self) -> None:
+        """Resume the appends paused by `begin_log_replacement`."""
+        self._resume(_PAUSE_LOG_REPLACEMENT)
 
     @property
-    def is_on_hold(self) -> bool:
-        """Tell whether the log is about to be replaced."""
-        return _HELD in self._closed_for
+    def is_replacing_log(self) -> bool:
+        """Whether appends are paused for a log replacement."""
+        return _PAUSE_LOG_REPLACEMENT in self._pause_reasons
 
-    def _close_gate(self, reason: str) -> None:
-        self._closed_for |= {reason}
-        if self._backlog is None:
-            self._backlog = Backlog(self._on_gate_idle)
-            self._settle()
-        self._backlog.is_full = True
+    def _pause(self, reason: str) -> None:
+        self._pause_reasons |= {reason}
+        if self._append_queue is None:
+            self._append_queue = AppendQueue(self._on_append_queue_empty)
+            self._update_fast_path_flags()
+        self._append_queue.is_paused = True
 
-    def _open_gate(self, reason: str) -> None:
-        self._closed_for -= {reason}
-        if self._backlog is not None and not self._closed_for:
-            self._backlog.reopen()
+    def _resume(self, reason: str) -> None:
+        self._pause_reasons -= {reason}
+        if self._append_queue is not None and not self._pause_reasons:
+            self._append_queue.resume()
 
-    def _on_gate_idle(self) -> None:
-        self._backlog = None
-        self._settle()
+    def _on_append_queue_empty(self) -> None:
+        self._append_queue = None
+        self._update_fast_path_flags()
 
     def fail(self, failure: StorageFailure) -> None:
-        """Report that background work has failed: the directory is given up."""
+        """Take the log directory offline.
+
+        Args:
+            failure: An I/O error from background work on this partition.
+        """
         self._on_failure(failure)
 
-    def leave(self, reason: Exception) -> None:
-        """Tell whoever waits that the partition is no longer hosted here."""
-        for held in (self._unwritten, self._due_flush):
-            if held is not None:
-                held.fail(reason)
-        self._closed_for = _NOTHING
-        if self._backlog is not None:
-            self._backlog.dismiss()
-            self._backlog = None
-        self._deliveries.follow(self)
-        self.wake()
+    def stop(self, reason: Exception) -> None:
+        """Fail or wake all waiting requests because the partition is no longer hosted."""
+        for barrier in (self._write_barrier, self._flush_barrier):
+            if barrier is not None:
+                barrier.fail(reason)
+        self._pause_reasons = _NO_PAUSE_REASONS
+        if self._append_queue is not None:
+            self._append_queue.release_all()
+            self._append_queue = None
+        self._delivery_scheduler.reschedule(self)
+        self.wake_waiters()
 
-    def wake(self) -> None:
-        """Let every request that waits for this partition look again."""
+    def wake_waiters(self) -> None:
+        """Trigger a completion check of every delayed operation that watches this partition."""
         for waiter in self.waiters:
             waiter.wake(self)
 
-    def bound(self, isolation_level: int) -> int:
-        """Give the offset below which a consumer of this isolation level may read."""
+    def fetch_upper_bound(self, isolation_level: int) -> int:
+        """Return the exclusive offset limit for a consumer, ignoring scheduled delivery.
+
+        Args:
+            isolation_level: READ_COMMITTED for the last stable offset, READ_UNCOMMITTED for the high watermark.
+        """
         return self.log.last_stable_offset if isolation_level == READ_COMMITTED else self.log.high_watermark
 
     # --- scheduled delivery ---
 
-    def visible(self, bound: int, budget: StepBudget | None = None) -> int:
-        """Lower a bound to what is due by now; on an immediate topic there is nothing to ask."""
+    def visible_end_offset(self, bound: int, budget: ScanBudget | None = None) -> int:
+        """Cap an offset at the delivery watermark, first releasing any due records.
+
+        Args:
+            bound: Exclusive upper offset.
+            budget: Limits the scanning done on the event loop. None uses the default limit.
+
+        Returns:
+            The capped offset, or `bound` if the topic is not scheduled.
+        """
         delivery = self.log.delivery
         if delivery is None:
             return bound
         if delivery.watermark < bound:
-            self.release_due(budget)
+            self.release_due_records(budget)
         return min(bound, delivery.watermark)
 
-    def release_due(self, budget: StepBudget | None = None) -> None:
-        """Let what has come due be seen, also by requests that wait for it."""
+    def release_due_records(self, budget: ScanBudget | None = None) -> None:
+        """Advance the delivery watermark to the current time and wake delayed fetches.
+
+        Args:
+            budget: Limits the scanning done on the event loop. None uses the default limit.
+        """
         if (delivery := self.log.delivery) is not None:
             timestamp = delivery.pending_timestamp
             if delivery.advance(self._now_ms(), budget):
-                self.wake()
-            if delivery.pending_timestamp != timestamp or delivery.is_behind:
-                self._deliveries.follow(self)
+                self.wake_waiters()
+            if delivery.pending_timestamp != timestamp or delivery.is_lagging:
+                self._delivery_scheduler.reschedule(self)
 
-    async def catch_up(self, deadline: float | None = None) -> None:
-        """Wait until `visible` needs no long search to be exact. Raises: SearchTakesTooLong at a time of the loop."""
+    async def wait_for_delivery_watermark(self, deadline: float | None = None) -> None:
+        """Wait for any background search that `visible_end_offset` needs to be exact.
+
+        Args:
+            deadline: Event loop time in seconds, or None for no timeout.
+
+        Raises:
+            DeliverySearchTimeout: The deadline passed first.
+        """
         delivery = self.log.delivery
         if delivery is not None and delivery.watermark < self.log.high_watermark:
-            await self._deliveries.catch_up(self, deadline)
+            await self._delivery_scheduler.catch_up(self, deadline)

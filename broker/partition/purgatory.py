@@ -1,9 +1,9 @@
-"""Where requests wait for partitions: parked long polls, woken by appends, deletions and log start moves.
+"""The purgatory for delayed operations, which are woken by appends, deletions and log start offset changes.
 
-Waking only marks which partitions have changed and lets the request look again on its own turn, so many appends of one
-loop turn cost one look. A `Purgatory` looks after what waits, with one call of the loop for all that were woken in a
-turn and one timer for all that wait; of very many that go on together some do with each turn of the loop. Most requests
-are `Parked`, plain objects. A `Waiter` belongs to one that is served by a task.
+A wakeup only records which partitions changed, so all appends in one event loop iteration cost a single completion
+check. A purgatory uses one callback for all woken operations and one timer for all deadlines, and spreads large bursts
+over several iterations. Most requests use the callback-based `DelayedOperation`. Requests served by a task use
+`AwaitableOperation`.
 """
 
 from __future__ import annotations
@@ -16,207 +16,236 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from typing import Any, Protocol
 
-from broker.runtime.failures import unexplained
+from odradek.broker.runtime.errors import exc_info_if_unexpected
 
 logger = logging.getLogger(__name__)
 
 TICK_MS = 1
-"""Requests whose time is up in the same tick are kept together: the loop's own timers are no finer."""
+"""Timer bucket width, equal to the resolution of the event loop's timers."""
 
 MAX_STALE_TICKS = 1024
-LOOKS_PER_TURN = 64
-"""So many requests look in one turn of the loop, some 20 µs each with their answers."""
+MAX_OPERATIONS_PER_ITERATION = 64
+"""Operations processed per event loop iteration, at about 20 µs each including the response."""
 
 
-class Wakeable(Protocol):
-    """What waits at a partition."""
+class PartitionWatcher(Protocol):
+    """An observer that is notified when a partition changes."""
 
     def wake(self, source: Hashable) -> None:
-        """Note that `source` has changed."""
+        """Record that `source` has changed."""
 
 
-class Waiting:
-    """One request that waits. It says itself what it does when it is woken, and when its time is up."""
+class PurgatoryEntry:
+    """Base class for waiting requests. Subclasses implement `try_complete` and `expire`.
 
-    __slots__ = ("_purgatory", "changed", "due_tick")
+    Args:
+        purgatory: Schedules the completion checks and the timeout.
+    """
+
+    __slots__ = ("_purgatory", "changed", "deadline_tick")
 
     def __init__(self, purgatory: Purgatory) -> None:
         self._purgatory = purgatory
-        self.changed: set[Any] = set()  # what has woken us since the last look
-        self.due_tick = -1  # written by the purgatory; -1 while it does not keep us
+        self.changed: set[Any] = set()  # sources that changed since the last completion check
+        self.deadline_tick = -1  # set by the purgatory; -1 while not in it
 
     def wake(self, source: Hashable) -> None:
-        """Note that `source` has changed; `look` follows at the end of the loop's turn, or soon after it."""
+        """Record that `source` has changed and schedule a call to `try_complete`."""
         changed = self.changed
         if not changed:
-            self._purgatory.woken(self)
+            self._purgatory.schedule_check(self)
         changed.add(source)
 
-    def look(self, changed: set[Any]) -> None:
-        """Look at what has changed."""
+    def try_complete(self, changed: set[Any]) -> None:
+        """Complete the operation if its condition is now satisfied.
+
+        Args:
+            changed: The sources passed to `wake` since the previous call.
+        """
         raise NotImplementedError
 
     def expire(self) -> None:
-        """Stop waiting: the time is up."""
+        """Complete the operation because its timeout has elapsed."""
         raise NotImplementedError
 
 
-class Parked(Waiting):
-    """One that waits without a task."""
+class DelayedOperation(PurgatoryEntry):
+    """A waiting request that completes through callbacks and needs no task."""
 
     __slots__ = ()
 
-    def begin(self, answered: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
-        """Say who is called with the answer, or with why there is none: one of them, once, and later.
+    def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
+        """Register the completion callbacks. Only one is called, once, and never synchronously.
 
-        The answer is what a handler may give, or its pieces.
+        Args:
+            on_response: Receives a handler result or the encoded response buffers.
+            on_error: Receives the exception if the operation fails.
         """
         raise NotImplementedError
 
     def cancel(self) -> None:
-        """Stop waiting and call nobody."""
+        """Abandon the operation without invoking a callback."""
         raise NotImplementedError
 
 
-class Waiter(Waiting):
-    """One that a task waits for; it parks with its first wait."""
+class AwaitableOperation(PurgatoryEntry):
+    """A waiting request that a task awaits. The caller must `close` it.
 
-    __slots__ = ("_is_up", "_loop", "_seen", "_told")
+    Args:
+        purgatory: The purgatory that the operation adds itself to.
+        loop: The running event loop.
+        wait_ms: Total timeout across all calls to `wait`.
+    """
+
+    __slots__ = ("_is_expired", "_loop", "_pending_changes", "_wakeup")
 
     def __init__(self, purgatory: Purgatory, loop: asyncio.AbstractEventLoop, wait_ms: int) -> None:
         super().__init__(purgatory)
         self._loop = loop
-        self._told: asyncio.Future[None] | None = None
-        self._seen: set[Any] = set()  # what has changed and was not taken
-        self._is_up = False
-        purgatory.park(self, wait_ms)
+        self._wakeup: asyncio.Future[None] | None = None
+        self._pending_changes: set[Any] = set()  # not yet returned by take_changes
+        self._is_expired = False
+        purgatory.add(self, wait_ms)
 
-    def look(self, changed: set[Any]) -> None:
-        """Let the task go on."""
-        self._seen |= changed
-        self._go_on()
+    def try_complete(self, changed: set[Any]) -> None:
+        """Record the changes and resume the task."""
+        self._pending_changes |= changed
+        self._resume_task()
 
     def expire(self) -> None:
-        """Let the task go on, and wait no more."""
-        self._is_up = True
-        self._go_on()
+        """Mark the operation as expired and resume the task."""
+        self._is_expired = True
+        self._resume_task()
 
-    def _go_on(self) -> None:
-        told = self._told
-        if told is not None and not told.done():
-            told.set_result(None)
+    def _resume_task(self) -> None:
+        future = self._wakeup
+        if future is not None and not future.done():
+            future.set_result(None)
 
     async def wait(self) -> bool:
-        """Wait until woken; False when the time is up instead."""
-        while not self._seen and not self._is_up:
-            told = self._told = self._loop.create_future()
-            await told
-        return bool(self._seen)
+        """Wait for a change.
 
-    def take(self) -> set[Any]:
-        """Give what has changed since the last time, also what has in this very turn of the loop."""
-        changed = self._seen | self.changed
-        self._seen = set()
+        Returns:
+            True if a source has changed, or False on timeout.
+        """
+        while not self._pending_changes and not self._is_expired:
+            future = self._wakeup = self._loop.create_future()
+            await future
+        return bool(self._pending_changes)
+
+    def take_changes(self) -> set[Any]:
+        """Return and clear the changed sources, including those from the current event loop iteration."""
+        changed = self._pending_changes | self.changed
+        self._pending_changes = set()
         self.changed.clear()
         return changed
 
-    def leave(self) -> None:
-        """Be kept no longer."""
-        self._purgatory.leave(self)
+    def close(self) -> None:
+        """Remove the operation from its purgatory."""
+        self._purgatory.remove(self)
 
 
 class Purgatory:
-    """All requests of a kind that wait."""
+    """Holds delayed operations of one type until they complete or expire.
+
+    Args:
+        loop: The event loop that runs completion checks and timeouts.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._woken: list[Waiting] = []
-        self._due: dict[int, set[Waiting]] = {}  # tick → whose time is up then
-        self._ticks: list[int] = []  # heap of the keys, and of some that are gone
+        self._woken: list[PurgatoryEntry] = []
+        self._buckets: dict[int, set[PurgatoryEntry]] = {}  # operations by deadline tick
+        self._ticks: list[int] = []  # heap of bucket keys; may contain stale entries
         self._timer: asyncio.TimerHandle | None = None
         self._timer_tick = 0
-        self._expiring: deque[Waiting] = deque()  # whose time is up, and who have not been told
+        self._expiring: deque[PurgatoryEntry] = deque()  # timed out, but not yet notified
 
-    def park(self, parked: Waiting, wait_ms: int) -> None:
-        """Keep a request until `leave`, or until its time is up; that is never too early."""
-        tick = parked.due_tick = math.ceil((self._loop.time() * 1000 + wait_ms) / TICK_MS)
-        due = self._due.get(tick)
-        if due is not None:
-            due.add(parked)
+    def add(self, operation: PurgatoryEntry, wait_ms: int) -> None:
+        """Track an operation until it is removed.
+
+        Args:
+            operation: The operation to track.
+            wait_ms: Timeout, rounded up so that the operation never expires early.
+        """
+        tick = operation.deadline_tick = math.ceil((self._loop.time() * 1000 + wait_ms) / TICK_MS)
+        bucket = self._buckets.get(tick)
+        if bucket is not None:
+            bucket.add(operation)
             return
-        self._due[tick] = {parked}
+        self._buckets[tick] = {operation}
         heapq.heappush(self._ticks, tick)
-        if len(self._ticks) > MAX_STALE_TICKS + 2 * len(self._due):
-            self._ticks[:] = self._due
+        if len(self._ticks) > MAX_STALE_TICKS + 2 * len(self._buckets):
+            self._ticks[:] = self._buckets
             heapq.heapify(self._ticks)
         if self._timer is None:
-            self._arm(tick)
+            self._arm_timer(tick)
         elif tick < self._timer_tick:
             self._timer.cancel()
-            self._arm(tick)
+            self._arm_timer(tick)
 
-    def leave(self, parked: Waiting) -> None:
-        """Keep a request no longer. The timer stays: most waits end long before it, and others wait for it."""
-        due = self._due.get(parked.due_tick)
-        if due is not None:
-            due.discard(parked)
-            if not due:
-                del self._due[parked.due_tick]
-        parked.due_tick = -1
+    def remove(self, operation: PurgatoryEntry) -> None:
+        """Stop tracking an operation. The timer stays armed, since other operations usually still need it."""
+        bucket = self._buckets.get(operation.deadline_tick)
+        if bucket is not None:
+            bucket.discard(operation)
+            if not bucket:
+                del self._buckets[operation.deadline_tick]
+        operation.deadline_tick = -1
 
-    def woken(self, parked: Waiting) -> None:
-        """Let a request look after those that were woken before it, at the end of this turn at the earliest."""
+    def schedule_check(self, operation: PurgatoryEntry) -> None:
+        """Queue an asynchronous completion check. Checks run in FIFO order."""
         if not self._woken:
-            self._loop.call_soon(self._look)
-        self._woken.append(parked)
+            self._loop.call_soon(self._check_woken)
+        self._woken.append(operation)
 
     def expire_all(self) -> None:
-        """Wait no longer for anything."""
-        for due in tuple(self._due.values()):
-            for parked in tuple(due):
-                self._run(parked, None)
+        """Expire every operation immediately."""
+        for bucket in tuple(self._buckets.values()):
+            for operation in tuple(bucket):
+                self._check_or_expire(operation, None)
 
-    def _look(self) -> None:
-        """Let those go on that were woken; of very many some with each turn of the loop, in their order."""
-        woken, self._woken = self._woken[:LOOKS_PER_TURN], self._woken[LOOKS_PER_TURN:]
+    def _check_woken(self) -> None:
+        """Check one batch of woken operations and defer the rest to the next event loop iteration."""
+        woken, self._woken = self._woken[:MAX_OPERATIONS_PER_ITERATION], self._woken[MAX_OPERATIONS_PER_ITERATION:]
         if self._woken:
-            self._loop.call_soon(self._look)
-        for parked in woken:
-            changed, parked.changed = parked.changed, set()
-            self._run(parked, changed)
+            self._loop.call_soon(self._check_woken)
+        for operation in woken:
+            changed, operation.changed = operation.changed, set()
+            self._check_or_expire(operation, changed)
 
-    def _run(self, parked: Waiting, changed: set[Any] | None) -> None:
-        """Let one request go on, unless it has left; what goes wrong with it does not keep the others."""
-        if parked.due_tick < 0:
+    def _check_or_expire(self, operation: PurgatoryEntry, changed: set[Any] | None) -> None:
+        """Check an operation that is still tracked, or expire it if `changed` is None. Errors are logged."""
+        if operation.deadline_tick < 0:
             return
         try:
             if changed is not None:
-                parked.look(changed)
+                operation.try_complete(changed)
             else:
-                parked.expire()
+                operation.expire()
         except Exception as failure:
-            logger.error("waiting request failed reason=%s", failure, exc_info=unexplained(failure))
+            logger.error("delayed operation failed reason=%s", failure, exc_info=exc_info_if_unexpected(failure))
 
-    def _arm(self, tick: int) -> None:
+    def _arm_timer(self, tick: int) -> None:
         self._timer_tick = tick
-        self._timer = self._loop.call_at(tick * TICK_MS / 1000, self._on_time)
+        self._timer = self._loop.call_at(tick * TICK_MS / 1000, self._on_timer)
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         now_tick = math.floor(self._loop.time() * 1000 / TICK_MS)
         ticks = self._ticks
         is_expiring = bool(self._expiring)
-        while ticks and (ticks[0] <= now_tick or ticks[0] not in self._due):
-            self._expiring.extend(self._due.get(heapq.heappop(ticks), ()))
+        while ticks and (ticks[0] <= now_tick or ticks[0] not in self._buckets):
+            self._expiring.extend(self._buckets.get(heapq.heappop(ticks), ()))
         if not is_expiring:
-            self._expire_some()
-        self._timer = None  # not before: whoever has parked meanwhile has left the arming to us
+            self._expire_batch()
+        self._timer = None  # cleared only now, so that operations added during expiry do not arm a second timer
         if ticks:
-            self._arm(ticks[0])
+            self._arm_timer(ticks[0])
 
-    def _expire_some(self) -> None:
-        """Let those go on whose time is up; of very many some with each turn of the loop."""
+    def _expire_batch(self) -> None:
+        """Expire one batch of operations and defer the rest to the next event loop iteration."""
         expiring = self._expiring
-        for _ in range(min(LOOKS_PER_TURN, len(expiring))):
-            self._run(expiring.popleft(), None)
+        for _ in range(min(MAX_OPERATIONS_PER_ITERATION, len(expiring))):
+            self._check_or_expire(expiring.popleft(), None)
         if expiring:
-            self._loop.call_soon(self._expire_some)
+            self._loop.call_soon(self._expire_batch)

@@ -1,16 +1,15 @@
-"""What clients may produce, fetch, keep the loop busy, and change of the cluster; and how far they have gone.
+"""Client quotas for produce bytes, fetch bytes, request time and controller mutations.
 
-A request of a client that has a quota is metered as a whole, by a `RequestMeter`; its throttle time is the longest that
-any of its quotas asks for. Numbers are Kafka's: a rate is in bytes, percent of a thread, or partitions
-created and deleted, a second.
+Each request from a client with a quota has a `RequestMeter`. Its throttle time is the maximum over all quota types.
+Units are as in Kafka: bytes per second, percent of one thread, and partitions created or deleted per second.
 
-- Produce counts the bytes of the request, fetch those of the response; a fetch that goes over the quota is answered
-  with nothing, so nothing is counted, except that the first one for long is always given.
-- Of the time of a request counts what it kept the loop busy until it was answered, not what it waited. The percentage
-  is of that one loop.
-- Throttle times of bytes are as long as it takes, of the loop's time a window at most.
+- Produce records the request size and Fetch the response size. A fetch that exceeds the quota gets an empty response
+  and is not recorded. The first fetch after an idle period is always allowed.
+- Request time is the time spent running on the event loop thread, excluding waits.
+- The request time throttle is capped at one quota window. Byte rate throttles are not.
 
-Source: ClientQuotaManager, ClientRequestQuotaManager, ControllerMutationQuotaManager, KafkaApis, RequestHandlerHelper.
+See Kafka's ClientQuotaManager, ClientRequestQuotaManager, ControllerMutationQuotaManager, KafkaApis and
+RequestHandlerHelper.
 """
 
 from __future__ import annotations
@@ -19,96 +18,184 @@ from collections.abc import Callable, Coroutine, Generator
 from types import coroutine
 from typing import Any
 
-from broker.quota.entities import EntityQuotas
-from broker.quota.kind import LONGEST_KNOWN_CLIENT, MAX_KNOWN_CLIENTS, QuotaKind, Use
-from broker.quota.mutations import MutationQuota, PermissiveQuota, StrictQuota
-from broker.quota.rates import INT_MAX, SampledRate, TokenBucket, Windows
+from odradek.broker.quota.manager import (
+    MAX_CACHED_CLIENTS,
+    MAX_CACHED_NAME_LENGTH,
+    ClientQuotaManager,
+    EntityQuotas,
+    QuotaSensor,
+)
+from odradek.broker.quota.rates import INT_MAX, QuotaWindows, SampledRate, TokenBucket
 
 NS_PER_PERCENT = 10_000_000
-"""A hundredth of a second."""
+"""One percent of a second, in nanoseconds."""
+
+
+class ControllerMutationQuota:
+    """The controller mutation quota for one request (KIP-599).
+
+    Partitions are recorded one topic at a time, before the change is applied. Request versions that support
+    THROTTLING_QUOTA_EXCEEDED use the strict subclass, and older versions the permissive one.
+    """
+
+    def __init__(self, sensor: QuotaSensor[TokenBucket], now_ms: Callable[[], int]) -> None:
+        self.sensor = sensor
+        self._now_ms = now_ms
+        self._throttled_until_ms = 0
+
+    def try_record(self, partitions: int) -> bool:
+        """Record a mutation against the quota.
+
+        Args:
+            partitions: Number of partitions to be created or deleted.
+
+        Returns:
+            False if the mutation must be rejected.
+        """
+        raise NotImplementedError
+
+    def throttle_ms(self) -> int:
+        """Return the remaining throttle time in milliseconds."""
+        return max(0, self._throttled_until_ms - self._now_ms())
+
+
+class StrictMutationQuota(ControllerMutationQuota):
+    """Rejects mutations while the token balance is negative. An accepted mutation may overdraw it."""
+
+    def try_record(self, partitions: int) -> bool:
+        """Record the mutation, or return False if the quota is exhausted."""
+        now_ms = self._now_ms()
+        bucket, limit = self.sensor.stat, self.sensor.limit
+        throttle_ms = bucket.throttle_ms(limit, now_ms)
+        if bucket.tokens(limit, now_ms) < 0:
+            self._throttled_until_ms = now_ms + throttle_ms
+            return False
+        bucket.record(partitions, limit, now_ms)
+        return True
+
+
+class PermissiveMutationQuota(ControllerMutationQuota):
+    """Accepts all mutations and throttles the client once the quota is exhausted."""
+
+    def try_record(self, partitions: int) -> bool:
+        """Record the mutation and return True."""
+        now_ms = self._now_ms()
+        bucket, limit = self.sensor.stat, self.sensor.limit
+        bucket.record(partitions, limit, now_ms)
+        throttle_ms = bucket.throttle_ms(limit, now_ms)
+        if throttle_ms:
+            self._throttled_until_ms = now_ms + throttle_ms
+        return True
 
 
 class ClientQuotas:
-    """All quotas of clients, by user and client id."""
+    """The quota managers for all client quota types.
 
-    def __init__(self, windows: Windows, controller_windows: Windows, monotonic_ns: Callable[[], int]) -> None:
+    Args:
+        windows: Sampling windows for the byte rate and request time quotas.
+        controller_windows: Sampling windows for the controller mutation quota.
+        monotonic_ns: Monotonic clock in nanoseconds.
+    """
+
+    def __init__(
+        self, windows: QuotaWindows, controller_windows: QuotaWindows, monotonic_ns: Callable[[], int]
+    ) -> None:
         self.windows = windows
         self.monotonic_ns = monotonic_ns
 
         def new_rate(limit: float, now_ms: int) -> SampledRate:
             return SampledRate(windows, now_ms)
 
-        self.produce = QuotaKind("producer_byte_rate", "produce", new_rate)
-        self.fetch = QuotaKind("consumer_byte_rate", "fetch", new_rate)
-        self.request = QuotaKind("request_percentage", "request", new_rate)
-        self.mutation = QuotaKind(
+        self.produce = ClientQuotaManager("producer_byte_rate", "produce", new_rate)
+        self.fetch = ClientQuotaManager("consumer_byte_rate", "fetch", new_rate)
+        self.request = ClientQuotaManager("request_percentage", "request", new_rate)
+        self.mutation = ClientQuotaManager(
             "controller_mutation_rate",
             "controller_mutation",
             lambda limit, now_ms: TokenBucket(controller_windows, limit, now_ms),
         )
-        self.kinds: tuple[QuotaKind[Any], ...] = (self.produce, self.fetch, self.request, self.mutation)
+        self.managers: tuple[ClientQuotaManager[Any], ...] = (self.produce, self.fetch, self.request, self.mutation)
         self.is_active = False
-        """Whether any client has a quota. Replaced by follow, read with every request."""
-        self._held: dict[tuple[str, str], bool] = {}  # what `holds` has found; emptied when it might be otherwise
+        """True if any client quota is configured. Cached because every request reads it."""
+        self._has_quota_cache: dict[tuple[str, str], bool] = {}  # cleared when quotas change
 
     def now_ms(self) -> int:
-        """Return the time that rates are measured in."""
+        """Return the monotonic time in milliseconds."""
         return self.monotonic_ns() // 1_000_000
 
-    def follow(self, quotas: EntityQuotas) -> None:
-        """Let these quotas hold from now on, also for connections that are open."""
-        for kind in self.kinds:
-            kind.follow(quotas)
-        self.is_active = any(kind.is_set for kind in self.kinds)
-        self._held.clear()
+    def update_quotas(self, quotas: EntityQuotas) -> None:
+        """Replace all quotas. The change also applies to open connections.
 
-    def holds(self, principal: str, client_id: str) -> bool:
-        """Tell whether a client has a quota of any kind: nobody else need be metered."""
+        Args:
+            quotas: The complete set of quota values by entity.
+        """
+        for manager in self.managers:
+            manager.update_quotas(quotas)
+        self.is_active = any(manager.has_quotas for manager in self.managers)
+        self._has_quota_cache.clear()
+
+    def has_quota(self, principal: str, client_id: str) -> bool:
+        """Return True if any quota applies to the client, so that its requests must be metered.
+
+        Args:
+            principal: The principal with its type prefix, such as "User:alice".
+            client_id: The client id, or "" if the request has none.
+        """
         client = principal, client_id
-        held = self._held.get(client)
-        if held is None:
-            user = _user_of(principal)
-            held = any(kind.quota(user, client_id) is not None for kind in self.kinds)
-            if len(client_id) <= LONGEST_KNOWN_CLIENT:
-                if len(self._held) >= MAX_KNOWN_CLIENTS:
-                    self._held.clear()
-                self._held[client] = held
-        return held
+        has_quota = self._has_quota_cache.get(client)
+        if has_quota is None:
+            user = _get_user_name(principal)
+            has_quota = any(manager.get_quota(user, client_id) is not None for manager in self.managers)
+            if len(client_id) <= MAX_CACHED_NAME_LENGTH:
+                if len(self._has_quota_cache) >= MAX_CACHED_CLIENTS:
+                    self._has_quota_cache.clear()
+                self._has_quota_cache[client] = has_quota
+        return has_quota
 
-    def forget_idle(self) -> None:
-        """Forget clients that were not heard of for long."""
+    def expire_idle(self) -> None:
+        """Remove the sensors of inactive clients."""
         now_ms = self.now_ms()
-        for kind in self.kinds:
-            kind.forget_idle(now_ms)
+        for manager in self.managers:
+            manager.expire_idle(now_ms)
 
     @property
-    def measures_time(self) -> bool:
-        """Tell whether it matters how long a request keeps the loop busy."""
-        return self.request.is_set
+    def has_request_quota(self) -> bool:
+        """True if any request_percentage quota is set, so that requests must be timed."""
+        return self.request.has_quotas
 
-    def meter(self, principal: str, client_id: str, request_bytes: int, started_ns: int) -> RequestMeter:
-        """Begin to meter a request."""
-        return RequestMeter(self, _user_of(principal), client_id, request_bytes, started_ns)
+    def create_meter(self, principal: str, client_id: str, request_bytes: int, started_ns: int) -> RequestMeter:
+        """Start metering a request.
+
+        Args:
+            principal: The principal with its type prefix, such as "User:alice".
+            client_id: The client id, or "" if the request has none.
+            request_bytes: Size of the request frame.
+            started_ns: Monotonic time at which processing began.
+
+        Returns:
+            A meter for this request only.
+        """
+        return RequestMeter(self, _get_user_name(principal), client_id, request_bytes, started_ns)
 
 
-def _user_of(principal: str) -> str:
+def _get_user_name(principal: str) -> str:
     return principal.partition(":")[2]
 
 
 class RequestMeter:
-    """One request as it is counted, from its first byte to its answer."""
+    """Records one request's quota usage and computes its throttle time."""
 
     __slots__ = (
         "_busy_ns",
         "_client_id",
-        "_is_settled",
-        "_mutations",
+        "_is_time_recorded",
+        "_mutation_quota",
         "_quotas",
         "_request_bytes",
         "_resumed_ns",
         "_throttle_ms",
-        "_throttled",
-        "_timed",
+        "_throttling_sensor",
+        "_time_sensor",
         "_user",
     )
 
@@ -119,120 +206,137 @@ class RequestMeter:
         self._request_bytes = request_bytes
         self._busy_ns = 0
         self._resumed_ns = started_ns
-        self._mutations: MutationQuota | None = None
+        self._mutation_quota: ControllerMutationQuota | None = None
         self._throttle_ms = 0
-        self._throttled: Use[Any] | None = None  # whose quota asks for that
-        self._is_settled = False  # the time up to here is counted, or does not count
-        self._timed: Use[Any] | None = None  # what it was counted by
+        self._throttling_sensor: QuotaSensor[Any] | None = None  # the sensor that determined _throttle_ms
+        self._is_time_recorded = False  # also True if the request is exempt
+        self._time_sensor: QuotaSensor[Any] | None = None  # the sensor that recorded the request time
 
-    # --- what handlers tell ---
+    # --- called by handlers ---
 
-    def produced(self, *, is_answered: bool) -> None:
-        """Count a produce request. One that gets no answer is not held to its time."""
+    def record_produce(self, *, expects_response: bool) -> None:
+        """Record the request size against the produce quota.
+
+        Args:
+            expects_response: False for acks=0, which is exempt from the request time quota.
+        """
         now_ms = self._quotas.now_ms()
-        use = self._quotas.produce.use(self._user, self._client_id, now_ms)
-        if use is not None:
-            use.measure.record(self._request_bytes, now_ms)
-            self._ask_for(use.measure.throttle_ms(use.limit, now_ms), use)
-        if not is_answered:
+        sensor = self._quotas.produce.get_or_create_sensor(self._user, self._client_id, now_ms)
+        if sensor is not None:
+            sensor.stat.record(self._request_bytes, now_ms)
+            self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
+        if not expects_response:
             self.exempt()
 
     def fetch_limit_bytes(self) -> int:
-        """Return how much a fetch may find at most: more would be over the quota though nothing else was fetched."""
-        use = self._quotas.fetch.use(self._user, self._client_id, self._quotas.now_ms())
-        if use is None:
+        """Return the largest fetch size that an otherwise idle client can use without exceeding its quota."""
+        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, self._quotas.now_ms())
+        if sensor is None:
             return INT_MAX
-        return int(min(use.limit * self._quotas.windows.seconds_allowed_at_once, INT_MAX))
+        return int(min(sensor.limit * self._quotas.windows.burst_seconds, INT_MAX))
 
-    def may_fetch(self, response_bytes: Callable[[], int]) -> bool:
-        """Count the answer to a fetch, unless it must not be given because of this or another quota.
+    def try_record_fetch(self, response_bytes: Callable[[], int]) -> bool:
+        """Record a fetch response unless the fetch or request time quota throttles it.
 
-        The first one for long is given whatever its size: a single batch may be larger than all that is allowed at
-        once, and its consumer would never get on. Those after it wait the longer.
+        The first fetch after an idle period is allowed regardless of size, because a consumer could otherwise never
+        read a batch larger than its burst allowance. Later fetches are throttled correspondingly longer.
+
+        Args:
+            response_bytes: Computes the response size. Called only if the client has a fetch quota.
+
+        Returns:
+            True if the response may be sent, or False if an empty response must be sent instead.
         """
         now_ms = self._quotas.now_ms()
-        self._settle_time(now_ms)
-        use = self._quotas.fetch.use(self._user, self._client_id, now_ms)
-        if use is not None:
+        self._record_request_time(now_ms)
+        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, now_ms)
+        if sensor is not None:
             size = response_bytes()
-            is_first = not use.measure.per_second(now_ms)
-            use.measure.record(size, now_ms)
+            is_first = not sensor.stat.per_second(now_ms)
+            sensor.stat.record(size, now_ms)
             if not is_first:
-                self._ask_for(use.measure.throttle_ms(use.limit, now_ms), use)
+                self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
             if self._throttle_ms:
-                use.measure.record(-size, now_ms)
+                sensor.stat.record(-size, now_ms)
         return not self._throttle_ms
 
-    def mutations(self, *, strict: bool) -> MutationQuota | None:
-        """Return the quota that partitions to be created or deleted are charged to, None without one."""
-        quota = self._mutations = self.mutations_on_behalf(strict=strict)
+    def new_mutation_quota(self, *, strict: bool) -> ControllerMutationQuota | None:
+        """Create the controller mutation quota for this request.
+
+        Args:
+            strict: Whether to reject mutations while the quota is exhausted, instead of only throttling.
+
+        Returns:
+            The quota, or None if the client has none.
+        """
+        quota = self._mutation_quota = self.new_implicit_mutation_quota(strict=strict)
         return quota
 
-    def mutations_on_behalf(self, *, strict: bool) -> MutationQuota | None:
-        """Return it for changes that the client did not ask for as such: they do not throttle its request."""
+    def new_implicit_mutation_quota(self, *, strict: bool) -> ControllerMutationQuota | None:
+        """Like `new_mutation_quota`, but never throttles the request. Used for topic auto-creation."""
         quotas = self._quotas
-        use = quotas.mutation.use(self._user, self._client_id, quotas.now_ms())
-        if use is None:
+        sensor = quotas.mutation.get_or_create_sensor(self._user, self._client_id, quotas.now_ms())
+        if sensor is None:
             return None
-        return StrictQuota(use, quotas.now_ms) if strict else PermissiveQuota(use, quotas.now_ms)
+        return StrictMutationQuota(sensor, quotas.now_ms) if strict else PermissiveMutationQuota(sensor, quotas.now_ms)
 
     def exempt(self) -> None:
-        """Do not hold the request to its time."""
-        self._is_settled = True
+        """Exempt the request from the request time quota."""
+        self._is_time_recorded = True
 
-    # --- what the dispatcher asks ---
+    # --- called by the dispatcher ---
 
-    def settle(self) -> int:
-        """Close the account and return the throttle time in milliseconds."""
+    def record_and_get_throttle_ms(self) -> int:
+        """Record the request time and return the final throttle time in milliseconds, or 0."""
         now_ms = self._quotas.now_ms()
-        self._settle_time(now_ms)
-        if self._mutations is not None:
-            self._ask_for(self._mutations.throttle_ms(), self._mutations.use)
-        if self._throttled is not None:
-            self._throttled.note_throttle(self._throttle_ms)
+        self._record_request_time(now_ms)
+        if self._mutation_quota is not None:
+            self._update_throttle(self._mutation_quota.throttle_ms(), self._mutation_quota.sensor)
+        if self._throttling_sensor is not None:
+            self._throttling_sensor.record_throttle(self._throttle_ms)
         return self._throttle_ms
 
     def finish(self) -> None:
-        """Count the time since the account was closed: the next request pays for it."""
-        if self._timed is not None:
+        """Record the time spent after the throttle time was computed. It counts against the next request."""
+        if self._time_sensor is not None:
             now_ns = self._quotas.monotonic_ns()
-            self._timed.measure.record((now_ns - self._resumed_ns) / NS_PER_PERCENT, now_ns // 1_000_000)
+            self._time_sensor.stat.record((now_ns - self._resumed_ns) / NS_PER_PERCENT, now_ns // 1_000_000)
 
     @coroutine
-    def timed(self, work: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        """Run `work`, counting only the time that it does not wait."""
+    def run_timed(self, coro: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+        """Run `coro` and return its result, measuring only the time during which it is not suspended."""
         now_ns = self._quotas.monotonic_ns
-        step: Callable[[Any], Any] = work.send
+        step: Callable[[Any], Any] = coro.send
         value: Any = None
         while True:
             try:
                 awaited = step(value)
-            except StopIteration as ended:
-                return ended.value
+            except StopIteration as stop:
+                return stop.value
             self._busy_ns += now_ns() - self._resumed_ns
             try:
                 value = yield awaited
-                step = work.send
+                step = coro.send
             except BaseException as failure:
                 value = failure
-                step = work.throw
+                step = coro.throw
             self._resumed_ns = now_ns()
 
-    def _settle_time(self, now_ms: int) -> None:
-        if self._is_settled:
+    def _record_request_time(self, now_ms: int) -> None:
+        if self._is_time_recorded:
             return
-        self._is_settled = True
+        self._is_time_recorded = True
         quotas = self._quotas
-        use = quotas.request.use(self._user, self._client_id, now_ms)
-        if use is None:
+        sensor = quotas.request.get_or_create_sensor(self._user, self._client_id, now_ms)
+        if sensor is None:
             return
         now_ns = quotas.monotonic_ns()
-        use.measure.record((self._busy_ns + now_ns - self._resumed_ns) / NS_PER_PERCENT, now_ms)
+        sensor.stat.record((self._busy_ns + now_ns - self._resumed_ns) / NS_PER_PERCENT, now_ms)
         self._resumed_ns = now_ns
-        self._timed = use
-        self._ask_for(min(use.measure.throttle_ms(use.limit, now_ms), quotas.windows.size_ms), use)
+        self._time_sensor = sensor
+        self._update_throttle(min(sensor.stat.throttle_ms(sensor.limit, now_ms), quotas.windows.size_ms), sensor)
 
-    def _ask_for(self, throttle_ms: int, use: Use[Any]) -> None:
+    def _update_throttle(self, throttle_ms: int, sensor: QuotaSensor[Any]) -> None:
         if throttle_ms > self._throttle_ms:
             self._throttle_ms = throttle_ms
-            self._throttled = use
+            self._throttling_sensor = sensor

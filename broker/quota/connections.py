@@ -1,9 +1,13 @@
-"""How fast connections may be made: to the broker, to a listener, and from an address.
+"""Connection creation rate limits for the broker, each listener and each IP address.
 
-Over the rate of the broker or of a listener, accepting rests: the connection that went over it waits, and so do those
-behind it. Who goes over the rate of its address is sent away, but only once the throttle time is over, or it would just
-come again. Both times are a window at most. Where there are several listeners, the one between brokers is not held to
-the broker's rate. Only limits that are set are measured. Source: ConnectionQuotas, KIP-402, KIP-612.
+When the broker or listener rate is exceeded, accepting pauses, which delays that connection and those after it. A
+connection that exceeds its IP rate is closed, but only after the throttle time, to prevent an immediate reconnect. Both
+delays are capped at one quota window.
+
+If there are several listeners, the inter-broker listener is exempt from the broker-wide rate. Rates are measured only
+where a limit is set.
+
+See KIP-402, KIP-612 and Kafka's ConnectionQuotas.
 """
 
 from __future__ import annotations
@@ -12,109 +16,136 @@ import ipaddress
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
-from broker.quota.entities import IP, Entity, EntityQuotas, limits_of
-from broker.quota.kind import EXPIRY_MS, MAX_USES
-from broker.quota.rates import SampledRate, Windows
-from config.views import INT_MAX, ConnectionLimits
+from odradek.broker.quota.manager import IP, MAX_SENSORS, SENSOR_EXPIRY_MS, Entity, EntityQuotas, extract_limits
+from odradek.broker.quota.rates import QuotaWindows, SampledRate
+from odradek.config.views import INT_MAX, ConnectionLimits
 
-KEY = "connection_creation_rate"
-BROKER = ""
-"""Stands for the whole broker among the names of listeners."""
+CONNECTION_RATE_KEY = "connection_creation_rate"
+BROKER_WIDE = ""
+"""Key for the broker-wide limit in mappings that are keyed by listener name."""
 
 
-class ConnectionRates:
-    """Counts new connections against the limits."""
+class ConnectionRateQuotas:
+    """Records new connections and computes their throttle times.
+
+    Args:
+        windows: Sampling windows for the rates.
+        now_ms: Monotonic clock in milliseconds.
+        listeners: Listener names.
+        inter_broker_listener: Name of the inter-broker listener.
+    """
 
     def __init__(
-        self, windows: Windows, now_ms: Callable[[], int], listeners: Sequence[str], inter_broker_listener: str
+        self, windows: QuotaWindows, now_ms: Callable[[], int], listeners: Sequence[str], inter_broker_listener: str
     ) -> None:
         self._windows = windows
         self._now_ms = now_ms
-        self._protected = inter_broker_listener if len(listeners) > 1 else None
+        self._protected_listener = inter_broker_listener if len(listeners) > 1 else None
         self._listeners = tuple(listeners)
-        self._limits: dict[str, int] = {}  # by listener, without those that have none; replaced by limit
+        self._limits: dict[str, int] = {}  # by listener name; unlimited listeners are omitted
         self._rates: dict[str, SampledRate] = {}
-        self._quotas: dict[Entity, float] = {}  # of addresses; replaced by follow
-        self._addresses: dict[str, str] = {}  # what host names with a quota stand for, as far as that is known
-        self._of_address: dict[str, float] = {}
-        self._of_any_address: float | None = None
-        self._address_rates: dict[str, SampledRate] = {}  # the one used longest ago first
-        self._used_ms: dict[str, int] = {}  # when each of them was used
+        self._quotas: dict[Entity, float] = {}  # IP entities only
+        self._resolved_hosts: dict[str, str] = {}  # host name -> IP address
+        self._quota_by_ip: dict[str, float] = {}
+        self._default_ip_quota: float | None = None
+        self._address_rates: dict[str, SampledRate] = {}  # least recently used first
+        self._last_used_ms: dict[str, int] = {}  # by IP address
         self.throttled_ms: Counter[tuple[str, str]] = Counter()
-        """By listener, and whether a listener's rate or an address's asked for it."""
+        """Total throttle time by (listener name, "listener" or "ip")."""
         self.is_active = False
-        """Whether anything is limited. Read with every connection."""
+        """True if any limit is configured. Cached because every accept reads it."""
 
-    def limit(self, limits: ConnectionLimits) -> None:
-        """Let these limits of broker and listeners hold from now on."""
-        wanted = {BROKER: limits.max_connection_creation_rate}
-        wanted.update((name, limits.of_listener(name).max_connection_creation_rate) for name in self._listeners)
-        self._limits = {name: rate for name, rate in wanted.items() if rate != INT_MAX}
+    def update_limits(self, limits: ConnectionLimits) -> None:
+        """Replace the broker-wide and per-listener rate limits with those in `limits`."""
+        configured = {BROKER_WIDE: limits.max_connection_creation_rate}
+        configured.update((name, limits.for_listener(name).max_connection_creation_rate) for name in self._listeners)
+        self._limits = {name: rate for name, rate in configured.items() if rate != INT_MAX}
         self._rates = {name: rate for name, rate in self._rates.items() if name in self._limits}
-        self._decide()
+        self._recompute_effective_quotas()
 
-    def follow(self, quotas: EntityQuotas) -> tuple[str, ...]:
-        """Let these quotas of addresses hold from now on; return the host names that have to be looked up."""
-        self._quotas = {entity: limit for entity, limit in limits_of(quotas, KEY).items() if entity[0][0] == IP}
+    def update_quotas(self, quotas: EntityQuotas) -> tuple[str, ...]:
+        """Replace the per-IP quotas.
+
+        Args:
+            quotas: The complete set of quota values by entity. Non-IP entities are ignored.
+
+        Returns:
+            Host names that the caller must resolve and pass to `set_resolved_address`.
+        """
+        self._quotas = {
+            entity: limit for entity, limit in extract_limits(quotas, CONNECTION_RATE_KEY).items() if entity[0][0] == IP
+        }
         names = [name for ((_, name),) in self._quotas if name is not None]
-        self._addresses = {name: self._addresses[name] for name in names if name in self._addresses}
-        self._decide()
-        return tuple(name for name in names if self._address(name) is None)
+        self._resolved_hosts = {name: self._resolved_hosts[name] for name in names if name in self._resolved_hosts}
+        self._recompute_effective_quotas()
+        return tuple(name for name in names if self._lookup_address(name) is None)
 
-    def note_address(self, name: str, address: str) -> None:
-        """Take in what a host name stands for."""
-        self._addresses[name] = address
-        self._decide()
+    def set_resolved_address(self, name: str, address: str) -> None:
+        """Apply the quota of host `name` to the IP `address` that it resolves to."""
+        self._resolved_hosts[name] = address
+        self._recompute_effective_quotas()
 
-    def delay_ms(self, listener: str) -> int:
-        """Count a connection to a listener; return how long it and those behind it have to wait."""
+    def record_listener_connection(self, listener: str) -> int:
+        """Record a connection against the broker-wide and listener rates.
+
+        Args:
+            listener: Name of the accepting listener.
+
+        Returns:
+            Milliseconds to delay this connection and pause accepting, or 0.
+        """
         now_ms = self._now_ms()
-        delay_ms = max(self._count(name, now_ms) for name in self._counted_for(listener))
+        delay_ms = max(self._record_and_get_throttle_ms(name, now_ms) for name in self._get_rate_keys(listener))
         if delay_ms:
             self.throttled_ms[listener, "listener"] += delay_ms
         return delay_ms
 
-    def refusal_ms(self, listener: str, host: str) -> int:
-        """Count a connection from an address; return after how long it is to be sent away, 0 to let it in.
+    def record_ip_connection(self, listener: str, host: str) -> int:
+        """Record a connection against its IP quota. A rejected connection is removed from all rates.
 
-        One that is sent away counts nowhere.
+        Args:
+            listener: Name of the accepting listener.
+            host: The client's IP address.
+
+        Returns:
+            Milliseconds to wait before closing the connection, or 0 to admit it.
         """
-        address = _normal(host) or host
-        quota = self._of_address.get(address, self._of_any_address)
+        address = _normalize_ip(host) or host
+        quota = self._quota_by_ip.get(address, self._default_ip_quota)
         if quota is None:
             return 0
         now_ms = self._now_ms()
         rate = self._address_rates.pop(address, None)
         if rate is None:
             rate = SampledRate(self._windows, now_ms)
-            if len(self._address_rates) >= MAX_USES:
+            if len(self._address_rates) >= MAX_SENSORS:
                 self._drop(next(iter(self._address_rates)))
         self._address_rates[address] = rate
-        self._used_ms[address] = now_ms
+        self._last_used_ms[address] = now_ms
         rate.record(1, now_ms)
         throttle_ms = min(rate.throttle_ms(quota, now_ms), self._windows.size_ms)
         if throttle_ms:
             rate.record(-1, now_ms)
-            for name in self._counted_for(listener):
+            for name in self._get_rate_keys(listener):
                 if name in self._rates:
                     self._rates[name].record(-1, now_ms)
             self.throttled_ms[listener, "ip"] += throttle_ms
         return throttle_ms
 
-    def forget_idle(self) -> None:
-        """Forget addresses that nobody has come from for long."""
-        oldest_ms = self._now_ms() - EXPIRY_MS
-        for address in [address for address, used_ms in self._used_ms.items() if used_ms <= oldest_ms]:
+    def expire_idle(self) -> None:
+        """Remove the rates of inactive IP addresses."""
+        cutoff_ms = self._now_ms() - SENSOR_EXPIRY_MS
+        for address in [address for address, used_ms in self._last_used_ms.items() if used_ms <= cutoff_ms]:
             self._drop(address)
 
     def _drop(self, address: str) -> None:
         del self._address_rates[address]
-        del self._used_ms[address]
+        del self._last_used_ms[address]
 
-    def _counted_for(self, listener: str) -> tuple[str, ...]:
-        return (listener,) if listener == self._protected else (BROKER, listener)
+    def _get_rate_keys(self, listener: str) -> tuple[str, ...]:
+        return (listener,) if listener == self._protected_listener else (BROKER_WIDE, listener)
 
-    def _count(self, name: str, now_ms: int) -> int:
+    def _record_and_get_throttle_ms(self, name: str, now_ms: int) -> int:
         limit = self._limits.get(name)
         if limit is None:
             return 0
@@ -124,20 +155,20 @@ class ConnectionRates:
         rate.record(1, now_ms)
         return min(rate.throttle_ms(limit, now_ms), self._windows.size_ms)
 
-    def _decide(self) -> None:
-        """Draw the conclusions of limits, quotas and addresses."""
+    def _recompute_effective_quotas(self) -> None:
+        """Rebuild the derived state after limits, quotas or resolved addresses change."""
         limits: Mapping[str | None, float] = {name: limit for ((_, name),), limit in self._quotas.items()}
-        self._of_any_address = limits.get(None)
-        resolved = ((self._address(name), limit) for name, limit in limits.items() if name is not None)
-        self._of_address = {address: limit for address, limit in resolved if address is not None}
+        self._default_ip_quota = limits.get(None)
+        resolved = ((self._lookup_address(name), limit) for name, limit in limits.items() if name is not None)
+        self._quota_by_ip = {address: limit for address, limit in resolved if address is not None}
         self.is_active = bool(self._limits or self._quotas)
 
-    def _address(self, name: str) -> str | None:
-        return _normal(name) or self._addresses.get(name)
+    def _lookup_address(self, name: str) -> str | None:
+        return _normalize_ip(name) or self._resolved_hosts.get(name)
 
 
-def _normal(host: str) -> str | None:
-    """Return an address in its one spelling, as IPv4 if it is one of IPv4 in IPv6; None for a host name."""
+def _normalize_ip(host: str) -> str | None:
+    """Return the canonical form of an address, unwrapping IPv4-mapped IPv6. Return None for a host name."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

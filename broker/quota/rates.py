@@ -1,9 +1,9 @@
-"""How much was done lately: a rate over sampled windows, and a bucket of tokens; pure arithmetic on given times.
+"""Usage statistics for quotas: a sampled rate and a token bucket.
 
-Both behave to the millisecond as Kafka's do, since what clients see, the time they are throttled for, follows from
-them. Times are milliseconds of any clock that never goes back; quotas are per second.
+Both match Kafka to the millisecond, because they determine the throttle times that clients see. Callers pass in
+monotonic times in milliseconds. Quotas are per second.
 
-Source: Rate, SampledStat, TokenBucket, QuotaUtils.
+See Kafka's Rate, SampledStat, TokenBucket and QuotaUtils.
 """
 
 from __future__ import annotations
@@ -11,147 +11,156 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 INT_MAX: Final = 2**31 - 1
-"""The longest throttle time that a response can name, nearly 25 days."""
+"""The largest throttle time that a response can carry, almost 25 days."""
 
 
-class Windows(NamedTuple):
-    """How a rate is sampled: in so many windows, each so long."""
+class QuotaWindows(NamedTuple):
+    """The number and length of the windows over which a rate is sampled."""
 
-    number: int = 11
+    num_samples: int = 11
     size_ms: int = 1_000
 
     @property
     def span_ms(self) -> int:
-        """How long a window counts after the last thing that happened in it."""
-        return self.number * self.size_ms
+        """How long a window is retained after its last event."""
+        return self.num_samples * self.size_ms
 
     @property
-    def seconds_allowed_at_once(self) -> float:
-        """What stays within the quota when nothing else was done, in seconds of it."""
-        return (self.number - 1) * self.size_ms / 1000
+    def burst_seconds(self) -> float:
+        """The largest burst that an idle client can use without being throttled, in seconds of quota."""
+        return (self.num_samples - 1) * self.size_ms / 1000
 
 
 class SampledRate:
-    """The sum of the windows that still count, over the time that they span.
+    """A rate computed as the sum of the unexpired windows divided by the time that they span.
 
-    A window begins with the first record after the end of the one before, and counts until `span_ms` after its last
-    record. One more window is kept than counted: the oldest overlaps the span. A rate that has just begun is measured
-    over all windows but the running one as if they had been empty, so that a first burst is not taken for a flood.
+    A window starts with the first event after the previous window ends, and expires `span_ms` after its last event. One
+    extra window is retained because the oldest one overlaps the span. A new rate is padded with empty windows, so that
+    an initial burst is not mistaken for a high sustained rate.
     """
 
-    __slots__ = ("_at", "_expiry_ms", "_last", "_oldest_start", "_starts", "_values", "_windows", "total")
+    __slots__ = (
+        "_current_index",
+        "_expiry_ms",
+        "_last_event_times_ms",
+        "_oldest_start_ms",
+        "_start_times_ms",
+        "_values",
+        "_windows",
+        "total",
+    )
 
-    def __init__(self, windows: Windows, now_ms: int) -> None:
+    def __init__(self, windows: QuotaWindows, now_ms: int) -> None:
         self._windows = windows
-        # A ring of windows: when each began, when something was last recorded in it, and how much in all.
-        self._starts = [now_ms]
-        self._last = [now_ms]
+        # Ring buffer of windows: start time, last event time and sum.
+        self._start_times_ms = [now_ms]
+        self._last_event_times_ms = [now_ms]
         self._values = [0.0]
-        self._at = 0
-        # What follows from the ring, kept since most records change next to nothing of it.
+        self._current_index = 0
+        # Aggregates over the ring buffer, cached because most events barely change them.
         self.total = 0.0
-        self._oldest_start = now_ms
-        self._expiry_ms = now_ms + windows.span_ms  # no window has to go before
+        self._oldest_start_ms = now_ms
+        self._expiry_ms = now_ms + windows.span_ms  # no window expires before this time
 
     def record(self, amount: float, now_ms: int) -> None:
-        """Count what was done now; a negative amount takes back."""
-        if now_ms - self._starts[self._at] >= self._windows.size_ms:
+        """Record usage. A negative amount reverses an earlier call."""
+        if now_ms - self._start_times_ms[self._current_index] >= self._windows.size_ms:
             self._begin_window(now_ms)
-        self._values[self._at] += amount
-        self._last[self._at] = now_ms
+        self._values[self._current_index] += amount
+        self._last_event_times_ms[self._current_index] = now_ms
         self.total += amount
 
-    def level(self, quota: float, now_ms: int) -> float:
-        """Return what is to be shown of it, the rate."""
+    def metric_value(self, quota: float, now_ms: int) -> float:
+        """Return the current rate, for export as a metric."""
         return self.per_second(now_ms)
 
     def per_second(self, now_ms: int) -> float:
-        """Return the rate as of now."""
-        span_ms = self.measured_ms(now_ms)
+        """Return the current rate per second."""
+        span_ms = self.measurement_span_ms(now_ms)
         return self.total * 1000 / span_ms
 
-    def measured_ms(self, now_ms: int) -> int:
-        """Return the time that the rate is taken over."""
+    def measurement_span_ms(self, now_ms: int) -> int:
+        """Return the duration over which the rate is computed."""
         if now_ms >= self._expiry_ms:
-            self._forget(now_ms)
+            self._purge_expired_windows(now_ms)
         windows = self._windows
-        elapsed_ms = now_ms - self._oldest_start
-        missing = windows.number - 1 - elapsed_ms // windows.size_ms
-        if missing > 0:
-            elapsed_ms += missing * windows.size_ms
+        elapsed_ms = now_ms - self._oldest_start_ms
+        missing_windows = windows.num_samples - 1 - elapsed_ms // windows.size_ms
+        if missing_windows > 0:
+            elapsed_ms += missing_windows * windows.size_ms
         return max(elapsed_ms, 1)
 
     def throttle_ms(self, quota: float, now_ms: int) -> int:
-        """Return how long nothing may be done until the rate is the quota again; 0 within the quota."""
-        over = self.per_second(now_ms) - quota
-        if over <= 0:
+        """Return the idle time needed to bring the rate down to the quota, or 0 if it is within the quota."""
+        excess = self.per_second(now_ms) - quota
+        if excess <= 0:
             return 0
         if not quota:
             return INT_MAX
-        return _whole(over / quota * self.measured_ms(now_ms))
+        return _round_throttle_ms(excess / quota * self.measurement_span_ms(now_ms))
 
     def _begin_window(self, now_ms: int) -> None:
-        self._at = (self._at + 1) % (self._windows.number + 1)
-        if self._at == len(self._starts):
-            self._starts.append(now_ms)
-            self._last.append(now_ms)
+        self._current_index = (self._current_index + 1) % (self._windows.num_samples + 1)
+        if self._current_index == len(self._start_times_ms):
+            self._start_times_ms.append(now_ms)
+            self._last_event_times_ms.append(now_ms)
             self._values.append(0.0)
         else:
-            self._clear(self._at, now_ms)
-        self._follow()
+            self._clear(self._current_index, now_ms)
+        self._recompute_aggregates()
 
-    def _forget(self, now_ms: int) -> None:
-        """Empty the windows that nothing was recorded in for too long."""
+    def _purge_expired_windows(self, now_ms: int) -> None:
+        """Reset the windows whose last event is at least `span_ms` old."""
         span_ms = self._windows.span_ms
-        for at, last_ms in enumerate(self._last):
+        for index, last_ms in enumerate(self._last_event_times_ms):
             if now_ms - last_ms >= span_ms:
-                self._clear(at, now_ms)
-        self._follow()
+                self._clear(index, now_ms)
+        self._recompute_aggregates()
 
-    def _clear(self, at: int, now_ms: int) -> None:
-        self._starts[at] = self._last[at] = now_ms
-        self._values[at] = 0.0
+    def _clear(self, index: int, now_ms: int) -> None:
+        self._start_times_ms[index] = self._last_event_times_ms[index] = now_ms
+        self._values[index] = 0.0
 
-    def _follow(self) -> None:
+    def _recompute_aggregates(self) -> None:
         self.total = sum(self._values)
-        self._oldest_start = min(self._starts)
-        self._expiry_ms = min(self._last) + self._windows.span_ms
+        self._oldest_start_ms = min(self._start_times_ms)
+        self._expiry_ms = min(self._last_event_times_ms) + self._windows.span_ms
 
 
 class TokenBucket:
-    """Credit that grows by the quota up to what all windows together allow; below nothing, it is overdrawn."""
+    """A bucket that refills at the quota rate, up to the allowance for all windows. It can go negative."""
 
-    __slots__ = ("_as_of_ms", "_tokens", "_windows")
+    __slots__ = ("_last_refill_ms", "_tokens", "_windows")
 
-    def __init__(self, windows: Windows, quota: float, now_ms: int) -> None:
+    def __init__(self, windows: QuotaWindows, quota: float, now_ms: int) -> None:
         self._windows = windows
-        self._tokens = self._burst(quota)
-        self._as_of_ms = now_ms
+        self._tokens = self._capacity(quota)
+        self._last_refill_ms = now_ms
 
-    def level(self, quota: float, now_ms: int) -> float:
-        """Return what is to be shown of it, the credit."""
+    def metric_value(self, quota: float, now_ms: int) -> float:
+        """Return the token balance, for export as a metric."""
         return self.tokens(quota, now_ms)
 
     def tokens(self, quota: float, now_ms: int) -> float:
-        """Return the credit as of now."""
-        grown = self._tokens + quota * (now_ms - self._as_of_ms) / 1000
-        self._tokens = min(self._burst(quota), grown)
-        self._as_of_ms = now_ms
+        """Refill the bucket and return the token balance."""
+        refilled = self._tokens + quota * (now_ms - self._last_refill_ms) / 1000
+        self._tokens = min(self._capacity(quota), refilled)
+        self._last_refill_ms = now_ms
         return self._tokens
 
     def record(self, amount: float, quota: float, now_ms: int) -> None:
-        """Take what was done now off the credit."""
-        self._tokens = min(self._burst(quota), self.tokens(quota, now_ms) - amount)
+        """Consume `amount` tokens."""
+        self._tokens = min(self._capacity(quota), self.tokens(quota, now_ms) - amount)
 
     def throttle_ms(self, quota: float, now_ms: int) -> int:
-        """Return how long it takes until nothing is overdrawn any more."""
+        """Return the time until the balance is no longer negative."""
         tokens = self.tokens(quota, now_ms)
-        return _whole(-tokens / quota * 1000) if tokens < 0 else 0
+        return _round_throttle_ms(-tokens / quota * 1000) if tokens < 0 else 0
 
-    def _burst(self, quota: float) -> float:
+    def _capacity(self, quota: float) -> float:
         return self._windows.span_ms / 1000 * quota
 
 
-def _whole(duration_ms: float) -> int:
-    """Round as Java does, halves up, and keep to what a response can name."""
+def _round_throttle_ms(duration_ms: float) -> int:
+    """Round half up, as Java does, and clamp to INT_MAX."""
     return int(min(duration_ms + 0.5, INT_MAX))

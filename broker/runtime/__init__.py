@@ -1,1 +1,1 @@
-"""Owned tasks, the timer queue and thread pools."""
+"""Runtime support: tasks, timers, executors, resource limits, logging and metric instruments."""

@@ -1,14 +1,15 @@
-"""The loggers of this process and their levels, which have the names that Apache Kafka gives to levels.
+"""Logging setup, dynamic log levels and a buffer of recent warnings for the status page.
 
-Levels are changed while the broker runs; a restart takes them back. A logger without a level of its own has that of the
-package it lies in. Source: LoggingController.
+Levels use Kafka's Log4j names. Runtime changes are lost on restart. A logger without an explicit level inherits from
+its parent package. Source: LoggingController.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Iterable
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 ROOT = "root"
 LEVELS = {
@@ -20,64 +21,136 @@ LEVELS = {
     "WARN": logging.WARNING,
 }
 
-_FIRST_LEVELS = {**LEVELS, "ALL": logging.NOTSET + 1, "OFF": logging.CRITICAL + 1}
-"""Log4j has two more, which no administrator can ask for while a broker runs."""
-PACKAGES = frozenset(("broker", "config", "native", "protocol", "storage"))
-"""Where our loggers live; a configuration that was made for Apache Kafka names classes of it."""
+_STARTUP_LEVELS = {**LEVELS, "ALL": logging.NOTSET + 1, "OFF": logging.CRITICAL + 1}
+"""Adds the two Log4j levels that cannot be set at runtime."""
+PACKAGES = frozenset(("odradek",))
+"""Roots of the broker's logger names. Other names, such as Java classes in a Kafka config, are ignored."""
 
-CONTROLS = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
-"""What a terminal or a collector of lines would act upon, and how it is spelled."""
+CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
+"""Translation table for control characters that terminals or log collectors would interpret."""
 
 
-class OneLine(logging.Formatter):
-    """Keeps a message on its line: names in it are what clients chose. A traceback has lines of its own."""
+CAPTURED_LOGGERS = ("broker", "storage", "config", "protocol")
+MAX_RECENT_LINES = 50
+MAX_TEXT_LENGTH = 500
+
+
+class SingleLineFormatter(logging.Formatter):
+    """Keeps each message on one line, since it may contain client input. Tracebacks are unaffected."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """Spell control characters out."""
-        record.message = record.message.translate(CONTROLS)
+        """Format the message with control characters escaped."""
+        record.message = record.message.translate(CONTROL_CHAR_ESCAPES)
         return super().formatMessage(record)
 
 
-def log_to(stream: TextIO) -> None:
-    """Send what is logged to a stream, a line a message."""
+def configure_logging(stream: TextIO) -> None:
+    """Configure the root logger at INFO level.
+
+    Args:
+        stream: Receives one line per message.
+    """
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(OneLine("%(asctime)s %(levelname)s %(name)s %(message)s"))
+    handler.setFormatter(SingleLineFormatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
     logging.root.addHandler(handler)
     logging.root.setLevel(logging.INFO)
 
 
-def set_first_levels(levels: Iterable[tuple[str, str]]) -> None:
-    """Give loggers the levels that the configuration wants; a name that no module of ours has does nothing."""
+def set_initial_levels(levels: Iterable[tuple[str, str]]) -> None:
+    """Apply the log levels from the static config.
+
+    Args:
+        levels: (logger name, Log4j level) pairs. Loggers outside the broker's packages are ignored.
+    """
     for name, level in levels:
         if name == ROOT or name.partition(".")[0] in PACKAGES:
-            _logger(name).setLevel(_FIRST_LEVELS[level])
+            _get_logger(name).setLevel(_STARTUP_LEVELS[level])
 
 
-def levels() -> dict[str, str]:
-    """Return the level in force of each logger; packages are loggers, too."""
+def get_levels() -> dict[str, str]:
+    """Return the effective level name of every logger, including package loggers."""
     names = [ROOT, *logging.root.manager.loggerDict]
-    return {name: _name_of(_logger(name).getEffectiveLevel()) for name in names}
+    return {name: _level_name(_get_logger(name).getEffectiveLevel()) for name in names}
 
 
 def exists(name: str) -> bool:
-    """Tell whether something logs under a name."""
+    """Return whether a logger with this name exists."""
     return name == ROOT or name in logging.root.manager.loggerDict
 
 
 def set_level(name: str, level: str) -> None:
-    """Give a logger, and those in it without one of their own, a level."""
-    _logger(name).setLevel(LEVELS[level])
+    """Set the level of a logger and of the descendants that inherit from it.
+
+    Args:
+        name: Logger name, or "root".
+        level: A key of LEVELS.
+    """
+    _get_logger(name).setLevel(LEVELS[level])
 
 
 def unset_level(name: str) -> None:
-    """Take a logger's own level away; not the root's, who has nobody to inherit from."""
-    _logger(name).setLevel(logging.NOTSET)
+    """Make a logger inherit its parent's level.
+
+    Args:
+        name: Logger name. Must not be "root".
+    """
+    _get_logger(name).setLevel(logging.NOTSET)
 
 
-def _logger(name: str) -> logging.Logger:
+def _get_logger(name: str) -> logging.Logger:
     return logging.getLogger(None if name == ROOT else name)
 
 
-def _name_of(level: int) -> str:
-    """Name a level: the most serious one that is not above it."""
-    return max((one for one in LEVELS.items() if one[1] <= level), key=lambda one: one[1], default=("TRACE", 0))[0]
+def _level_name(level: int) -> str:
+    """Return the name of the highest Log4j level that does not exceed `level`."""
+    return max((item for item in LEVELS.items() if item[1] <= level), key=lambda item: item[1], default=("TRACE", 0))[0]
+
+
+class RecentLogEntry(NamedTuple):
+    """A log message, its consecutive repeat count and the wall clock time of its last occurrence."""
+
+    time_ms: int
+    level: str
+    logger: str
+    text: str
+    times: int = 1
+
+    def is_repeat_of(self, other: RecentLogEntry) -> bool:
+        """Return whether both entries have the same level, logger and text."""
+        return self[1:4] == other[1:4]
+
+
+class RecentLogHandler(logging.Handler):
+    """Buffers the most recent warnings and errors, with control characters escaped."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._lines: deque[RecentLogEntry] = deque(maxlen=MAX_RECENT_LINES)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Buffer a record. Called from any thread, under the handler's lock."""
+        try:
+            text = record.getMessage()
+        except Exception:  # a formatting error must not propagate to the caller
+            self.handleError(record)
+            return
+        text = text[:MAX_TEXT_LENGTH].translate(CONTROL_CHAR_ESCAPES)
+        line = RecentLogEntry(int(record.created * 1000), record.levelname, record.name, text)
+        if self._lines and self._lines[-1].is_repeat_of(line):
+            line = line._replace(times=self._lines.pop().times + 1)
+        self._lines.append(line)
+
+    def newest_first(self) -> tuple[RecentLogEntry, ...]:
+        """Return the buffered entries, newest first."""
+        return tuple(reversed(self._lines.copy()))
+
+    def open(self) -> None:
+        """Attach to the broker's loggers only, so that a host application's messages are not captured."""
+        for name in CAPTURED_LOGGERS:
+            logging.getLogger(name).addHandler(self)
+
+    def close(self) -> None:
+        """Detach from the loggers."""
+        for name in CAPTURED_LOGGERS:
+            logging.getLogger(name).removeHandler(self)
+        super().close()

@@ -1,6 +1,6 @@
-"""Timers and periodic jobs on the loop.
+"""Timers, periodic jobs and cooperative time slicing on the event loop.
 
-Loop time is monotonic, so a wall clock that is set back moves no timer.
+Event loop time is monotonic, so wall clock changes do not affect timers.
 """
 
 from __future__ import annotations
@@ -11,51 +11,98 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from broker.runtime.failures import unexplained
-from broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.tasks import TaskOwner
+
+TIME_SLICE_NS = 1_000_000
+"""How long a scan may block the event loop before yielding."""
+ITEMS_PER_CLOCK_CHECK = 32
 
 logger = logging.getLogger(__name__)
 
 
+class TimeSlice:
+    """Yields to the event loop after each 1 ms of a long scan.
+
+    Args:
+        monotonic_ns: Returns monotonic time in nanoseconds.
+    """
+
+    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._count = 0
+        self._deadline_ns = monotonic_ns() + TIME_SLICE_NS
+
+    async def tick(self) -> None:
+        """Count one cheap item, and call `maybe_yield` every ITEMS_PER_CLOCK_CHECK items."""
+        self._count += 1
+        if self._count % ITEMS_PER_CLOCK_CHECK == 0:
+            await self.maybe_yield()
+
+    async def maybe_yield(self) -> None:
+        """Yield if the time slice is used up. Call after an expensive item or a batch of cheap ones."""
+        if self._monotonic_ns() >= self._deadline_ns:
+            await asyncio.sleep(0)
+            self._deadline_ns = self._monotonic_ns() + TIME_SLICE_NS
+
+
 class Scheduler:
-    """Calls functions later, or again and again."""
+    """Schedules delayed and periodic calls on the running event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._jobs = TaskOwner("scheduler")
 
     def now_ms(self) -> float:
-        """Give the loop's monotonic time in milliseconds."""
+        """Return the event loop's monotonic time in milliseconds."""
         return self._loop.time() * 1000
 
     def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> asyncio.TimerHandle:
-        """Call `callback` once, `delay_ms` from now; cancel through the handle."""
+        """Schedule a single call.
+
+        Args:
+            delay_ms: Delay before the call. Negative values count as 0.
+            callback: The function to call.
+            *args: Arguments for the callback.
+
+        Returns:
+            A handle that can cancel the call.
+        """
         return self._loop.call_later(max(0.0, delay_ms) / 1000, callback, *args)
 
-    def every(
+    def schedule_periodic(
         self,
         name: str,
         interval_ms: int,
         job: Callable[[], Awaitable[None] | None],
         *,
-        first_delay_ms: int | None = None,
+        initial_delay_ms: int | None = None,
     ) -> None:
-        """Run `job` periodically, never twice at once; a failed run is logged and the next one still comes."""
-        self._jobs.spawn(name, self._repeat(name, interval_ms, job, first_delay_ms))
+        """Run a job periodically. Runs never overlap, and a failure is logged without ending the schedule.
+
+        Args:
+            name: Job name for logging.
+            interval_ms: Delay between the end of one run and the start of the next.
+            job: A function or coroutine function.
+            initial_delay_ms: Delay before the first run. None uses `interval_ms`.
+        """
+        self._jobs.spawn(name, self._repeat(name, interval_ms, job, initial_delay_ms))
 
     async def _repeat(
-        self, name: str, interval_ms: int, job: Callable[[], Awaitable[None] | None], first_delay_ms: int | None
+        self, name: str, interval_ms: int, job: Callable[[], Awaitable[None] | None], initial_delay_ms: int | None
     ) -> None:
-        await asyncio.sleep((interval_ms if first_delay_ms is None else first_delay_ms) / 1000)
+        await asyncio.sleep((interval_ms if initial_delay_ms is None else initial_delay_ms) / 1000)
         while True:
             try:
                 outcome = job()
                 if inspect.isawaitable(outcome):
                     await outcome
             except Exception as failure:
-                logger.error("background job failed job=%s reason=%s", name, failure, exc_info=unexplained(failure))
+                logger.error(
+                    "background job failed job=%s reason=%s", name, failure, exc_info=exc_info_if_unexpected(failure)
+                )
             await asyncio.sleep(max(1, interval_ms) / 1000)
 
     async def close(self) -> None:
-        """Stop every periodic job and wait for the one that runs."""
+        """Cancel all periodic jobs and wait for them to finish."""
         await self._jobs.close()

@@ -1,7 +1,7 @@
-"""Owned tasks: the only place where tasks are born.
+"""Task ownership. All asyncio tasks are created through this module.
 
-Every task has a name and an owner that outlives it. A task that fails is logged by its owner, never lost; an owner
-that closes cancels what still runs and waits for it.
+Every task has a name and an owner that outlives it. The owner logs task failures, and cancels and awaits its remaining
+tasks when it is closed.
 """
 
 from __future__ import annotations
@@ -12,13 +12,18 @@ from collections.abc import Callable, Coroutine, Generator
 from types import coroutine
 from typing import Any, Final
 
-from broker.runtime.failures import unexplained
+from odradek.broker.runtime.errors import exc_info_if_unexpected
 
 logger: Final = logging.getLogger(__name__)
 
 
 class TaskOwner:
-    """Owns tasks from birth to end."""
+    """Supervises a set of tasks.
+
+    Args:
+        name: Prefix for the task names.
+        on_failure: Called with each task failure after it is logged.
+    """
 
     def __init__(self, name: str, on_failure: Callable[[BaseException], None] | None = None) -> None:
         self.name = name
@@ -28,14 +33,22 @@ class TaskOwner:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def spawn(self, name: str, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Start `work` as a task of this owner."""
-        task = asyncio.get_running_loop().create_task(work, name=f"{self.name}/{name}")
+    def spawn(self, name: str, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Start a supervised task.
+
+        Args:
+            name: Task name, which need not be unique.
+            coro: The coroutine to run.
+
+        Returns:
+            The new task.
+        """
+        task = asyncio.get_running_loop().create_task(coroutine, name=f"{self.name}/{name}")
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             return
@@ -43,28 +56,37 @@ class TaskOwner:
         if failure is not None:
             self._report(task.get_name(), failure)
 
-    def report(self, name: str, failure: BaseException) -> None:
-        """Treat a failure that happened outside of any task as if a task of this name had ended with it."""
+    def report_failure(self, name: str, failure: BaseException) -> None:
+        """Handle an exception as if a task had failed with it.
+
+        Args:
+            name: Task name to log.
+            failure: The exception.
+        """
         self._report(f"{self.name}/{name}", failure)
 
     def _report(self, full_name: str, failure: BaseException) -> None:
-        logger.error("task failed name=%s reason=%s", full_name, failure, exc_info=unexplained(failure))
+        logger.error("task failed name=%s reason=%s", full_name, failure, exc_info=exc_info_if_unexpected(failure))
         if self._on_failure is not None:
             self._on_failure(failure)
 
     async def join(self, name: str | None = None) -> bool:
-        """Wait until every task, or each of that name, has ended by itself, those that start meanwhile included.
+        """Wait for tasks to finish, including those spawned while waiting.
 
-        Tells whether there were any.
+        Args:
+            name: Wait only for tasks with this name. None waits for all.
+
+        Returns:
+            Whether there was any task to wait for.
         """
-        had_any = False
-        while waited_for := [task for task in self._tasks if name is None or task.get_name() == f"{self.name}/{name}"]:
-            had_any = True
-            await asyncio.wait(waited_for)
-        return had_any
+        had_tasks = False
+        while pending := [task for task in self._tasks if name is None or task.get_name() == f"{self.name}/{name}"]:
+            had_tasks = True
+            await asyncio.wait(pending)
+        return had_tasks
 
     async def close(self) -> None:
-        """Cancel what still runs and wait until it has ended."""
+        """Cancel the remaining tasks and wait for them to finish."""
         tasks = tuple(self._tasks)
         for task in tasks:
             task.cancel()
@@ -72,33 +94,36 @@ class TaskOwner:
             await asyncio.wait(tasks)
 
 
-def start_inline(work: Coroutine[Any, Any, Any]) -> tuple[bool, Any]:
-    """Run a coroutine up to its first suspension, without a task.
+def start_inline(coro: Coroutine[Any, Any, Any]) -> tuple[bool, Any]:
+    """Run a coroutine eagerly until it first suspends, without creating a task.
 
-    Shape: (True, result) when it ended, (False, a coroutine that carries it on, for a task) when it waits. The code up
-    to the first suspension must not ask for the current task: there is none.
+    Args:
+        coro: The coroutine. It must not use the current task before it first suspends.
+
+    Returns:
+        (True, result) if it finished, or (False, continuation), where the continuation must be run in a task.
     """
     try:
-        awaited = work.send(None)
-    except StopIteration as ended:
-        return True, ended.value
-    return False, _carry_on(work, awaited)
+        awaited = coro.send(None)
+    except StopIteration as stop:
+        return True, stop.value
+    return False, _continue(coro, awaited)
 
 
-async def _carry_on(work: Coroutine[Any, Any, Any], awaited: Any) -> Any:
-    return await _resume(work, awaited)
+async def _continue(coro: Coroutine[Any, Any, Any], awaited: Any) -> Any:
+    return await _resume(coro, awaited)
 
 
 @coroutine
-def _resume(work: Coroutine[Any, Any, Any], awaited: Any) -> Generator[Any, Any, Any]:
-    """Give the task the future `work` already waits for, then whatever it waits for next."""
+def _resume(coro: Coroutine[Any, Any, Any], awaited: Any) -> Generator[Any, Any, Any]:
+    """Yield the future that `coro` is already awaiting, then delegate to `coro`."""
     while True:
         try:
             try:
                 value = yield awaited
             except BaseException as failure:
-                awaited = work.throw(failure)
+                awaited = coro.throw(failure)
             else:
-                awaited = work.send(value)
-        except StopIteration as ended:
-            return ended.value
+                awaited = coro.send(value)
+        except StopIteration as stop:
+            return stop.value

@@ -1,16 +1,16 @@
-"""The table: every key the broker knows, joined from the themes beside this file, by scope."""
+"""Registry of all config key definitions, by scope."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys import (
+from odradek.config.definition import ConfigKey
+from odradek.config.keys import (
     client_metrics,
     cluster,
     coordinator,
+    extensions,
     group,
     log,
     network,
-    own,
     remote,
     replication,
     security,
@@ -19,46 +19,53 @@ from config.keys import (
     transaction,
 )
 
-_THEMES = (
-    *(network, cluster, log, coordinator, share, transaction, replication, remote, security, own),
+_KEY_MODULES = (
+    *(network, cluster, log, coordinator, share, transaction, replication, remote, security, extensions),
     *(topic, group, client_metrics),
 )
 
 
-def join(themes: tuple[tuple[ConfigKey, ...], ...]) -> dict[str, dict[str, ConfigKey]]:
-    """Join rows into scope → name → row; a name twice in one scope is refused."""
+def build_key_table(key_groups: tuple[tuple[ConfigKey, ...], ...]) -> dict[str, dict[str, ConfigKey]]:
+    """Index key definitions by scope and name, raising ValueError on a duplicate."""
     table: dict[str, dict[str, ConfigKey]] = {"broker": {}, "topic": {}, "group": {}, "client-metrics": {}}
-    for rows in themes:
-        for row in rows:
-            if table[row.scope].setdefault(row.name, row) is not row:
-                raise ValueError(f"configuration key {row.name} appears twice in scope {row.scope}")
+    for config_keys in key_groups:
+        for config_key in config_keys:
+            if table[config_key.scope].setdefault(config_key.name, config_key) is not config_key:
+                raise ValueError(f"configuration key {config_key.name} appears twice in scope {config_key.scope}")
     return table
 
 
-_TABLE = join(tuple(theme.KEYS for theme in _THEMES))
+_TABLE = build_key_table(tuple(module.KEYS for module in _KEY_MODULES))
 BROKER_KEYS = _TABLE["broker"]
 TOPIC_KEYS = _TABLE["topic"]
 GROUP_KEYS = _TABLE["group"]
 CLIENT_METRICS_KEYS = _TABLE["client-metrics"]
 
-_SPELLINGS = (
-    *(tuple(synonym.name for synonym in row.synonyms) for row in TOPIC_KEYS.values()),
-    *((row.name, *(synonym.name for synonym in row.synonyms)) for row in BROKER_KEYS.values()),
+_SYNONYM_NAMES = (
+    *(tuple(synonym.name for synonym in config_key.synonyms) for config_key in TOPIC_KEYS.values()),
+    *((config_key.name, *(synonym.name for synonym in config_key.synonyms)) for config_key in BROKER_KEYS.values()),
 )
-SAME_SETTING = {name: names for names in _SPELLINGS if len(names) > 1 for name in names}
-"""Broker keys that are one setting in several units or spellings → all of its names, the one that wins first."""
+SYNONYM_GROUPS = {name: names for names in _SYNONYM_NAMES if len(names) > 1 for name in names}
+"""Maps a broker key to all names for the same config (other units or aliases), in order of precedence."""
 
 LISTENER_PREFIX = "listener.name."
 
 
 def find_broker_key(name: str) -> ConfigKey | None:
-    """Return the row of a broker-level name, also when it is written for one listener or one SASL mechanism."""
-    if (row := BROKER_KEYS.get(name)) is not None:
-        return row
+    """Look up a broker key definition.
+
+    Args:
+        name: Key name, optionally prefixed with a listener name and a SASL mechanism.
+
+    Returns:
+        The definition, or None if the key is unknown.
+    """
+    if (config_key := BROKER_KEYS.get(name)) is not None:
+        return config_key
     if not name.startswith(LISTENER_PREFIX):
         return None
     _, _, base = name.removeprefix(LISTENER_PREFIX).partition(".")
-    if (row := BROKER_KEYS.get(base)) is not None:
-        return row
+    if (config_key := BROKER_KEYS.get(base)) is not None:
+        return config_key
     _, _, base = base.partition(".")
     return BROKER_KEYS.get(base)

@@ -1,23 +1,29 @@
-"""Keys of client metrics subscriptions: what clients are to measure, how often, and which clients.
+"""Client metrics subscription configs.
 
-Source: org.apache.kafka.server.metrics.ClientMetricsConfigs.
+Mirrors org.apache.kafka.server.metrics.ClientMetricsConfigs.
 """
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import INT, LIST, client_metrics
+from odradek.config.definition import ConfigKey
+from odradek.config.keys.helpers import INT, LIST, client_metrics_key
 
 KEYS: tuple[ConfigKey, ...] = (
-    client_metrics("interval.ms", INT, 300_000, None, "Time between two pushes of a client, 100 ms to one hour."),
-    client_metrics(
+    client_metrics_key(
+        "interval.ms", INT, 300_000, None, "Interval at which clients push metrics, from 100 ms to one hour."
+    ),
+    client_metrics_key(
         "match",
         LIST,
         (),
         None,
-        "Clients the subscription is for, as name=regular expression, all of which must match; empty = all clients.",
+        "Client selectors, as name=regex pairs. A client must match all of them; an empty list matches every client.",
     ),
-    client_metrics(
-        "metrics", LIST, (), None, "Prefixes of the names of metrics that are wanted; * = all, empty = none."
+    client_metrics_key(
+        "metrics",
+        LIST,
+        (),
+        None,
+        "Name prefixes of the metrics to collect. Use * for all metrics or an empty list for none.",
     ),
 )

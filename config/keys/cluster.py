@@ -1,9 +1,9 @@
-"""Keys of identity, roles, the metadata quorum and the rules of topics."""
+"""Broker configs for node identity, the metadata quorum and topic management."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, ListOf, Range
+from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
     CLUSTER_WIDE,
@@ -15,114 +15,118 @@ from config.keys.rows import (
     LOW,
     MEDIUM,
     STRING,
-    broker,
+    broker_key,
 )
-from config.validators import ListOf, Range
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker("node.id", INT, 1, Range(0), HIGH, "Number of this node in the cluster; 1 when nothing sets it."),
-    broker("broker.id", INT, -1, None, HIGH, "Older name of the node id; when both are set they must agree."),
-    broker(
-        "broker.rack", STRING, None, None, MEDIUM, "Rack of this broker, told to clients that prefer near replicas."
+    broker_key("node.id", INT, 1, Range(0), HIGH, "ID of this node in the cluster."),
+    broker_key("broker.id", INT, -1, None, HIGH, "Legacy name for node.id. If both are set, they must be equal."),
+    broker_key(
+        "broker.rack",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "Rack of this broker, reported to clients for rack-aware replica selection.",
     ),
-    broker(
+    broker_key(
         "process.roles",
         LIST,
         None,
         ListOf(("broker", "controller"), allow_empty=False),
         HIGH,
-        "Roles of this process; here it is always broker and controller in one.",
+        "Roles of this process. Must include broker; Odradek always runs as a combined broker and controller.",
     ),
-    broker(
+    broker_key(
         "controller.listener.names",
         LIST,
         None,
         ListOf(allow_empty=False),
         HIGH,
-        "Listeners meant for controllers; they are not opened on a single node.",
+        "Names of the listeners used by the controller. They are not advertised to clients.",
     ),
-    broker("controller.quorum.voters", LIST, (), ListOf(), HIGH, "Voters of the metadata quorum, as id@host:port."),
-    broker(
+    broker_key("controller.quorum.voters", LIST, (), ListOf(), HIGH, "Voters of the metadata quorum, as id@host:port."),
+    broker_key(
         "controller.quorum.bootstrap.servers",
         LIST,
         (),
         ListOf(),
         HIGH,
-        "Addresses through which the metadata quorum is found.",
+        "Addresses used to discover the metadata quorum.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.append.linger.ms",
         INT,
         25,
         Range(0),
         MEDIUM,
-        "Time the quorum leader gathers records before it writes them.",
+        "Time the quorum leader waits to accumulate records before writing them.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.auto.join.enable",
         BOOLEAN,
         False,
         None,
         LOW,
-        "Whether a new controller joins the quorum's voters by itself.",
+        "Whether a new controller automatically joins the voter set.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.election.backoff.max.ms",
         INT,
         1000,
         Range(0),
         HIGH,
-        "Longest pause before a voter starts another election.",
+        "Maximum backoff before a voter starts another election.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.election.timeout.ms",
         INT,
         1000,
         Range(0),
         HIGH,
-        "Silence after which a voter starts an election.",
+        "Time without contact with a leader before a voter starts an election.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.fetch.max.bytes",
         INT,
         1_048_576,
         Range(1),
         LOW,
-        "Most bytes a fetch of the metadata log is answered with, but for its first batch.",
+        "Maximum size of a metadata log fetch response. The first batch is returned even if it is larger.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.fetch.snapshot.max.bytes",
         INT,
         1_048_576,
         Range(1),
         LOW,
-        "Most bytes of a metadata snapshot sent in one response.",
+        "Maximum number of metadata snapshot bytes in one response.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.fetch.timeout.ms",
         INT,
         2000,
         Range(0),
         HIGH,
-        "Time without a successful fetch after which the quorum leader is doubted.",
+        "Time without a successful fetch before the quorum leader is considered unavailable.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.request.timeout.ms",
         INT,
         2000,
         Range(0),
         MEDIUM,
-        "Time a request within the quorum may take.",
+        "Timeout for requests between quorum members.",
     ),
-    broker(
+    broker_key(
         "controller.quorum.retry.backoff.ms",
         INT,
         20,
         Range(0),
         LOW,
-        "Pause before a failed request within the quorum is repeated.",
+        "Backoff before retrying a failed request between quorum members.",
     ),
-    broker(
+    broker_key(
         "controller.performance.always.log.threshold.ms",
         LONG,
         2000,
@@ -131,150 +135,164 @@ KEYS: tuple[ConfigKey, ...] = (
         "Controller events slower than this are always logged.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "controller.performance.sample.period.ms",
         LONG,
         60_000,
         Range(100),
         MEDIUM,
-        "Period over which controller event times are summed up.",
+        "Interval over which controller event processing times are aggregated.",
         internal=True,
     ),
-    broker("controller.socket.timeout.ms", INT, 30_000, None, MEDIUM, "Socket timeout between controller and broker."),
-    broker(
-        "broker.heartbeat.interval.ms", INT, 2000, None, MEDIUM, "Period of a broker's heartbeats to its controller."
+    broker_key(
+        "controller.socket.timeout.ms", INT, 30_000, None, MEDIUM, "Socket timeout between controller and broker."
     ),
-    broker("broker.session.timeout.ms", INT, 9000, None, MEDIUM, "Silence after which the controller fences a broker."),
-    broker(
+    broker_key(
+        "broker.heartbeat.interval.ms", INT, 2000, None, MEDIUM, "Interval between broker heartbeats to the controller."
+    ),
+    broker_key(
+        "broker.session.timeout.ms",
+        INT,
+        9000,
+        None,
+        MEDIUM,
+        "Time without a heartbeat before the controller fences a broker.",
+    ),
+    broker_key(
         "initial.broker.registration.timeout.ms",
         INT,
         60_000,
         None,
         MEDIUM,
-        "Time a starting broker may take to register.",
+        "Timeout for registering with the controller at startup.",
     ),
-    broker(
+    broker_key(
         "server.max.startup.time.ms",
         LONG,
         LONG_MAX,
         Range(0),
         MEDIUM,
-        "Time the broker may take to start.",
+        "Timeout for broker startup.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "metadata.log.dir",
         STRING,
         None,
         None,
         HIGH,
-        "Directory of the metadata log; the first log directory when absent.",
+        "Directory that stores the metadata log. Defaults to the first log directory.",
     ),
-    broker(
+    broker_key(
         "metadata.log.segment.bytes",
         INT,
         1_073_741_824,
         Range(8_388_608),
         HIGH,
-        "Size at which a segment of the metadata log rolls.",
+        "Maximum size of a metadata log segment.",
     ),
-    broker(
+    broker_key(
         "internal.metadata.log.segment.bytes",
         INT,
         None,
         None,
         LOW,
-        "Segment size of the metadata log for tests, free of the public minimum.",
+        "Test-only override of metadata.log.segment.bytes that has no minimum.",
         internal=True,
     ),
-    broker(
-        "metadata.log.segment.ms", LONG, 604_800_000, None, HIGH, "Age at which a segment of the metadata log rolls."
+    broker_key(
+        "metadata.log.segment.ms",
+        LONG,
+        604_800_000,
+        None,
+        HIGH,
+        "Maximum age of the active metadata log segment before a new one is rolled.",
     ),
-    broker(
+    broker_key(
         "metadata.log.max.record.bytes.between.snapshots",
         LONG,
         20_971_520,
         Range(1),
         HIGH,
-        "Bytes of metadata records after which a snapshot is due.",
+        "Number of bytes appended to the metadata log that triggers a new snapshot.",
     ),
-    broker(
+    broker_key(
         "metadata.log.max.snapshot.interval.ms",
         LONG,
         3_600_000,
         Range(0),
         HIGH,
-        "Age of the oldest record outside a snapshot at which a new one is due; 0 = by size only.",
+        "Maximum time before a metadata record is included in a snapshot. 0 disables time-based snapshots.",
     ),
-    broker(
+    broker_key(
         "metadata.max.idle.interval.ms",
         INT,
         500,
         Range(0),
         LOW,
-        "Period of the controller's no-op records; 0 writes none.",
+        "Interval at which the controller writes no-op records. 0 disables them.",
     ),
-    broker(
+    broker_key(
         "metadata.max.retention.bytes",
         LONG,
         104_857_600,
         None,
         HIGH,
-        "Size of metadata log and snapshots above which old ones are deleted.",
+        "Maximum combined size of the metadata log and snapshots before old segments and snapshots are deleted.",
     ),
-    broker(
+    broker_key(
         "metadata.max.retention.ms",
         LONG,
         604_800_000,
         None,
         HIGH,
-        "Age of metadata log and snapshots above which old ones are deleted.",
+        "Time to retain old metadata log segments and snapshots.",
     ),
-    broker(
+    broker_key(
         "internal.metadata.delete.delay.millis",
         LONG,
         60_000,
         None,
         LOW,
-        "Time deleted metadata segments stay on disk under their new name.",
+        "Delay between marking a metadata segment as deleted and removing its files.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "internal.metadata.max.batch.size.in.bytes",
         INT,
         8_388_608,
         None,
         LOW,
-        "Largest batch written to the metadata log.",
+        "Maximum size of a batch in the metadata log.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "internal.metadata.max.fetch.size.in.bytes",
         INT,
         8_388_608,
         None,
         LOW,
-        "Most bytes of one fetch of the metadata log.",
+        "Maximum number of bytes read by one metadata log fetch.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "controlled.shutdown.enable",
         BOOLEAN,
         True,
         None,
         MEDIUM,
-        "Whether leadership is handed over before the broker stops.",
+        "Whether the broker transfers partition leadership before shutting down.",
     ),
-    broker(
+    broker_key(
         "unstable.api.versions.enable",
         BOOLEAN,
         False,
         None,
         HIGH,
-        "Whether API versions still in development are offered.",
+        "Whether unreleased API versions are advertised.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "unstable.feature.versions.enable",
         BOOLEAN,
         False,
@@ -283,69 +301,71 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether feature levels still in development may be used.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "config.providers",
         LIST,
         (),
         ListOf(),
         LOW,
-        "Names of the providers that resolve indirect values.",
+        "Names of the config providers that resolve variables in config values.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "auto.create.topics.enable",
         BOOLEAN,
         True,
         None,
         HIGH,
-        "Whether a Metadata request may create the topics it asks for.",
+        "Whether a Metadata request for an unknown topic can create it automatically.",
     ),
-    broker("delete.topic.enable", BOOLEAN, True, None, HIGH, "Whether topics can be deleted."),
-    broker("num.partitions", INT, 1, Range(1), MEDIUM, "Partitions of a topic created without a number."),
-    broker("default.replication.factor", INT, 1, None, MEDIUM, "Replicas of a topic created without a number."),
-    broker("create.topic.policy.class.name", CLASS, None, None, LOW, "Class that may veto new topics."),
-    broker("alter.config.policy.class.name", CLASS, None, None, LOW, "Class that may veto configuration changes."),
-    broker(
+    broker_key("delete.topic.enable", BOOLEAN, True, None, HIGH, "Whether topics can be deleted."),
+    broker_key("num.partitions", INT, 1, Range(1), MEDIUM, "Default number of partitions for new topics."),
+    broker_key("default.replication.factor", INT, 1, None, MEDIUM, "Default replication factor for new topics."),
+    broker_key(
+        "create.topic.policy.class.name", CLASS, None, None, LOW, "Policy class that validates topic creation requests."
+    ),
+    broker_key("alter.config.policy.class.name", CLASS, None, None, LOW, "Policy class that validates config changes."),
+    broker_key(
         "auto.leader.rebalance.enable",
         BOOLEAN,
         True,
         None,
         HIGH,
-        "Whether leadership returns to preferred replicas by itself.",
+        "Whether leadership is automatically moved back to preferred replicas.",
     ),
-    broker(
+    broker_key(
         "leader.imbalance.check.interval.seconds",
         LONG,
         300,
         Range(1),
         HIGH,
-        "Period of the check for leaders away from their preferred replica.",
+        "Interval between checks for partitions that are not led by their preferred replica.",
     ),
-    broker(
+    broker_key(
         "unclean.leader.election.enable",
         BOOLEAN,
         False,
         None,
         HIGH,
-        "Whether a replica outside the in-sync set may lead when nobody else can, at the price of lost records.",
+        "Whether an out-of-sync replica can become leader when no in-sync replica is available. This can lose data.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "unclean.leader.election.interval.ms",
         LONG,
         300_000,
         Range(1),
         MEDIUM,
-        "Period of the search for partitions that need an unclean election.",
+        "Interval between checks for partitions that need an unclean leader election.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "min.insync.replicas",
         INT,
         1,
         Range(1),
         HIGH,
-        "In-sync replicas that a write with acks=all needs.",
+        "Minimum number of in-sync replicas required to accept a write with acks=all.",
         CLUSTER_WIDE,
     ),
 )

@@ -1,24 +1,12 @@
-"""Keys of the group coordinator and the offsets topic."""
+"""Broker configs for the group coordinator and the offsets topic."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
-    CLUSTER_WIDE,
-    HIGH,
-    INT,
-    INT_MAX,
-    LIST,
-    LONG,
-    MEDIUM,
-    SHORT,
-    STRING,
-    broker,
-)
-from config.validators import ListOf, OneOf, Range
+from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
+from odradek.config.keys.helpers import CLUSTER_WIDE, HIGH, INT, INT_MAX, LIST, LONG, MEDIUM, SHORT, STRING, broker_key
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "group.initial.rebalance.delay.ms",
         INT,
         3000,
@@ -26,286 +14,311 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Time an empty group waits for more members before its first rebalance.",
     ),
-    broker(
+    broker_key(
         "group.min.session.timeout.ms",
         INT,
         6000,
         None,
         MEDIUM,
-        "Shortest session timeout that a classic member may ask for.",
+        "Minimum session timeout that a classic group member can request.",
     ),
-    broker(
+    broker_key(
         "group.max.session.timeout.ms",
         INT,
         1_800_000,
         None,
         MEDIUM,
-        "Longest session timeout that a classic member may ask for.",
+        "Maximum session timeout that a classic group member can request.",
     ),
-    broker("group.max.size", INT, INT_MAX, Range(1), MEDIUM, "Members of one classic group."),
-    broker(
+    broker_key("group.max.size", INT, INT_MAX, Range(1), MEDIUM, "Maximum number of members in a classic group."),
+    broker_key(
         "group.coordinator.rebalance.protocols",
         LIST,
         ("classic", "consumer", "streams"),
         ListOf(("consumer", "classic", "share", "streams"), allow_empty=False),
         MEDIUM,
-        "Kinds of groups that are served.",
+        "Enabled group rebalance protocols.",
     ),
-    broker("group.coordinator.threads", INT, 4, Range(1), HIGH, "Threads of the group coordinator."),
-    broker(
+    broker_key("group.coordinator.threads", INT, 4, Range(1), HIGH, "Number of group coordinator threads."),
+    broker_key(
         "group.coordinator.background.threads",
         INT,
         2,
         Range(1),
         HIGH,
-        "Threads that match regular expressions and make large assignments.",
+        "Number of background threads for resolving regex subscriptions and computing large assignments.",
     ),
-    broker(
+    broker_key(
         "group.coordinator.cached.buffer.max.bytes",
         INT,
         1_048_588,
         Range(524_288),
         MEDIUM,
-        "Largest write buffer the group coordinator keeps for reuse.",
+        "Maximum size of the write buffer that the group coordinator keeps for reuse.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "group.coordinator.append.linger.ms",
         INT,
         -1,
         Range(-1),
         MEDIUM,
-        "Time the group coordinator gathers writes; -1 = as the load demands.",
+        "Time the group coordinator waits to batch writes. -1 adapts to the load.",
     ),
-    broker(
+    broker_key(
         "group.consumer.assignors",
         LIST,
         ("uniform", "range"),
         ListOf(("uniform", "range"), allow_empty=False),
         MEDIUM,
-        "Assignors of the new consumer protocol, the default first.",
+        "Server-side assignors available to KIP-848 consumer groups. The first is the default.",
     ),
-    broker(
+    broker_key(
         "group.consumer.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
         MEDIUM,
-        "Heartbeat period given to members of a consumer group.",
+        "Heartbeat interval for members of a consumer group.",
     ),
-    broker(
+    broker_key(
         "group.consumer.min.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
         MEDIUM,
-        "Shortest heartbeat period a consumer group may be given.",
+        "Lower bound for the group config consumer.heartbeat.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.consumer.max.heartbeat.interval.ms",
         INT,
         15_000,
         Range(1),
         MEDIUM,
-        "Longest heartbeat period a consumer group may be given.",
+        "Upper bound for the group config consumer.heartbeat.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.consumer.session.timeout.ms",
         INT,
         45_000,
         Range(1),
         MEDIUM,
-        "Silence after which a member of a consumer group is removed.",
+        "Time without a heartbeat before a member is removed from a consumer group.",
     ),
-    broker(
+    broker_key(
         "group.consumer.min.session.timeout.ms",
         INT,
         45_000,
         Range(1),
         MEDIUM,
-        "Shortest session timeout a consumer group may be given.",
+        "Lower bound for the group config consumer.session.timeout.ms.",
     ),
-    broker(
+    broker_key(
         "group.consumer.max.session.timeout.ms",
         INT,
         60_000,
         Range(1),
         MEDIUM,
-        "Longest session timeout a consumer group may be given.",
+        "Upper bound for the group config consumer.session.timeout.ms.",
     ),
-    broker(
+    broker_key(
         "group.consumer.assignment.interval.ms",
         INT,
         1000,
         Range(0),
         MEDIUM,
-        "Shortest time between two assignments of a consumer group; 0 = no bound.",
+        "Minimum time between assignment computations for a consumer group. 0 means no delay.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "group.consumer.min.assignment.interval.ms",
         INT,
         0,
         Range(0),
         MEDIUM,
-        "Shortest assignment interval a consumer group may be given.",
+        "Lower bound for the group config consumer.assignment.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.consumer.max.assignment.interval.ms",
         INT,
         15_000,
         Range(0),
         MEDIUM,
-        "Longest assignment interval a consumer group may be given.",
+        "Upper bound for the group config consumer.assignment.interval.ms.",
     ),
-    broker("group.consumer.max.size", INT, INT_MAX, Range(1), MEDIUM, "Members of one consumer group."),
-    broker(
+    broker_key(
+        "group.consumer.max.size", INT, INT_MAX, Range(1), MEDIUM, "Maximum number of members in a consumer group."
+    ),
+    broker_key(
         "group.consumer.migration.policy",
         STRING,
         "bidirectional",
         OneOf(("DISABLED", "DOWNGRADE", "UPGRADE", "BIDIRECTIONAL"), ignore_case=True),
         MEDIUM,
-        "Which conversions between classic and consumer groups are allowed.",
+        "Allowed group conversions: upgrade (classic to consumer protocol), downgrade, bidirectional or disabled.",
     ),
-    broker(
+    broker_key(
         "group.consumer.regex.refresh.interval.ms",
         INT,
         600_000,
         Range(10_000),
         MEDIUM,
-        "Period at which regular expression subscriptions are resolved anew.",
+        "Interval at which regex subscriptions are resolved again.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "group.streams.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
         MEDIUM,
-        "Heartbeat period given to members of a streams group.",
+        "Heartbeat interval for members of a streams group.",
     ),
-    broker(
+    broker_key(
         "group.streams.min.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
         MEDIUM,
-        "Shortest heartbeat period a streams group may be given.",
+        "Lower bound for the group config streams.heartbeat.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.streams.max.heartbeat.interval.ms",
         INT,
         15_000,
         Range(1),
         MEDIUM,
-        "Longest heartbeat period a streams group may be given.",
+        "Upper bound for the group config streams.heartbeat.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.streams.session.timeout.ms",
         INT,
         45_000,
         Range(1),
         MEDIUM,
-        "Silence after which a member of a streams group is removed.",
+        "Time without a heartbeat before a member is removed from a streams group.",
     ),
-    broker(
+    broker_key(
         "group.streams.min.session.timeout.ms",
         INT,
         45_000,
         Range(1),
         MEDIUM,
-        "Shortest session timeout a streams group may be given.",
+        "Lower bound for the group config streams.session.timeout.ms.",
     ),
-    broker(
+    broker_key(
         "group.streams.max.session.timeout.ms",
         INT,
         60_000,
         Range(1),
         MEDIUM,
-        "Longest session timeout a streams group may be given.",
+        "Upper bound for the group config streams.session.timeout.ms.",
     ),
-    broker(
+    broker_key(
         "group.streams.assignment.interval.ms",
         INT,
         1000,
         Range(0),
         MEDIUM,
-        "Shortest time between two assignments of a streams group; 0 = no bound.",
+        "Minimum time between assignment computations for a streams group. 0 means no delay.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "group.streams.min.assignment.interval.ms",
         INT,
         0,
         Range(0),
         MEDIUM,
-        "Shortest assignment interval a streams group may be given.",
+        "Lower bound for the group config streams.assignment.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.streams.max.assignment.interval.ms",
         INT,
         15_000,
         Range(0),
         MEDIUM,
-        "Longest assignment interval a streams group may be given.",
+        "Upper bound for the group config streams.assignment.interval.ms.",
     ),
-    broker("group.streams.max.size", INT, INT_MAX, Range(1), MEDIUM, "Members of one streams group."),
-    broker("group.streams.num.standby.replicas", INT, 0, Range(0), MEDIUM, "Standby replicas of each streams task."),
-    broker(
+    broker_key(
+        "group.streams.max.size", INT, INT_MAX, Range(1), MEDIUM, "Maximum number of members in a streams group."
+    ),
+    broker_key(
+        "group.streams.num.standby.replicas",
+        INT,
+        0,
+        Range(0),
+        MEDIUM,
+        "Default number of standby replicas per streams task.",
+    ),
+    broker_key(
         "group.streams.max.standby.replicas",
         INT,
         2,
         Range(0),
         MEDIUM,
-        "Most standby replicas a streams group may be given.",
+        "Upper bound for the group config streams.num.standby.replicas.",
     ),
-    broker(
+    broker_key(
         "group.streams.initial.rebalance.delay.ms",
         INT,
         3000,
         Range(0),
         MEDIUM,
-        "Time an empty streams group waits for more members.",
+        "Time an empty streams group waits for more members before its first rebalance.",
     ),
-    broker(
-        "offset.metadata.max.bytes", INT, 4096, None, HIGH, "Longest text that may be committed along with an offset."
+    broker_key(
+        "offset.metadata.max.bytes", INT, 4096, None, HIGH, "Maximum size of the metadata string in an offset commit."
     ),
-    broker(
-        "offsets.commit.timeout.ms", INT, 5000, Range(1), HIGH, "Time a commit may wait for its record to be stored."
+    broker_key(
+        "offsets.commit.timeout.ms",
+        INT,
+        5000,
+        Range(1),
+        HIGH,
+        "Timeout for writing an offset commit to the offsets topic.",
     ),
-    broker("offsets.load.buffer.size", INT, 5_242_880, Range(1), HIGH, "Bytes read at once while offsets are loaded."),
-    broker(
+    broker_key(
+        "offsets.load.buffer.size", INT, 5_242_880, Range(1), HIGH, "Read buffer size, in bytes, for loading offsets."
+    ),
+    broker_key(
         "offsets.retention.check.interval.ms",
         LONG,
         600_000,
         Range(1),
         HIGH,
-        "Period of the search for expired offsets.",
+        "Interval between checks for expired offsets.",
     ),
-    broker("offsets.retention.minutes", INT, 10_080, Range(1), HIGH, "Time the offsets of an empty group are kept."),
-    broker(
+    broker_key(
+        "offsets.retention.minutes",
+        INT,
+        10_080,
+        Range(1),
+        HIGH,
+        "Time to retain a group's committed offsets after the group becomes empty.",
+    ),
+    broker_key(
         "offsets.topic.compression.codec",
         INT,
         0,
         Range(0, 4),
         HIGH,
-        "Codec of batches in the offsets topic, as the code of record batches.",
+        "Compression codec for the offsets topic: 0 (none), 1 (gzip), 2 (snappy), 3 (lz4) or 4 (zstd).",
     ),
-    broker(
+    broker_key(
         "offsets.topic.num.partitions",
         INT,
         50,
         Range(1),
         HIGH,
-        "Partitions of the offsets topic; fixed once it exists.",
+        "Number of partitions in the offsets topic. Cannot be changed once the topic exists.",
     ),
-    broker(
+    broker_key(
         "offsets.topic.replication.factor",
         SHORT,
         3,
         Range(1),
         HIGH,
-        "Replicas of the offsets topic; a single node always uses one.",
+        "Replication factor of the offsets topic. A single node always uses 1.",
     ),
-    broker("offsets.topic.segment.bytes", INT, 104_857_600, Range(1), HIGH, "Segment size of the offsets topic."),
+    broker_key("offsets.topic.segment.bytes", INT, 104_857_600, Range(1), HIGH, "Segment size of the offsets topic."),
 )

@@ -1,143 +1,142 @@
-"""Keys of single groups, with the broker keys that supply their defaults."""
+"""Per-group configs and the broker keys that supply their defaults."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey, Synonym
-from config.keys.rows import (
-    BOOLEAN,
-    INT,
-    OFFSET_RESET,
-    STRING,
-    group,
-)
-from config.validators import OneOf, Range
+from odradek.config.definition import ConfigKey, OneOf, Range, Synonym
+from odradek.config.keys.helpers import BOOLEAN, INT, OFFSET_RESET, STRING, group_key
 
 KEYS: tuple[ConfigKey, ...] = (
-    group(
+    group_key(
         "consumer.assignment.interval.ms",
         INT,
         1000,
         Range(0),
-        "Shortest time between two assignments of this consumer group; 0 = no bound.",
+        "Minimum time between assignment computations for this consumer group. 0 means no delay.",
         (Synonym("group.consumer.assignment.interval.ms"),),
     ),
-    group(
+    group_key(
         "consumer.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
-        "Heartbeat period given to members of this consumer group.",
+        "Heartbeat interval for members of this consumer group.",
         (Synonym("group.consumer.heartbeat.interval.ms"),),
     ),
-    group(
+    group_key(
         "consumer.session.timeout.ms",
         INT,
         45_000,
         Range(1),
-        "Silence after which a member of this consumer group is removed.",
+        "Time without a heartbeat before a member is removed from this consumer group.",
         (Synonym("group.consumer.session.timeout.ms"),),
     ),
-    group(
+    group_key(
         "share.assignment.interval.ms",
         INT,
         1000,
         Range(0),
-        "Shortest time between two assignments of this share group; 0 = no bound.",
+        "Minimum time between assignment computations for this share group. 0 means no delay.",
         (Synonym("group.share.assignment.interval.ms"),),
     ),
-    group("share.auto.offset.reset", STRING, "latest", OFFSET_RESET, "Where a share group without state begins."),
-    group(
+    group_key(
+        "share.auto.offset.reset",
+        STRING,
+        "latest",
+        OFFSET_RESET,
+        "Where this share group starts reading a partition for which it has no state.",
+    ),
+    group_key(
         "share.delivery.count.limit",
         INT,
         5,
         Range(2),
-        "Attempts to deliver a record of this share group.",
+        "Maximum number of delivery attempts per record in this share group.",
         (Synonym("group.share.delivery.count.limit"),),
     ),
-    group(
+    group_key(
         "share.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
-        "Heartbeat period given to members of this share group.",
+        "Heartbeat interval for members of this share group.",
         (Synonym("group.share.heartbeat.interval.ms"),),
     ),
-    group(
+    group_key(
         "share.isolation.level",
         STRING,
         "read_uncommitted",
         OneOf(("read_committed", "read_uncommitted")),
-        "Whether a share group sees records of undecided transactions.",
+        "Whether this share group reads all transactional records or only committed ones.",
     ),
-    group(
+    group_key(
         "share.partition.max.record.locks",
         INT,
         2000,
         Range(100),
-        "Records of one partition acquired at once by this share group.",
+        "Maximum number of records that this share group can have acquired per partition.",
         (Synonym("group.share.partition.max.record.locks"),),
     ),
-    group(
+    group_key(
         "share.record.lock.duration.ms",
         INT,
         30_000,
         Range(1000),
-        "Time a record stays acquired by one member of this share group.",
+        "Duration of a record acquisition lock in this share group.",
         (Synonym("group.share.record.lock.duration.ms"),),
     ),
-    group(
+    group_key(
         "share.renew.acknowledge.enable",
         BOOLEAN,
         True,
         None,
-        "Whether members of this share group may prolong the time they hold a record.",
+        "Whether members of this share group can renew their record acquisition locks.",
     ),
-    group(
+    group_key(
         "share.session.timeout.ms",
         INT,
         45_000,
         Range(1),
-        "Silence after which a member of this share group is removed.",
+        "Time without a heartbeat before a member is removed from this share group.",
         (Synonym("group.share.session.timeout.ms"),),
     ),
-    group(
+    group_key(
         "streams.assignment.interval.ms",
         INT,
         1000,
         Range(0),
-        "Shortest time between two assignments of this streams group; 0 = no bound.",
+        "Minimum time between assignment computations for this streams group. 0 means no delay.",
         (Synonym("group.streams.assignment.interval.ms"),),
     ),
-    group(
+    group_key(
         "streams.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
-        "Heartbeat period given to members of this streams group.",
+        "Heartbeat interval for members of this streams group.",
         (Synonym("group.streams.heartbeat.interval.ms"),),
     ),
-    group(
+    group_key(
         "streams.initial.rebalance.delay.ms",
         INT,
         3000,
         Range(0),
-        "Time this streams group, when empty, waits for more members.",
+        "Time this streams group waits for more members before its first rebalance.",
         (Synonym("group.streams.initial.rebalance.delay.ms"),),
     ),
-    group(
+    group_key(
         "streams.num.standby.replicas",
         INT,
         0,
         Range(0),
-        "Standby replicas of each task of this streams group.",
+        "Number of standby replicas per task in this streams group.",
         (Synonym("group.streams.num.standby.replicas"),),
     ),
-    group(
+    group_key(
         "streams.session.timeout.ms",
         INT,
         45_000,
         Range(1),
-        "Silence after which a member of this streams group is removed.",
+        "Time without a heartbeat before a member is removed from this streams group.",
         (Synonym("group.streams.session.timeout.ms"),),
     ),
 )

@@ -1,9 +1,9 @@
-"""Keys of the logs on disk: segments, retention, flushing, compaction."""
+"""Broker configs for log segments, retention, flushing and compaction."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, RangeOrSentinel
+from odradek.config.keys.helpers import (
     BOOLEAN,
     CLUSTER_WIDE,
     DOUBLE,
@@ -16,399 +16,443 @@ from config.keys.rows import (
     MEDIUM,
     PER_BROKER,
     STRING,
-    broker,
+    broker_key,
 )
-from config.validators import ListOf, OneOf, Range, RangeOr
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "log.dirs",
         LIST,
         None,
         ListOf(allow_empty=False),
         HIGH,
-        "Directories that hold the partitions, separated by commas; takes the place of log.dir.",
+        "Directories that store partition data. Takes precedence over log.dir.",
     ),
-    broker(
+    broker_key(
         "log.dir",
         LIST,
         ("/tmp/kafka-logs",),
         ListOf(allow_empty=False),
         HIGH,
-        "Directory that holds the partitions when log.dirs is absent.",
+        "Directory that stores partition data if log.dirs is not set.",
     ),
-    broker(
+    broker_key(
         "cordoned.log.dirs",
         LIST,
         (),
-        ListOf(allow_repeats=True),
+        ListOf(allow_duplicates=True),
         MEDIUM,
-        "Entries of log.dirs or log.dir that take no new partitions, separated by commas; * cordons all of them.",
+        "Log directories that accept no new partitions, written exactly as in log.dirs or log.dir. Use * for all.",
         PER_BROKER,
     ),
-    broker(
-        "log.segment.bytes", INT, 1_073_741_824, Range(1_048_576), HIGH, "Size at which a segment rolls.", CLUSTER_WIDE
+    broker_key(
+        "log.segment.bytes",
+        INT,
+        1_073_741_824,
+        Range(1_048_576),
+        HIGH,
+        "Maximum size of a log segment. A new segment is rolled when the active one is full.",
+        CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.roll.ms",
         LONG,
         None,
         Range(1),
         HIGH,
-        "Age at which a segment rolls; goes before log.roll.hours.",
+        "Maximum age of the active segment before a new one is rolled. Takes precedence over log.roll.hours.",
         CLUSTER_WIDE,
     ),
-    broker("log.roll.hours", INT, 168, Range(1), HIGH, "Age at which a segment rolls, in hours."),
-    broker(
+    broker_key(
+        "log.roll.hours",
+        INT,
+        168,
+        Range(1),
+        HIGH,
+        "Maximum age of the active segment, in hours. Used if log.roll.ms is not set.",
+    ),
+    broker_key(
         "log.roll.jitter.ms",
         LONG,
         None,
         Range(0),
         HIGH,
-        "Random part taken off the roll age; goes before log.roll.jitter.hours.",
+        "Maximum random jitter subtracted from the segment roll time. Takes precedence over log.roll.jitter.hours.",
         CLUSTER_WIDE,
     ),
-    broker("log.roll.jitter.hours", INT, 0, Range(0), HIGH, "Random part taken off the roll age, in hours."),
-    broker(
+    broker_key(
+        "log.roll.jitter.hours",
+        INT,
+        0,
+        Range(0),
+        HIGH,
+        "Maximum random jitter subtracted from the segment roll time, in hours.",
+    ),
+    broker_key(
         "log.index.size.max.bytes",
         INT,
         10_485_760,
         Range(4),
         MEDIUM,
-        "Size of each index file of a segment.",
+        "Maximum size of a segment's offset index and of its time index.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.index.interval.bytes",
         INT,
         4096,
         Range(0),
         MEDIUM,
-        "Bytes of records between two index entries.",
+        "Number of log bytes between index entries. Smaller values speed up lookups but enlarge the indexes.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.segment.delete.delay.ms",
         LONG,
         60_000,
         Range(0),
         HIGH,
-        "Time deleted segments stay on disk under their new name.",
+        "Delay between marking a segment as deleted and removing its files.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.preallocate",
         BOOLEAN,
         False,
         None,
         MEDIUM,
-        "Whether disk space of a whole segment is reserved ahead of its data.",
+        "Whether disk space is preallocated for each new segment.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.retention.ms",
         LONG,
         None,
         None,
         HIGH,
-        "Age at which records may be deleted, -1 = never; goes before minutes and hours.",
+        "Time to retain records before they can be deleted, or -1 for no limit. Takes precedence over "
+        "log.retention.minutes and log.retention.hours.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.retention.minutes",
         INT,
         None,
         None,
         HIGH,
-        "Age at which records may be deleted, in minutes; goes before hours.",
+        "Retention time in minutes. Used if log.retention.ms is not set.",
     ),
-    broker("log.retention.hours", INT, 168, None, HIGH, "Age at which records may be deleted, in hours."),
-    broker(
+    broker_key(
+        "log.retention.hours",
+        INT,
+        168,
+        None,
+        HIGH,
+        "Retention time in hours. Used if neither log.retention.ms nor log.retention.minutes is set.",
+    ),
+    broker_key(
         "log.retention.bytes",
         LONG,
         -1,
         None,
         HIGH,
-        "Size of a partition above which its oldest segments are deleted; negative sets no bound.",
+        "Maximum size of a partition before its oldest segments are deleted. A negative value means no limit.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.retention.check.interval.ms",
         LONG,
         300_000,
         Range(1),
         MEDIUM,
-        "Period of the search for segments to delete.",
+        "Interval between checks for segments to delete.",
     ),
-    broker(
+    broker_key(
         "log.local.retention.ms",
         LONG,
         -2,
         Range(-2),
         MEDIUM,
-        "Age at which tiered records leave the local disk; -2 = as the total retention.",
+        "Time to retain records on local disk with tiered storage. -2 uses the total retention time.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.local.retention.bytes",
         LONG,
         -2,
         Range(-2),
         MEDIUM,
-        "Local size of a tiered partition; -2 = as the total retention.",
+        "Maximum local size of a partition with tiered storage. -2 uses the total retention size.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleanup.policy",
         LIST,
         ("delete",),
-        ListOf(("compact", "delete"), allow_repeats=True),
+        ListOf(("compact", "delete"), allow_duplicates=True),
         MEDIUM,
-        "What happens to old records: deleted by age and size, compacted by key, or both; empty keeps them.",
+        "How old records are removed: delete applies time and size retention, and compact keeps the latest record "
+        "for each key. Both can be listed. An empty list retains everything.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.flush.interval.messages",
         LONG,
         LONG_MAX,
         Range(1),
         HIGH,
-        "Records after which a log is forced to disk.",
+        "Number of records appended to a partition before it is flushed to disk with fsync.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.flush.interval.ms",
         LONG,
         None,
         None,
         HIGH,
-        "Longest time records wait until they are forced to disk; the scheduler's period when absent.",
+        "Maximum time before appended records are flushed to disk. Defaults to log.flush.scheduler.interval.ms.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.flush.scheduler.interval.ms",
         LONG,
         LONG_MAX,
         None,
         HIGH,
-        "Period of the search for logs whose flush is due.",
+        "Interval between checks for logs that need to be flushed.",
     ),
-    broker(
+    broker_key(
         "log.flush.offset.checkpoint.interval.ms",
         INT,
         60_000,
         Range(0),
         HIGH,
-        "Period at which recovery points are written to their file.",
+        "Interval at which recovery points are checkpointed to disk.",
     ),
-    broker(
+    broker_key(
         "log.flush.start.offset.checkpoint.interval.ms",
         INT,
         60_000,
         Range(0),
         HIGH,
-        "Period at which log start offsets are written to their file.",
+        "Interval at which log start offsets are checkpointed to disk.",
     ),
-    broker(
+    broker_key(
         "log.initial.task.delay.ms",
         LONG,
         30_000,
         Range(0),
         LOW,
-        "Time from start until the periodic work on logs begins.",
+        "Delay after startup before periodic log maintenance begins.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "log.dir.failure.timeout.ms",
         LONG,
         30_000,
         Range(1),
         LOW,
-        "Time a failed log directory may stay unknown to the controller before the broker stops.",
+        "Time allowed for reporting a failed log directory to the controller before the broker shuts down.",
     ),
-    broker(
+    broker_key(
         "log.message.timestamp.type",
         STRING,
         "CreateTime",
         OneOf(("CreateTime", "LogAppendTime")),
         MEDIUM,
-        "Whose clock stamps records: CreateTime, the producer's; LogAppendTime, the broker's.",
+        "Source of record timestamps: CreateTime keeps the producer's timestamp, LogAppendTime uses the "
+        "broker's clock.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.message.timestamp.before.max.ms",
         LONG,
         LONG_MAX,
         Range(0),
         MEDIUM,
-        "How far a record's timestamp may lie in the past.",
+        "Maximum amount by which a CreateTime timestamp can be earlier than the broker's clock.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.message.timestamp.after.max.ms",
         LONG,
         3_600_000,
         Range(0),
         MEDIUM,
-        "How far a record's timestamp may lie in the future.",
+        "Maximum amount by which a CreateTime timestamp can be later than the broker's clock.",
         CLUSTER_WIDE,
     ),
-    broker(
-        "message.max.bytes", INT, 1_048_588, Range(0), HIGH, "Largest batch accepted, headers included.", CLUSTER_WIDE
+    broker_key(
+        "message.max.bytes",
+        INT,
+        1_048_588,
+        Range(0),
+        HIGH,
+        "Maximum size of a record batch, including its header.",
+        CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "compression.type",
         STRING,
         "producer",
         OneOf(("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer")),
         HIGH,
-        "Codec that stored batches get; producer keeps what was sent.",
+        "Compression codec for stored batches. The value producer keeps the codec chosen by the producer.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "compression.gzip.level",
         INT,
         -1,
-        RangeOr(1, 9, -1),
+        RangeOrSentinel(1, 9, -1),
         MEDIUM,
-        "Level when the broker itself encodes with gzip.",
+        "Compression level used when the broker compresses batches with gzip.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "compression.lz4.level",
         INT,
         9,
         Range(1, 17),
         MEDIUM,
-        "Level when the broker itself encodes with lz4.",
+        "Compression level used when the broker compresses batches with lz4.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "compression.zstd.level",
         INT,
         3,
         Range(-131_072, 22),
         MEDIUM,
-        "Level when the broker itself encodes with zstd.",
+        "Compression level used when the broker compresses batches with zstd.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "num.recovery.threads.per.data.dir",
         INT,
         2,
         Range(1),
         HIGH,
-        "Threads a log directory that load its partitions at start and flush them at the end.",
+        "Number of threads per log directory for loading logs at startup and flushing them at shutdown.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "producer.id.expiration.ms",
         INT,
         86_400_000,
         Range(1),
         LOW,
-        "Idle time after which the memory of an idempotent producer is dropped.",
+        "Time without a write before a partition discards an idempotent producer's state.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "producer.id.expiration.check.interval.ms",
         INT,
         600_000,
         Range(1),
         LOW,
-        "Period of the search for idle idempotent producers.",
+        "Interval between checks for expired producer IDs.",
         internal=True,
     ),
-    broker("log.cleaner.enable", BOOLEAN, True, None, MEDIUM, "Whether compaction runs at all."),
-    broker("log.cleaner.threads", INT, 1, Range(0), MEDIUM, "Compactions that run at once.", CLUSTER_WIDE),
-    broker(
+    broker_key(
+        "log.cleaner.enable",
+        BOOLEAN,
+        True,
+        None,
+        MEDIUM,
+        "Whether the log cleaner runs. If it is disabled, no topic is compacted.",
+    ),
+    broker_key(
+        "log.cleaner.threads", INT, 1, Range(0), MEDIUM, "Maximum number of logs compacted concurrently.", CLUSTER_WIDE
+    ),
+    broker_key(
         "log.cleaner.backoff.ms",
         LONG,
         15_000,
         Range(0),
         MEDIUM,
-        "Pause of the cleaner when no log needs it.",
+        "Time the log cleaner sleeps when no log needs compaction.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.dedupe.buffer.size",
         LONG,
         134_217_728,
         None,
         MEDIUM,
-        "Memory for the keys of the logs under compaction.",
+        "Total memory, in bytes, for the log cleaner's key-to-offset maps.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.io.buffer.size",
         INT,
         524_288,
         Range(0),
         MEDIUM,
-        "Memory for reading and writing during compaction.",
+        "Memory, in bytes, for the log cleaner's I/O buffers.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.io.buffer.load.factor",
         DOUBLE,
         0.9,
         None,
         MEDIUM,
-        "How full the cleaner's key map may get.",
+        "Maximum load factor of the log cleaner's key-to-offset map.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.io.max.bytes.per.second",
         DOUBLE,
         1.7976931348623157e308,
         None,
         MEDIUM,
-        "Bytes a second that compaction may read and write.",
+        "Maximum combined read and write rate of the log cleaner.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.min.cleanable.ratio",
         DOUBLE,
         0.5,
         Range(0, 1),
         MEDIUM,
-        "Share of dirty bytes above which a log is compacted.",
+        "Ratio of uncompacted bytes to total bytes above which a log is eligible for compaction.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.min.compaction.lag.ms",
         LONG,
         0,
         Range(0),
         MEDIUM,
-        "Age below which records are safe from compaction.",
+        "Minimum age of a record before it can be compacted.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.max.compaction.lag.ms",
         LONG,
         LONG_MAX,
         Range(1),
         MEDIUM,
-        "Age at which dirty records are compacted in any case.",
+        "Age at which an uncompacted record makes its log eligible for compaction regardless of the dirty ratio.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "log.cleaner.delete.retention.ms",
         LONG,
         86_400_000,
         Range(0),
         MEDIUM,
-        "Time tombstones and transaction markers stay readable after compaction.",
+        "Time to retain tombstones and transaction markers after compaction.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "max.decompressed.message.bytes",
         INT,
         2_147_483_639,
         Range(1),
         MEDIUM,
-        "Largest record inside a compressed batch, once decompressed; the default sets no bound.",
+        "Maximum decompressed size of a single record in a compressed batch. The default means no limit.",
         CLUSTER_WIDE,
     ),
 )

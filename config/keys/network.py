@@ -1,9 +1,9 @@
-"""Keys of sockets, listeners, requests and fetch limits."""
+"""Broker configs for listeners, sockets, and request and fetch limits."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
+from odradek.config.keys.helpers import (
     CLUSTER_WIDE,
     HIGH,
     INT,
@@ -16,12 +16,11 @@ from config.keys.rows import (
     PER_IP_LIMITS,
     PROTOCOL_MAP,
     STRING,
-    broker,
+    broker_key,
 )
-from config.validators import ListOf, OneOf, Range
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "listeners",
         LIST,
         ("PLAINTEXT://:9092",),
@@ -30,189 +29,215 @@ KEYS: tuple[ConfigKey, ...] = (
         "Addresses to accept connections on, as NAME://host:port; an empty host or 0.0.0.0 means every interface.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "advertised.listeners",
         LIST,
         None,
         ListOf(allow_empty=False),
         HIGH,
-        "Addresses handed to clients for each listener; when absent, the listeners themselves.",
+        "Addresses that clients should connect to, as NAME://host:port. Defaults to the addresses in listeners.",
     ),
-    broker(
+    broker_key(
         "listener.security.protocol.map",
         STRING,
         "SASL_SSL:SASL_SSL,PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT",
         PROTOCOL_MAP,
         LOW,
-        "Security protocol that each listener name speaks.",
+        "Maps listener names to security protocols.",
         PER_BROKER,
     ),
-    broker(
-        "early.start.listeners", LIST, None, ListOf(), HIGH, "Listeners that would open before the broker is ready."
+    broker_key("early.start.listeners", LIST, None, ListOf(), HIGH, "Listeners to start before the broker is ready."),
+    broker_key(
+        "inter.broker.listener.name",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "Name of the listener used for traffic between brokers.",
     ),
-    broker("inter.broker.listener.name", STRING, None, None, MEDIUM, "Listener that brokers use among themselves."),
-    broker(
+    broker_key(
         "security.inter.broker.protocol",
         STRING,
         "PLAINTEXT",
         OneOf(("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")),
         MEDIUM,
-        "Security protocol between brokers; an alternative to naming their listener.",
+        "Security protocol used between brokers. Cannot be combined with inter.broker.listener.name.",
     ),
-    broker(
+    broker_key(
         "socket.send.buffer.bytes",
         INT,
         102_400,
         None,
         HIGH,
-        "SO_SNDBUF of each connection; -1 leaves it to the system.",
+        "Socket send buffer size (SO_SNDBUF). -1 uses the operating system default.",
     ),
-    broker(
+    broker_key(
         "socket.receive.buffer.bytes",
         INT,
         102_400,
         None,
         HIGH,
-        "SO_RCVBUF of each connection; -1 leaves it to the system.",
+        "Socket receive buffer size (SO_RCVBUF). -1 uses the operating system default.",
     ),
-    broker(
+    broker_key(
         "socket.request.max.bytes",
         INT,
         104_857_600,
         Range(1),
         HIGH,
-        "Largest request frame accepted; a larger one closes the connection.",
+        "Maximum size of a request. A connection that sends a larger request is closed.",
     ),
-    broker(
+    broker_key(
         "socket.listen.backlog.size",
         INT,
         50,
         Range(1),
         MEDIUM,
-        "Connections the kernel may hold for us until they are accepted.",
+        "Maximum number of pending connections in a listener's accept queue.",
     ),
-    broker(
+    broker_key(
         "socket.connection.setup.timeout.ms",
         LONG,
         10_000,
         None,
         MEDIUM,
-        "Time a connection to another broker may take to come up.",
+        "Timeout for establishing a connection to another broker.",
     ),
-    broker(
+    broker_key(
         "socket.connection.setup.timeout.max.ms",
         LONG,
         30_000,
         None,
         MEDIUM,
-        "Upper bound of the growing connection setup timeout.",
+        "Maximum connection setup timeout after repeated failures.",
     ),
-    broker(
+    broker_key(
         "connections.max.idle.ms",
         LONG,
         600_000,
         None,
         MEDIUM,
-        "A connection without traffic for this long is closed; -1 never closes one.",
+        "Time after which an idle connection is closed. -1 disables the timeout.",
     ),
-    broker(
+    broker_key(
         "connection.failed.authentication.delay.ms",
         INT,
         100,
         Range(0),
         LOW,
-        "Pause before a connection that failed to authenticate is closed.",
+        "Delay before closing a connection that failed authentication.",
     ),
-    broker("max.connections", INT, INT_MAX, Range(0), MEDIUM, "Connections open at once on this broker.", CLUSTER_WIDE),
-    broker(
+    broker_key(
+        "max.connections",
+        INT,
+        INT_MAX,
+        Range(0),
+        MEDIUM,
+        "Maximum number of open connections to this broker.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "max.connections.per.ip",
         INT,
         INT_MAX,
         Range(0),
         MEDIUM,
-        "Connections open at once from one address.",
+        "Maximum number of open connections per IP address.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "max.connections.per.ip.overrides",
         STRING,
         "",
         PER_IP_LIMITS,
         MEDIUM,
-        "Per-address exceptions to the limit, as host:count pairs separated by commas.",
+        "Per-host overrides of max.connections.per.ip, as comma-separated host:count pairs.",
         CLUSTER_WIDE,
     ),
-    broker(
-        "max.connection.creation.rate", INT, INT_MAX, Range(0), MEDIUM, "Connections accepted a second.", CLUSTER_WIDE
+    broker_key(
+        "max.connection.creation.rate",
+        INT,
+        INT_MAX,
+        Range(0),
+        MEDIUM,
+        "Maximum number of new connections accepted per second.",
+        CLUSTER_WIDE,
     ),
-    broker("num.network.threads", INT, 3, Range(1), HIGH, "Threads that read and write sockets.", CLUSTER_WIDE),
-    broker("num.io.threads", INT, 8, Range(1), HIGH, "Threads that work on requests.", CLUSTER_WIDE),
-    broker(
-        "queued.max.requests", INT, 500, Range(1), HIGH, "Requests that may wait for a worker before reading stops."
+    broker_key(
+        "num.network.threads", INT, 3, Range(1), HIGH, "Number of threads that read and write sockets.", CLUSTER_WIDE
     ),
-    broker(
+    broker_key("num.io.threads", INT, 8, Range(1), HIGH, "Number of request handler threads.", CLUSTER_WIDE),
+    broker_key(
+        "queued.max.requests",
+        INT,
+        500,
+        Range(1),
+        HIGH,
+        "Maximum number of queued requests before the broker stops reading from sockets.",
+    ),
+    broker_key(
         "queued.max.request.bytes",
         LONG,
         -1,
         None,
         MEDIUM,
-        "Bytes of requests that may wait before reading stops; -1 sets no bound.",
+        "Maximum total size of queued requests before the broker stops reading from sockets. -1 means no limit.",
     ),
-    broker("request.timeout.ms", INT, 30_000, None, HIGH, "Time a client request, or one between brokers, may take."),
-    broker(
+    broker_key("request.timeout.ms", INT, 30_000, None, HIGH, "Maximum time to wait for the response to a request."),
+    broker_key(
         "fetch.max.bytes",
         INT,
         57_671_680,
         Range(1024),
         MEDIUM,
-        "Most bytes one Fetch answer carries, the first batch excepted.",
+        "Maximum number of record bytes in a Fetch response. The first batch is returned even if it is larger.",
     ),
-    broker(
+    broker_key(
         "max.incremental.fetch.session.cache.slots",
         INT,
         1000,
         Range(0),
         MEDIUM,
-        "Incremental fetch sessions kept at once; 0 keeps none.",
+        "Maximum number of cached incremental fetch sessions. 0 disables fetch sessions.",
     ),
-    broker(
+    broker_key(
         "max.request.partition.size.limit",
         INT,
         2000,
         Range(1),
         MEDIUM,
-        "Partitions described in one DescribeTopicPartitions answer.",
+        "Maximum number of partitions in a DescribeTopicPartitions response.",
     ),
-    broker(
+    broker_key(
         "fetch.purgatory.purge.interval.requests",
         INT,
         1000,
         None,
         MEDIUM,
-        "Finished fetch waits that pile up before they are swept.",
+        "Number of completed requests between purges of the fetch purgatory.",
     ),
-    broker(
+    broker_key(
         "producer.purgatory.purge.interval.requests",
         INT,
         1000,
         None,
         MEDIUM,
-        "Finished produce waits that pile up before they are swept.",
+        "Number of completed requests between purges of the produce purgatory.",
     ),
-    broker(
+    broker_key(
         "delete.records.purgatory.purge.interval.requests",
         INT,
         1,
         None,
         MEDIUM,
-        "Finished DeleteRecords waits that pile up before they are swept.",
+        "Number of completed requests between purges of the DeleteRecords purgatory.",
     ),
-    broker(
+    broker_key(
         "share.fetch.purgatory.purge.interval.requests",
         INT,
         1000,
         None,
         MEDIUM,
-        "Finished share fetch waits that pile up before they are swept.",
+        "Number of completed requests between purges of the share fetch purgatory.",
     ),
 )

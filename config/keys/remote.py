@@ -1,9 +1,9 @@
-"""Keys of tiered storage."""
+"""Broker configs for tiered storage."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, NonEmpty, Range
+from odradek.config.keys.helpers import (
     BOOLEAN,
     CLUSTER_WIDE,
     DOUBLE,
@@ -13,12 +13,11 @@ from config.keys.rows import (
     LOW,
     MEDIUM,
     STRING,
-    broker,
+    broker_key,
 )
-from config.validators import NonEmpty, Range
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "remote.log.storage.system.enable",
         BOOLEAN,
         False,
@@ -26,73 +25,80 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Whether tiered storage is available on this broker.",
     ),
-    broker(
+    broker_key(
         "remote.log.storage.manager.class.name",
         STRING,
         None,
         NonEmpty(),
         MEDIUM,
-        "Class that stores segments remotely.",
+        "Class name of the RemoteStorageManager implementation.",
     ),
-    broker("remote.log.storage.manager.class.path", STRING, None, None, MEDIUM, "Where that class is loaded from."),
-    broker(
+    broker_key(
+        "remote.log.storage.manager.class.path",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "Class path of the RemoteStorageManager implementation.",
+    ),
+    broker_key(
         "remote.log.storage.manager.impl.prefix",
         STRING,
         "rsm.config.",
         NonEmpty(),
         MEDIUM,
-        "Prefix of the settings handed to that class.",
+        "Prefix of the configs passed to the RemoteStorageManager.",
     ),
-    broker(
+    broker_key(
         "remote.log.metadata.manager.class.name",
         STRING,
         "org.apache.kafka.server.log.remote.metadata.storage.TopicBasedRemoteLogMetadataManager",
         NonEmpty(),
         MEDIUM,
-        "Class that keeps the catalogue of remote segments.",
+        "Class name of the RemoteLogMetadataManager implementation.",
     ),
-    broker(
+    broker_key(
         "remote.log.metadata.manager.class.path",
         STRING,
         None,
         None,
         MEDIUM,
-        "Where the catalogue's class is loaded from.",
+        "Class path of the RemoteLogMetadataManager implementation.",
     ),
-    broker(
+    broker_key(
         "remote.log.metadata.manager.impl.prefix",
         STRING,
         "rlmm.config.",
         NonEmpty(),
         MEDIUM,
-        "Prefix of the settings handed to the catalogue.",
+        "Prefix of the configs passed to the RemoteLogMetadataManager.",
     ),
-    broker(
+    broker_key(
         "remote.log.metadata.manager.listener.name",
         STRING,
         None,
         NonEmpty(),
         MEDIUM,
-        "Listener through which the catalogue reaches the brokers.",
+        "Listener that the RemoteLogMetadataManager uses to connect to brokers.",
     ),
-    broker(
+    broker_key(
         "remote.log.metadata.custom.metadata.max.bytes",
         INT,
         128,
         Range(0),
         LOW,
-        "Bytes a store may attach to the entry of a segment.",
+        "Maximum size of the custom metadata that a storage plugin can attach to a remote segment.",
     ),
-    broker(
+    broker_key(
         "remote.log.index.file.cache.ttl.ms",
         LONG,
         900_000,
         Range(-1),
         LOW,
-        "Time an unused index of remote data stays in the cache; -1 = for ever.",
+        "Time before an unused remote index file is evicted from the cache. -1 disables expiration.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "remote.log.index.file.cache.total.size.bytes",
         LONG,
         1_073_741_824,
@@ -101,109 +107,149 @@ KEYS: tuple[ConfigKey, ...] = (
         "Disk space for indexes fetched from the remote tier.",
         CLUSTER_WIDE,
     ),
-    broker("remote.log.manager.thread.pool.size", INT, 2, Range(1), MEDIUM, "Threads of the remote log manager."),
-    broker(
+    broker_key(
+        "remote.log.manager.thread.pool.size", INT, 2, Range(1), MEDIUM, "Number of remote log manager threads."
+    ),
+    broker_key(
         "remote.log.manager.copier.thread.pool.size",
         INT,
         10,
         Range(1),
         MEDIUM,
-        "Threads that copy segments to the remote tier.",
+        "Number of threads that copy segments to the remote tier.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "remote.log.manager.expiration.thread.pool.size",
         INT,
         10,
         Range(1),
         MEDIUM,
-        "Threads that delete expired remote segments.",
+        "Number of threads that delete expired remote segments.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "remote.log.manager.follower.thread.pool.size",
         INT,
         2,
         Range(1),
         MEDIUM,
-        "Threads of remote work on followed partitions.",
+        "Number of threads for remote log tasks on follower partitions.",
         CLUSTER_WIDE,
     ),
-    broker(
-        "remote.log.manager.task.interval.ms", LONG, 30_000, Range(1), LOW, "Period of the remote work on a partition."
+    broker_key(
+        "remote.log.manager.task.interval.ms",
+        LONG,
+        30_000,
+        Range(1),
+        LOW,
+        "Interval between runs of a partition's remote log tasks.",
     ),
-    broker(
+    broker_key(
         "remote.log.manager.task.retry.backoff.ms",
         LONG,
         500,
         Range(1),
         LOW,
-        "First pause after failed remote work.",
+        "Initial backoff before retrying a failed remote log task.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "remote.log.manager.task.retry.backoff.max.ms",
         LONG,
         30_000,
         Range(1),
         LOW,
-        "Longest pause after failed remote work.",
+        "Maximum backoff before retrying a failed remote log task.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "remote.log.manager.task.retry.jitter",
         DOUBLE,
         0.2,
         Range(0, 0.5),
         LOW,
-        "Random part of that pause.",
+        "Random jitter applied to the remote log task retry backoff.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "remote.log.manager.copy.max.bytes.per.second",
         LONG,
         LONG_MAX,
         Range(1),
         MEDIUM,
-        "Bytes a second copied to the remote tier.",
+        "Maximum rate of copying data to remote storage.",
         CLUSTER_WIDE,
     ),
-    broker("remote.log.manager.copy.quota.window.num", INT, 11, Range(1), MEDIUM, "Samples kept for the copy quota."),
-    broker(
-        "remote.log.manager.copy.quota.window.size.seconds", INT, 1, Range(1), MEDIUM, "Length of a copy quota sample."
+    broker_key(
+        "remote.log.manager.copy.quota.window.num",
+        INT,
+        11,
+        Range(1),
+        MEDIUM,
+        "Number of samples retained for the copy quota.",
     ),
-    broker(
+    broker_key(
+        "remote.log.manager.copy.quota.window.size.seconds",
+        INT,
+        1,
+        Range(1),
+        MEDIUM,
+        "Duration of each copy quota sample.",
+    ),
+    broker_key(
         "remote.log.manager.fetch.max.bytes.per.second",
         LONG,
         LONG_MAX,
         Range(1),
         MEDIUM,
-        "Bytes a second fetched from the remote tier.",
+        "Maximum rate of fetching data from remote storage.",
         CLUSTER_WIDE,
     ),
-    broker("remote.log.manager.fetch.quota.window.num", INT, 11, Range(1), MEDIUM, "Samples kept for the fetch quota."),
-    broker(
+    broker_key(
+        "remote.log.manager.fetch.quota.window.num",
+        INT,
+        11,
+        Range(1),
+        MEDIUM,
+        "Number of samples retained for the fetch quota.",
+    ),
+    broker_key(
         "remote.log.manager.fetch.quota.window.size.seconds",
         INT,
         1,
         Range(1),
         MEDIUM,
-        "Length of a fetch quota sample.",
+        "Duration of each fetch quota sample.",
     ),
-    broker(
-        "remote.log.reader.threads", INT, 10, Range(1), MEDIUM, "Threads that read from the remote tier.", CLUSTER_WIDE
+    broker_key(
+        "remote.log.reader.threads",
+        INT,
+        10,
+        Range(1),
+        MEDIUM,
+        "Number of threads that read from the remote tier.",
+        CLUSTER_WIDE,
     ),
-    broker("remote.log.reader.max.pending.tasks", INT, 100, Range(1), MEDIUM, "Remote reads that may wait."),
-    broker(
-        "remote.fetch.max.wait.ms", INT, 500, Range(1), MEDIUM, "Longest wait of a Fetch for remote data.", CLUSTER_WIDE
+    broker_key(
+        "remote.log.reader.max.pending.tasks", INT, 100, Range(1), MEDIUM, "Maximum number of queued remote reads."
     ),
-    broker(
+    broker_key(
+        "remote.fetch.max.wait.ms",
+        INT,
+        500,
+        Range(1),
+        MEDIUM,
+        "Maximum time a Fetch request waits for remote data.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "remote.list.offsets.request.timeout.ms",
         LONG,
         30_000,
         Range(1),
         MEDIUM,
-        "Longest wait of a ListOffsets for remote data.",
+        "Maximum time a ListOffsets request waits for remote data.",
         CLUSTER_WIDE,
     ),
 )

@@ -1,9 +1,9 @@
-"""Keys of replication, quotas and metrics."""
+"""Broker configs for replication, quotas and metrics."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey, Synonym
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, ListOf, Range, Synonym
+from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
     CLUSTER_WIDE,
@@ -14,147 +14,175 @@ from config.keys.rows import (
     LOW,
     MEDIUM,
     STRING,
-    broker,
+    broker_key,
 )
-from config.validators import ListOf, Range
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "follower.fetch.last.tiered.offset.enable",
         BOOLEAN,
         False,
         None,
         MEDIUM,
-        "An empty follower begins behind what lies in remote storage.",
+        "Whether an empty follower starts replicating after the last offset in remote storage.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "replica.fetch.backoff.ms",
         INT,
         1000,
         Range(0),
         MEDIUM,
-        "Pause of a follower, or of a move between log directories, after a failure.",
+        "Backoff after a failed follower fetch or log directory move.",
     ),
-    broker(
+    broker_key(
         "replica.fetch.max.bytes",
         INT,
         1_048_576,
         Range(0),
         MEDIUM,
-        "Bytes a follower asks for per partition, and a move copies at once.",
+        "Maximum number of bytes per partition in a follower fetch, and per read in a log directory move.",
     ),
-    broker("replica.fetch.min.bytes", INT, 1, None, HIGH, "Bytes a follower's fetch waits for."),
-    broker(
-        "replica.fetch.response.max.bytes", INT, 10_485_760, Range(0), MEDIUM, "Most bytes of one answer to a follower."
+    broker_key(
+        "replica.fetch.min.bytes", INT, 1, None, HIGH, "Minimum number of bytes that a follower fetch waits for."
     ),
-    broker("replica.fetch.wait.max.ms", INT, 500, None, HIGH, "Longest wait of a follower's fetch."),
-    broker(
+    broker_key(
+        "replica.fetch.response.max.bytes",
+        INT,
+        10_485_760,
+        Range(0),
+        MEDIUM,
+        "Maximum size of a follower fetch response.",
+    ),
+    broker_key("replica.fetch.wait.max.ms", INT, 500, None, HIGH, "Maximum time a follower fetch waits for data."),
+    broker_key(
         "replica.high.watermark.checkpoint.interval.ms",
         LONG,
         5000,
         None,
         HIGH,
-        "Period at which high watermarks are written to their file.",
+        "Interval at which high watermarks are checkpointed to disk.",
     ),
-    broker(
-        "replica.lag.time.max.ms", LONG, 30_000, None, HIGH, "Time a follower may lag before it leaves the in-sync set."
+    broker_key(
+        "replica.lag.time.max.ms",
+        LONG,
+        30_000,
+        None,
+        HIGH,
+        "Maximum time a follower can lag before it is removed from the ISR.",
     ),
-    broker("replica.selector.class", STRING, None, None, MEDIUM, "Class that picks the replica a consumer reads from."),
-    broker("replica.socket.receive.buffer.bytes", INT, 65_536, None, HIGH, "SO_RCVBUF of a follower's connection."),
-    broker("replica.socket.timeout.ms", INT, 30_000, None, HIGH, "Socket timeout of a follower's connection."),
-    broker("num.replica.fetchers", INT, 1, Range(1), HIGH, "Fetchers per source broker.", CLUSTER_WIDE),
-    broker(
+    broker_key(
+        "replica.selector.class", STRING, None, None, MEDIUM, "Class that picks the replica a consumer reads from."
+    ),
+    broker_key("replica.socket.receive.buffer.bytes", INT, 65_536, None, HIGH, "SO_RCVBUF of a follower's connection."),
+    broker_key("replica.socket.timeout.ms", INT, 30_000, None, HIGH, "Socket timeout of a follower's connection."),
+    broker_key(
+        "num.replica.fetchers", INT, 1, Range(1), HIGH, "Number of fetcher threads per source broker.", CLUSTER_WIDE
+    ),
+    broker_key(
         "num.replica.alter.log.dirs.threads",
         INT,
         None,
         None,
         HIGH,
-        "Threads that move replicas between log directories; one a directory when absent.",
+        "Number of threads that move replicas between log directories. Defaults to the number of log directories.",
         synonyms=(Synonym("num.replica.alter.movelog.dirs.threads"),),
     ),
-    broker(
+    broker_key(
         "num.replica.alter.movelog.dirs.threads",
         INT,
         None,
         None,
         LOW,
-        "The spelling of KIP-113 for num.replica.alter.log.dirs.threads, which goes before it.",
+        "KIP-113 alias for num.replica.alter.log.dirs.threads, which takes precedence.",
         internal=True,
     ),
-    broker("background.threads", INT, 10, Range(1), HIGH, "Threads for background work.", CLUSTER_WIDE),
-    broker(
+    broker_key("background.threads", INT, 10, Range(1), HIGH, "Number of threads for background work.", CLUSTER_WIDE),
+    broker_key(
         "leader.replication.throttled.rate",
         LONG,
         None,
         Range(0),
         MEDIUM,
-        "Bytes a second that throttled replicas may be sent to followers; set only while the broker runs.",
+        "Maximum rate, in bytes per second, at which throttled leaders send to followers. Can only be set dynamically.",
         CLUSTER_WIDE,
         internal=True,
     ),
-    broker(
+    broker_key(
         "follower.replication.throttled.rate",
         LONG,
         None,
         Range(0),
         MEDIUM,
-        "Bytes a second that throttled replicas may fetch; set only while the broker runs.",
+        "Maximum rate, in bytes per second, at which throttled followers fetch. Can only be set dynamically.",
         CLUSTER_WIDE,
         internal=True,
     ),
-    broker(
+    broker_key(
         "replica.alter.log.dirs.io.max.bytes.per.second",
         LONG,
         None,
         Range(0),
         MEDIUM,
-        "Bytes a second that move between log directories, all moves together; set only while the broker runs.",
+        "Maximum combined rate of all log directory moves. Can only be set dynamically.",
         CLUSTER_WIDE,
         internal=True,
         synonyms=(Synonym("intra.broker.throttled.rate"),),
     ),
-    broker(
+    broker_key(
         "intra.broker.throttled.rate",
         LONG,
         None,
         Range(0),
         LOW,
-        "The spelling of KIP-113 for replica.alter.log.dirs.io.max.bytes.per.second, which goes before it.",
+        "KIP-113 alias for replica.alter.log.dirs.io.max.bytes.per.second, which takes precedence.",
         CLUSTER_WIDE,
         internal=True,
     ),
-    broker("quota.window.num", INT, 11, Range(1), LOW, "Samples kept for client quotas."),
-    broker("quota.window.size.seconds", INT, 1, Range(1), LOW, "Length of a client quota sample."),
-    broker("replication.quota.window.num", INT, 11, Range(1), LOW, "Samples kept for replication quotas."),
-    broker("replication.quota.window.size.seconds", INT, 1, Range(1), LOW, "Length of a replication quota sample."),
-    broker(
+    broker_key("quota.window.num", INT, 11, Range(1), LOW, "Number of samples retained for client quotas."),
+    broker_key("quota.window.size.seconds", INT, 1, Range(1), LOW, "Duration of each client quota sample."),
+    broker_key(
+        "replication.quota.window.num", INT, 11, Range(1), LOW, "Number of samples retained for replication quotas."
+    ),
+    broker_key(
+        "replication.quota.window.size.seconds", INT, 1, Range(1), LOW, "Duration of each replication quota sample."
+    ),
+    broker_key(
         "alter.log.dirs.replication.quota.window.num",
         INT,
         11,
         Range(1),
         LOW,
-        "Samples kept for the quota of moves between log directories.",
+        "Number of samples retained for the log directory move quota.",
     ),
-    broker(
+    broker_key(
         "alter.log.dirs.replication.quota.window.size.seconds",
         INT,
         1,
         Range(1),
         LOW,
-        "Length of a sample for the quota of moves between log directories.",
+        "Duration of each log directory move quota sample.",
     ),
-    broker("controller.quota.window.num", INT, 11, Range(1), LOW, "Samples kept for quotas on cluster changes."),
-    broker(
+    broker_key(
+        "controller.quota.window.num",
+        INT,
+        11,
+        Range(1),
+        LOW,
+        "Number of samples retained for controller mutation quotas.",
+    ),
+    broker_key(
         "controller.quota.window.size.seconds",
         INT,
         1,
         Range(1),
         LOW,
-        "Length of a sample for quotas on cluster changes.",
+        "Duration of each controller mutation quota sample.",
     ),
-    broker("client.quota.callback.class", CLASS, None, None, LOW, "Class that decides client quotas."),
-    broker(
+    broker_key(
+        "client.quota.callback.class", CLASS, None, None, LOW, "Callback class that determines client quota limits."
+    ),
+    broker_key(
         "metric.reporters",
         LIST,
         ("org.apache.kafka.common.metrics.JmxReporter",),
@@ -163,10 +191,19 @@ KEYS: tuple[ConfigKey, ...] = (
         "Classes that report metrics.",
         CLUSTER_WIDE,
     ),
-    broker("kafka.metrics.reporters", LIST, (), ListOf(), LOW, "Classes that report server metrics."),
-    broker("kafka.metrics.polling.interval.secs", INT, 10, Range(1), LOW, "Period of the server metrics reporters."),
-    broker("metrics.num.samples", INT, 2, Range(1), LOW, "Samples kept for a metric."),
-    broker("metrics.recording.level", STRING, "INFO", None, LOW, "Least level at which metrics are recorded."),
-    broker("metrics.sample.window.ms", LONG, 30_000, Range(1), LOW, "Length of a metric sample."),
-    broker("telemetry.max.bytes", INT, 1_048_576, Range(1), LOW, "Largest metrics push accepted from a client."),
+    broker_key("kafka.metrics.reporters", LIST, (), ListOf(), LOW, "Classes that report server metrics."),
+    broker_key(
+        "kafka.metrics.polling.interval.secs", INT, 10, Range(1), LOW, "Polling interval for kafka.metrics.reporters."
+    ),
+    broker_key("metrics.num.samples", INT, 2, Range(1), LOW, "Number of samples retained for a metric."),
+    broker_key("metrics.recording.level", STRING, "INFO", None, LOW, "Level of detail at which metrics are recorded."),
+    broker_key("metrics.sample.window.ms", LONG, 30_000, Range(1), LOW, "Duration of each metric sample."),
+    broker_key(
+        "telemetry.max.bytes",
+        INT,
+        1_048_576,
+        Range(1),
+        LOW,
+        "Maximum size of the metrics payload in a PushTelemetry request.",
+    ),
 )

@@ -1,9 +1,9 @@
-"""Keys of authorization, TLS, SASL and delegation tokens."""
+"""Broker configs for authorization, TLS, SASL and delegation tokens."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
+from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
     DOUBLE,
@@ -17,146 +17,153 @@ from config.keys.rows import (
     PER_BROKER,
     SHORT,
     STRING,
-    broker,
+    broker_key,
 )
-from config.validators import ListOf, OneOf, Range
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "authorizer.class.name",
         STRING,
         "",
         None,
         LOW,
-        "Class that decides what a client may do; empty allows everything.",
+        "Authorizer class. In this version, setting it enables storing and listing ACLs, but they are not enforced.",
     ),
-    broker(
+    broker_key(
         "principal.builder.class",
         CLASS,
         "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder",
         None,
         MEDIUM,
-        "Class that derives a client's name from its connection.",
+        "Class that derives the principal from a client connection.",
         PER_BROKER,
     ),
-    broker("security.providers", STRING, None, None, LOW, "Additional security provider classes."),
-    broker(
+    broker_key("security.providers", STRING, None, None, LOW, "Additional security provider classes."),
+    broker_key(
         "connections.max.reauth.ms",
         LONG,
         0,
         None,
         MEDIUM,
-        "Time after which a SASL client must authenticate anew; 0 never asks.",
+        "Time after which a SASL client must re-authenticate. 0 disables re-authentication.",
     ),
-    broker(
+    broker_key(
         "delegation.token.expiry.check.interval.ms",
         LONG,
         3_600_000,
         Range(1),
         LOW,
-        "Period of the search for expired delegation tokens.",
+        "Interval between checks for expired delegation tokens.",
     ),
-    broker(
+    broker_key(
         "delegation.token.expiry.time.ms",
         LONG,
         86_400_000,
         Range(1),
         MEDIUM,
-        "Life of a delegation token unless renewed.",
+        "Time until a delegation token expires unless it is renewed.",
     ),
-    broker(
+    broker_key(
         "delegation.token.max.lifetime.ms",
         LONG,
         604_800_000,
         Range(1),
         MEDIUM,
-        "Life of a delegation token in any case.",
+        "Maximum lifetime of a delegation token, including renewals.",
     ),
-    broker(
+    broker_key(
         "delegation.token.secret.key",
         PASSWORD,
         None,
         None,
         MEDIUM,
-        "Secret that signs delegation tokens; the same on every node.",
+        "Secret used to sign delegation tokens. Must be the same on every node.",
     ),
-    broker(
+    broker_key(
         "ssl.allow.dn.changes",
         BOOLEAN,
         False,
         None,
         LOW,
-        "Whether a new certificate may have another distinguished name.",
+        "Whether a certificate update can change the distinguished name.",
     ),
-    broker(
+    broker_key(
         "ssl.allow.san.changes",
         BOOLEAN,
         False,
         None,
         LOW,
-        "Whether a new certificate may have other alternative names.",
+        "Whether a certificate update can change the subject alternative names.",
     ),
-    broker(
+    broker_key(
         "ssl.cipher.suites",
         LIST,
         (),
         ListOf(),
         MEDIUM,
-        "TLS cipher suites offered; empty leaves the choice to the library.",
+        "Enabled TLS cipher suites. An empty list uses the TLS library's defaults.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "ssl.client.auth",
         STRING,
         "none",
         OneOf(("required", "requested", "none")),
         MEDIUM,
-        "Whether clients must, may or need not show a certificate.",
+        "Whether a client certificate is required, optional (requested) or not used (none).",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "ssl.enabled.protocols", LIST, ("TLSv1.2", "TLSv1.3"), ListOf(), MEDIUM, "TLS versions accepted.", PER_BROKER
     ),
-    broker(
+    broker_key(
         "ssl.endpoint.identification.algorithm",
         STRING,
         "https",
         None,
         LOW,
-        "How a server's name is checked against its certificate; empty skips the check.",
+        "Algorithm for verifying a server's host name against its certificate. An empty value disables verification.",
         PER_BROKER,
     ),
-    broker("ssl.engine.factory.class", CLASS, None, None, LOW, "Class that creates TLS engines.", PER_BROKER),
-    broker("ssl.key.password", PASSWORD, None, None, MEDIUM, "Password of the private key.", PER_BROKER),
-    broker("ssl.keymanager.algorithm", STRING, "SunX509", None, MEDIUM, "Algorithm of the key manager.", PER_BROKER),
-    broker(
+    broker_key("ssl.engine.factory.class", CLASS, None, None, LOW, "Class that creates TLS engines.", PER_BROKER),
+    broker_key("ssl.key.password", PASSWORD, None, None, MEDIUM, "Password of the private key.", PER_BROKER),
+    broker_key(
+        "ssl.keymanager.algorithm", STRING, "SunX509", None, MEDIUM, "Algorithm of the key manager.", PER_BROKER
+    ),
+    broker_key(
         "ssl.keystore.certificate.chain", PASSWORD, None, None, MEDIUM, "Certificate chain as PEM text.", PER_BROKER
     ),
-    broker("ssl.keystore.key", PASSWORD, None, None, MEDIUM, "Private key as PEM text.", PER_BROKER),
-    broker("ssl.keystore.location", STRING, None, None, MEDIUM, "File with the key and its certificates.", PER_BROKER),
-    broker("ssl.keystore.password", PASSWORD, None, None, MEDIUM, "Password of the key store file.", PER_BROKER),
-    broker("ssl.keystore.type", STRING, "JKS", None, MEDIUM, "Format of the key store file.", PER_BROKER),
-    broker(
+    broker_key("ssl.keystore.key", PASSWORD, None, None, MEDIUM, "Private key as PEM text.", PER_BROKER),
+    broker_key("ssl.keystore.location", STRING, None, None, MEDIUM, "Path of the key store file.", PER_BROKER),
+    broker_key("ssl.keystore.password", PASSWORD, None, None, MEDIUM, "Password of the key store file.", PER_BROKER),
+    broker_key("ssl.keystore.type", STRING, "JKS", None, MEDIUM, "Format of the key store file.", PER_BROKER),
+    broker_key(
         "ssl.principal.mapping.rules",
         STRING,
         "DEFAULT",
         None,
         LOW,
-        "Rules that shorten a certificate's distinguished name to a user name.",
+        "Rules that map a certificate's distinguished name to a principal name.",
     ),
-    broker("ssl.protocol", STRING, "TLSv1.3", None, MEDIUM, "TLS version asked for as a client.", PER_BROKER),
-    broker("ssl.provider", STRING, None, None, MEDIUM, "Security provider used for TLS.", PER_BROKER),
-    broker(
+    broker_key(
+        "ssl.protocol", STRING, "TLSv1.3", None, MEDIUM, "TLS version requested for outgoing connections.", PER_BROKER
+    ),
+    broker_key("ssl.provider", STRING, None, None, MEDIUM, "Security provider used for TLS.", PER_BROKER),
+    broker_key(
         "ssl.secure.random.implementation", STRING, None, None, LOW, "Source of random numbers for TLS.", PER_BROKER
     ),
-    broker("ssl.trustmanager.algorithm", STRING, "PKIX", None, MEDIUM, "Algorithm of the trust manager.", PER_BROKER),
-    broker(
+    broker_key(
+        "ssl.trustmanager.algorithm", STRING, "PKIX", None, MEDIUM, "Algorithm of the trust manager.", PER_BROKER
+    ),
+    broker_key(
         "ssl.truststore.certificates", PASSWORD, None, None, MEDIUM, "Trusted certificates as PEM text.", PER_BROKER
     ),
-    broker("ssl.truststore.location", STRING, None, None, MEDIUM, "File with trusted certificates.", PER_BROKER),
-    broker("ssl.truststore.password", PASSWORD, None, None, MEDIUM, "Password of the trust store file.", PER_BROKER),
-    broker("ssl.truststore.type", STRING, "JKS", None, MEDIUM, "Format of the trust store file.", PER_BROKER),
-    broker(
+    broker_key("ssl.truststore.location", STRING, None, None, MEDIUM, "Path of the trust store file.", PER_BROKER),
+    broker_key(
+        "ssl.truststore.password", PASSWORD, None, None, MEDIUM, "Password of the trust store file.", PER_BROKER
+    ),
+    broker_key("ssl.truststore.type", STRING, "JKS", None, MEDIUM, "Format of the trust store file.", PER_BROKER),
+    broker_key(
         "sasl.enabled.mechanisms",
         LIST,
         ("GSSAPI",),
@@ -165,7 +172,7 @@ KEYS: tuple[ConfigKey, ...] = (
         "SASL mechanisms offered to clients.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "sasl.mechanism.inter.broker.protocol",
         STRING,
         "GSSAPI",
@@ -174,74 +181,97 @@ KEYS: tuple[ConfigKey, ...] = (
         "SASL mechanism between brokers.",
         PER_BROKER,
     ),
-    broker("sasl.mechanism.controller.protocol", STRING, "GSSAPI", None, HIGH, "SASL mechanism towards controllers."),
-    broker(
+    broker_key(
+        "sasl.mechanism.controller.protocol",
+        STRING,
+        "GSSAPI",
+        None,
+        HIGH,
+        "SASL mechanism for connections to controllers.",
+    ),
+    broker_key(
         "sasl.jaas.config", PASSWORD, None, None, MEDIUM, "Login module and its options, in JAAS syntax.", PER_BROKER
     ),
-    broker(
+    broker_key(
         "sasl.client.callback.handler.class",
         CLASS,
         None,
         None,
         MEDIUM,
-        "Class that answers for the client side of SASL.",
+        "SASL client callback handler class.",
     ),
-    broker(
+    broker_key(
         "sasl.server.callback.handler.class",
         CLASS,
         None,
         None,
         MEDIUM,
-        "Class that answers for the server side of SASL.",
+        "SASL server callback handler class.",
     ),
-    broker("sasl.login.callback.handler.class", CLASS, None, None, MEDIUM, "Class that answers during login."),
-    broker("sasl.login.class", CLASS, None, None, MEDIUM, "Class that performs the login."),
-    broker("sasl.login.connect.timeout.ms", INT, None, None, LOW, "Time to reach the identity provider."),
-    broker("sasl.login.read.timeout.ms", INT, None, None, LOW, "Time the identity provider may take to answer."),
-    broker(
+    broker_key("sasl.login.callback.handler.class", CLASS, None, None, MEDIUM, "SASL login callback handler class."),
+    broker_key("sasl.login.class", CLASS, None, None, MEDIUM, "Class that performs the login."),
+    broker_key(
+        "sasl.login.connect.timeout.ms", INT, None, None, LOW, "Timeout for connecting to the identity provider."
+    ),
+    broker_key(
+        "sasl.login.read.timeout.ms", INT, None, None, LOW, "Timeout for reading a response from the identity provider."
+    ),
+    broker_key(
         "sasl.login.refresh.buffer.seconds",
         SHORT,
         300,
         None,
         MEDIUM,
-        "Margin before expiry within which credentials are not left.",
+        "Minimum remaining lifetime that a credential should have when it is refreshed.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "sasl.login.refresh.min.period.seconds",
         SHORT,
         60,
         None,
         MEDIUM,
-        "Least time between two refreshes of credentials.",
+        "Minimum time between credential refreshes.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "sasl.login.refresh.window.factor",
         DOUBLE,
         0.8,
         None,
         MEDIUM,
-        "Share of a credential's life after which it is refreshed.",
+        "Fraction of a credential's lifetime after which it is refreshed.",
         PER_BROKER,
     ),
-    broker(
-        "sasl.login.refresh.window.jitter", DOUBLE, 0.05, None, MEDIUM, "Random part added to that share.", PER_BROKER
+    broker_key(
+        "sasl.login.refresh.window.jitter",
+        DOUBLE,
+        0.05,
+        None,
+        MEDIUM,
+        "Maximum random jitter added to sasl.login.refresh.window.factor.",
+        PER_BROKER,
     ),
-    broker("sasl.login.retry.backoff.ms", LONG, 100, None, LOW, "First pause after a failed login."),
-    broker("sasl.login.retry.backoff.max.ms", LONG, 10_000, None, LOW, "Longest pause after failed logins."),
-    broker("sasl.server.max.receive.size", INT, 524_288, None, MEDIUM, "Largest SASL message accepted from a client."),
-    broker("sasl.kerberos.kinit.cmd", STRING, "/usr/bin/kinit", None, MEDIUM, "Path of the kinit command.", PER_BROKER),
-    broker(
+    broker_key("sasl.login.retry.backoff.ms", LONG, 100, None, LOW, "Initial backoff before retrying a failed login."),
+    broker_key(
+        "sasl.login.retry.backoff.max.ms", LONG, 10_000, None, LOW, "Maximum backoff before retrying a failed login."
+    ),
+    broker_key(
+        "sasl.server.max.receive.size", INT, 524_288, None, MEDIUM, "Maximum size of a SASL message from a client."
+    ),
+    broker_key(
+        "sasl.kerberos.kinit.cmd", STRING, "/usr/bin/kinit", None, MEDIUM, "Path of the kinit command.", PER_BROKER
+    ),
+    broker_key(
         "sasl.kerberos.min.time.before.relogin",
         LONG,
         60_000,
         None,
         MEDIUM,
-        "Least time between two Kerberos logins.",
+        "Minimum time between Kerberos login attempts.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "sasl.kerberos.principal.to.local.rules",
         LIST,
         ("DEFAULT",),
@@ -250,28 +280,28 @@ KEYS: tuple[ConfigKey, ...] = (
         "Rules that turn Kerberos principals into user names.",
         PER_BROKER,
     ),
-    broker(
-        "sasl.kerberos.service.name", STRING, None, None, MEDIUM, "Kerberos name the brokers run under.", PER_BROKER
+    broker_key(
+        "sasl.kerberos.service.name", STRING, None, None, MEDIUM, "Kerberos service name of the brokers.", PER_BROKER
     ),
-    broker(
+    broker_key(
         "sasl.kerberos.ticket.renew.jitter",
         DOUBLE,
         0.05,
         None,
         MEDIUM,
-        "Random part of the ticket renewal time.",
+        "Random jitter added to the Kerberos ticket renewal time.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "sasl.kerberos.ticket.renew.window.factor",
         DOUBLE,
         0.8,
         None,
         MEDIUM,
-        "Share of a ticket's life after which it is renewed.",
+        "Fraction of a Kerberos ticket's lifetime after which it is renewed.",
         PER_BROKER,
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.assertion.algorithm",
         STRING,
         "RS256",
@@ -279,12 +309,21 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Signature algorithm of client assertions.",
     ),
-    broker("sasl.oauthbearer.assertion.claim.aud", STRING, None, None, MEDIUM, "Audience claim of client assertions."),
-    broker(
-        "sasl.oauthbearer.assertion.claim.exp.seconds", INT, 300, Range(0, 86_400), LOW, "Life of a client assertion."
+    broker_key(
+        "sasl.oauthbearer.assertion.claim.aud", STRING, None, None, MEDIUM, "Audience claim of client assertions."
     ),
-    broker("sasl.oauthbearer.assertion.claim.iss", STRING, None, None, MEDIUM, "Issuer claim of client assertions."),
-    broker(
+    broker_key(
+        "sasl.oauthbearer.assertion.claim.exp.seconds",
+        INT,
+        300,
+        Range(0, 86_400),
+        LOW,
+        "Lifetime of a client assertion.",
+    ),
+    broker_key(
+        "sasl.oauthbearer.assertion.claim.iss", STRING, None, None, MEDIUM, "Issuer claim of client assertions."
+    ),
+    broker_key(
         "sasl.oauthbearer.assertion.claim.jti.include",
         BOOLEAN,
         False,
@@ -292,25 +331,34 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Whether client assertions carry a unique id.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.assertion.claim.nbf.seconds",
         INT,
         60,
         Range(0, 3600),
         LOW,
-        "How far back the not-before time of a client assertion lies.",
+        "Number of seconds by which a client assertion's not-before claim is backdated.",
     ),
-    broker("sasl.oauthbearer.assertion.claim.sub", STRING, None, None, MEDIUM, "Subject claim of client assertions."),
-    broker("sasl.oauthbearer.assertion.file", STRING, None, None, MEDIUM, "File with a ready client assertion."),
-    broker(
+    broker_key(
+        "sasl.oauthbearer.assertion.claim.sub", STRING, None, None, MEDIUM, "Subject claim of client assertions."
+    ),
+    broker_key(
+        "sasl.oauthbearer.assertion.file",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "Path of a file that contains a pre-generated client assertion.",
+    ),
+    broker_key(
         "sasl.oauthbearer.assertion.private.key.file",
         STRING,
         None,
         None,
         MEDIUM,
-        "File with the key that signs client assertions.",
+        "Path of a file that contains the key that signs client assertions.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.assertion.private.key.passphrase",
         PASSWORD,
         None,
@@ -318,15 +366,15 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Password of the key that signs client assertions.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.assertion.template.file",
         STRING,
         None,
         None,
         MEDIUM,
-        "File with a template for client assertions.",
+        "Path of a file that contains a template for client assertions.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.client.credentials.client.id",
         STRING,
         None,
@@ -334,7 +382,7 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Client id of the client credentials grant.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.client.credentials.client.secret",
         PASSWORD,
         None,
@@ -342,54 +390,75 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Client secret of the client credentials grant.",
     ),
-    broker(
-        "sasl.oauthbearer.clock.skew.seconds", INT, 30, None, LOW, "Clock difference tolerated when tokens are checked."
+    broker_key(
+        "sasl.oauthbearer.clock.skew.seconds", INT, 30, None, LOW, "Clock skew tolerated when validating tokens."
     ),
-    broker("sasl.oauthbearer.expected.audience", LIST, (), ListOf(), LOW, "Audiences of which a token must name one."),
-    broker("sasl.oauthbearer.expected.issuer", STRING, None, None, LOW, "Issuer a token must name."),
-    broker(
+    broker_key(
+        "sasl.oauthbearer.expected.audience",
+        LIST,
+        (),
+        ListOf(),
+        LOW,
+        "Accepted audiences. A token's aud claim must contain at least one of them.",
+    ),
+    broker_key("sasl.oauthbearer.expected.issuer", STRING, None, None, LOW, "Required value of a token's iss claim."),
+    broker_key(
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
         LONG,
         3_600_000,
         None,
         LOW,
-        "Period at which signature keys are fetched anew.",
+        "Interval between refreshes of the JSON Web Key Set (JWKS).",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.jwks.endpoint.retry.backoff.ms",
         LONG,
         100,
         None,
         LOW,
-        "First pause after signature keys could not be fetched.",
+        "Initial backoff before retrying a failed JWKS request.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
         LONG,
         10_000,
         None,
         LOW,
-        "Longest pause after signature keys could not be fetched.",
+        "Maximum backoff before retrying a failed JWKS request.",
     ),
-    broker("sasl.oauthbearer.jwks.endpoint.url", STRING, None, None, MEDIUM, "Where signature keys are fetched from."),
-    broker(
+    broker_key(
+        "sasl.oauthbearer.jwks.endpoint.url",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "URL of the JWKS used to verify token signatures.",
+    ),
+    broker_key(
         "sasl.oauthbearer.jwt.retriever.class",
         CLASS,
         "org.apache.kafka.common.security.oauthbearer.DefaultJwtRetriever",
         None,
         MEDIUM,
-        "Class that obtains tokens.",
+        "Class that retrieves JSON Web Tokens.",
     ),
-    broker(
+    broker_key(
         "sasl.oauthbearer.jwt.validator.class",
         CLASS,
         "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
         None,
         MEDIUM,
-        "Class that checks tokens.",
+        "Class that validates JSON Web Tokens.",
     ),
-    broker("sasl.oauthbearer.scope", STRING, None, None, MEDIUM, "Scope asked for when a token is obtained."),
-    broker("sasl.oauthbearer.scope.claim.name", STRING, "scope", None, LOW, "Claim that holds the scope."),
-    broker("sasl.oauthbearer.sub.claim.name", STRING, "sub", None, LOW, "Claim that holds the user's name."),
-    broker("sasl.oauthbearer.token.endpoint.url", STRING, None, None, MEDIUM, "Where tokens are obtained."),
+    broker_key("sasl.oauthbearer.scope", STRING, None, None, MEDIUM, "OAuth scope to include in token requests."),
+    broker_key("sasl.oauthbearer.scope.claim.name", STRING, "scope", None, LOW, "Claim that holds the scope."),
+    broker_key("sasl.oauthbearer.sub.claim.name", STRING, "sub", None, LOW, "Claim that holds the user's name."),
+    broker_key(
+        "sasl.oauthbearer.token.endpoint.url",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "URL of the identity provider's token endpoint.",
+    ),
 )

@@ -1,269 +1,271 @@
-"""Keys of share groups and their coordinator."""
+"""Broker configs for share groups and the share coordinator."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    HIGH,
-    INT,
-    LIST,
-    LOW,
-    MEDIUM,
-    SHORT,
-    STRING,
-    broker,
-)
-from config.validators import ListOf, Range
+from odradek.config.definition import ConfigKey, ListOf, Range
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LIST, LOW, MEDIUM, SHORT, STRING, broker_key
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker("group.share.assignors", LIST, ("simple",), ListOf(allow_empty=False), MEDIUM, "Assignors of share groups."),
-    broker(
+    broker_key(
+        "group.share.assignors",
+        LIST,
+        ("simple",),
+        ListOf(allow_empty=False),
+        MEDIUM,
+        "Server-side assignors available to share groups.",
+    ),
+    broker_key(
         "group.share.delivery.count.limit",
         INT,
         5,
         Range(2, 10),
         MEDIUM,
-        "Attempts to deliver a record of a share group.",
+        "Maximum number of delivery attempts per record in a share group.",
     ),
-    broker(
+    broker_key(
         "group.share.min.delivery.count.limit",
         INT,
         2,
         Range(2, 5),
         MEDIUM,
-        "Fewest attempts a share group may be given.",
+        "Lower bound for the group config share.delivery.count.limit.",
     ),
-    broker(
+    broker_key(
         "group.share.max.delivery.count.limit",
         INT,
         10,
         Range(5, 25),
         MEDIUM,
-        "Most attempts a share group may be given.",
+        "Upper bound for the group config share.delivery.count.limit.",
     ),
-    broker(
+    broker_key(
         "group.share.assignment.interval.ms",
         INT,
         1000,
         Range(0),
         MEDIUM,
-        "Shortest time between two assignments of a share group; 0 = no bound.",
+        "Minimum time between assignment computations for a share group. 0 means no delay.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "group.share.min.assignment.interval.ms",
         INT,
         0,
         Range(0),
         MEDIUM,
-        "Shortest assignment interval a share group may be given.",
+        "Lower bound for the group config share.assignment.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.max.assignment.interval.ms",
         INT,
         15_000,
         Range(0),
         MEDIUM,
-        "Longest assignment interval a share group may be given.",
+        "Upper bound for the group config share.assignment.interval.ms.",
     ),
-    broker("group.share.enable", BOOLEAN, False, None, MEDIUM, "Whether share groups are served.", internal=True),
-    broker(
+    broker_key("group.share.enable", BOOLEAN, False, None, MEDIUM, "Whether share groups are enabled.", internal=True),
+    broker_key(
         "group.share.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
         MEDIUM,
-        "Heartbeat period given to members of a share group.",
+        "Heartbeat interval for members of a share group.",
     ),
-    broker(
+    broker_key(
         "group.share.min.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
         MEDIUM,
-        "Shortest heartbeat period a share group may be given.",
+        "Lower bound for the group config share.heartbeat.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.max.heartbeat.interval.ms",
         INT,
         15_000,
         Range(1),
         MEDIUM,
-        "Longest heartbeat period a share group may be given.",
+        "Upper bound for the group config share.heartbeat.interval.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.session.timeout.ms",
         INT,
         45_000,
         Range(1),
         MEDIUM,
-        "Silence after which a member of a share group is removed.",
+        "Time without a heartbeat before a member is removed from a share group.",
     ),
-    broker(
+    broker_key(
         "group.share.min.session.timeout.ms",
         INT,
         45_000,
         Range(1),
         MEDIUM,
-        "Shortest session timeout a share group may be given.",
+        "Lower bound for the group config share.session.timeout.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.max.session.timeout.ms",
         INT,
         60_000,
         Range(1),
         MEDIUM,
-        "Longest session timeout a share group may be given.",
+        "Upper bound for the group config share.session.timeout.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.record.lock.duration.ms",
         INT,
         30_000,
         Range(1000, 3_600_000),
         MEDIUM,
-        "Time a record stays acquired by one member of a share group.",
+        "Duration of a record acquisition lock in a share group.",
     ),
-    broker(
+    broker_key(
         "group.share.min.record.lock.duration.ms",
         INT,
         15_000,
         Range(1000, 30_000),
         MEDIUM,
-        "Shortest acquisition time a share group may be given.",
+        "Lower bound for the group config share.record.lock.duration.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.max.record.lock.duration.ms",
         INT,
         60_000,
         Range(30_000, 3_600_000),
         MEDIUM,
-        "Longest acquisition time a share group may be given.",
+        "Upper bound for the group config share.record.lock.duration.ms.",
     ),
-    broker(
+    broker_key(
         "group.share.partition.max.record.locks",
         INT,
         2000,
         Range(100, 10_000),
         MEDIUM,
-        "Records of one partition acquired at once.",
+        "Maximum number of records that a share group can have acquired per partition.",
     ),
-    broker(
+    broker_key(
         "group.share.min.partition.max.record.locks",
         INT,
         100,
         Range(100, 2000),
         MEDIUM,
-        "Fewest records of one partition that a share group may be allowed to acquire at once.",
+        "Lower bound for the group config share.partition.max.record.locks.",
     ),
-    broker(
+    broker_key(
         "group.share.max.partition.max.record.locks",
         INT,
         4000,
         Range(2000, 10_000),
         MEDIUM,
-        "Most records of one partition that a share group may be allowed to acquire at once.",
+        "Upper bound for the group config share.partition.max.record.locks.",
     ),
-    broker(
+    broker_key(
         "group.share.initialize.retry.interval.ms",
         INT,
         30_000,
         Range(1),
         LOW,
-        "Pause before the state of a share partition is initialised again.",
+        "Backoff before retrying the initialization of share partition state.",
         internal=True,
     ),
-    broker("group.share.max.share.sessions", INT, 2000, Range(1), MEDIUM, "Share sessions kept at once."),
-    broker("group.share.max.size", INT, 200, Range(1, 1000), MEDIUM, "Members of one share group."),
-    broker(
+    broker_key(
+        "group.share.max.share.sessions", INT, 2000, Range(1), MEDIUM, "Maximum number of cached share sessions."
+    ),
+    broker_key("group.share.max.size", INT, 200, Range(1, 1000), MEDIUM, "Maximum number of members in a share group."),
+    broker_key(
         "group.share.persister.class.name",
         STRING,
         "org.apache.kafka.server.share.persister.DefaultStatePersister",
         None,
         MEDIUM,
-        "Class that keeps the state of share groups.",
+        "Class that persists share group state.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "share.coordinator.append.linger.ms",
         INT,
         -1,
         Range(-1),
         MEDIUM,
-        "Time the share coordinator gathers writes; -1 = as the load demands.",
+        "Time the share coordinator waits to batch writes. -1 adapts to the load.",
     ),
-    broker(
+    broker_key(
         "share.coordinator.cached.buffer.max.bytes",
         INT,
         1_048_588,
         Range(524_288),
         MEDIUM,
-        "Largest write buffer the share coordinator keeps for reuse.",
+        "Maximum size of the write buffer that the share coordinator keeps for reuse.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "share.coordinator.cold.partition.snapshot.interval.ms",
         INT,
         300_000,
         Range(1),
         LOW,
-        "Period at which idle share partitions are snapshotted.",
+        "Interval at which idle share partitions are snapshotted.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "share.coordinator.load.buffer.size",
         INT,
         5_242_880,
         Range(1),
         HIGH,
-        "Bytes read at once while share state is loaded.",
+        "Read buffer size, in bytes, for loading share state.",
     ),
-    broker(
+    broker_key(
         "share.coordinator.snapshot.update.records.per.snapshot",
         INT,
         500,
         Range(0),
         MEDIUM,
-        "Updates between two snapshots of a share partition.",
+        "Number of update records between share partition snapshots.",
     ),
-    broker(
+    broker_key(
         "share.coordinator.state.topic.compression.codec",
         INT,
         0,
         Range(0, 4),
         HIGH,
-        "Codec of batches in the share state topic.",
+        "Compression codec ID for the share state topic.",
     ),
-    broker(
+    broker_key(
         "share.coordinator.state.topic.min.isr",
         SHORT,
         2,
         Range(1),
         HIGH,
-        "In-sync replicas the share state topic needs.",
+        "Value of min.insync.replicas for the share state topic.",
     ),
-    broker(
-        "share.coordinator.state.topic.num.partitions", INT, 50, Range(1), HIGH, "Partitions of the share state topic."
+    broker_key(
+        "share.coordinator.state.topic.num.partitions",
+        INT,
+        50,
+        Range(1),
+        HIGH,
+        "Number of partitions in the share state topic.",
     ),
-    broker(
+    broker_key(
         "share.coordinator.state.topic.prune.interval.ms",
         INT,
         300_000,
         Range(1),
         LOW,
-        "Period at which the share state topic is trimmed.",
+        "Interval at which the share state topic is trimmed.",
         internal=True,
     ),
-    broker(
+    broker_key(
         "share.coordinator.state.topic.replication.factor",
         SHORT,
         3,
         Range(1),
         HIGH,
-        "Replicas of the share state topic; a single node always uses one.",
+        "Replication factor of the share state topic. A single node always uses 1.",
     ),
-    broker(
+    broker_key(
         "share.coordinator.state.topic.segment.bytes",
         INT,
         104_857_600,
@@ -271,13 +273,13 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "Segment size of the share state topic.",
     ),
-    broker("share.coordinator.threads", INT, 1, Range(1), MEDIUM, "Threads of the share coordinator."),
-    broker(
+    broker_key("share.coordinator.threads", INT, 1, Range(1), MEDIUM, "Number of share coordinator threads."),
+    broker_key(
         "share.coordinator.write.timeout.ms",
         INT,
         5000,
         Range(1),
         HIGH,
-        "Time a write of the share coordinator may take.",
+        "Timeout for writes to the share state topic.",
     ),
 )

@@ -1,9 +1,9 @@
-"""Keys of single topics, with the broker keys that supply their defaults."""
+"""Per-topic configs and the broker keys that supply their defaults."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey, Synonym
-from config.keys.rows import (
+from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, RangeOrSentinel, Synonym
+from odradek.config.keys.helpers import (
     BOOLEAN,
     DOUBLE,
     HOUR_MS,
@@ -14,298 +14,308 @@ from config.keys.rows import (
     MINUTE_MS,
     STRING,
     THROTTLED_REPLICAS,
-    topic,
+    topic_key,
 )
-from config.validators import ListOf, OneOf, Range, RangeOr
 
 KEYS: tuple[ConfigKey, ...] = (
-    topic(
+    topic_key(
         "cleanup.policy",
         LIST,
         ("delete",),
-        ListOf(("compact", "delete"), allow_repeats=True),
-        "What happens to old records: deleted by age and size, compacted by key, or both; empty keeps them.",
+        ListOf(("compact", "delete"), allow_duplicates=True),
+        "How old records are removed: delete applies time and size retention, and compact keeps the latest record "
+        "for each key. Both can be listed. An empty list retains everything.",
         (Synonym("log.cleanup.policy"),),
     ),
-    topic(
+    topic_key(
         "compression.type",
         STRING,
         "producer",
         OneOf(("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer")),
-        "Codec that stored batches get; producer keeps what was sent.",
+        "Compression codec for stored batches. The value producer keeps the codec chosen by the producer.",
         (Synonym("compression.type"),),
     ),
-    topic(
+    topic_key(
         "compression.gzip.level",
         INT,
         -1,
-        RangeOr(1, 9, -1),
-        "Level when the broker itself encodes with gzip.",
+        RangeOrSentinel(1, 9, -1),
+        "Compression level used when the broker compresses batches with gzip.",
         (Synonym("compression.gzip.level"),),
     ),
-    topic(
+    topic_key(
         "compression.lz4.level",
         INT,
         9,
         Range(1, 17),
-        "Level when the broker itself encodes with lz4.",
+        "Compression level used when the broker compresses batches with lz4.",
         (Synonym("compression.lz4.level"),),
     ),
-    topic(
+    topic_key(
         "compression.zstd.level",
         INT,
         3,
         Range(-131_072, 22),
-        "Level when the broker itself encodes with zstd.",
+        "Compression level used when the broker compresses batches with zstd.",
         (Synonym("compression.zstd.level"),),
     ),
-    topic(
+    topic_key(
         "delete.retention.ms",
         LONG,
         86_400_000,
         Range(0),
-        "Time tombstones and transaction markers stay readable after compaction.",
+        "Time to retain tombstones and transaction markers after compaction.",
         (Synonym("log.cleaner.delete.retention.ms"),),
     ),
-    topic(
+    topic_key(
         "file.delete.delay.ms",
         LONG,
         60_000,
         Range(0),
-        "Time deleted segments stay on disk under their new name.",
+        "Delay between marking a segment as deleted and removing its files.",
         (Synonym("log.segment.delete.delay.ms"),),
     ),
-    topic(
+    topic_key(
         "flush.messages",
         LONG,
         LONG_MAX,
         Range(1),
-        "Records after which the log is forced to disk.",
+        "Number of records appended to a partition before it is flushed to disk with fsync.",
         (Synonym("log.flush.interval.messages"),),
     ),
-    topic(
+    topic_key(
         "flush.ms",
         LONG,
         LONG_MAX,
         Range(0),
-        "Longest time records wait until they are forced to disk.",
+        "Maximum time before appended records are flushed to disk with fsync.",
         (Synonym("log.flush.interval.ms"), Synonym("log.flush.scheduler.interval.ms")),
     ),
-    topic(
+    topic_key(
         "follower.replication.throttled.replicas",
         LIST,
         (),
         THROTTLED_REPLICAS,
-        "Replicas whose fetching is throttled, as partition:broker pairs or * for all.",
+        "Replicas to throttle on the follower side, as partition:broker pairs, or * for all.",
     ),
-    topic(
+    topic_key(
         "leader.replication.throttled.replicas",
         LIST,
         (),
         THROTTLED_REPLICAS,
-        "Replicas whose serving of followers is throttled, as partition:broker pairs or * for all.",
+        "Replicas to throttle on the leader side, as partition:broker pairs, or * for all.",
     ),
-    topic(
+    topic_key(
         "index.interval.bytes",
         INT,
         4096,
         Range(0),
-        "Bytes of records between two index entries.",
+        "Number of log bytes between index entries. Smaller values speed up lookups but enlarge the indexes.",
         (Synonym("log.index.interval.bytes"),),
     ),
-    topic(
-        "internal.segment.bytes", INT, None, None, "Segment size for tests, free of the public minimum.", internal=True
+    topic_key(
+        "internal.segment.bytes",
+        INT,
+        None,
+        None,
+        "Test-only override of segment.bytes that has no minimum.",
+        internal=True,
     ),
-    topic(
+    topic_key(
         "local.retention.bytes",
         LONG,
         -2,
         Range(-2),
-        "Local size of a tiered partition; -2 = as the total retention.",
+        "Maximum local size of a partition with tiered storage. -2 uses the total retention size.",
         (Synonym("log.local.retention.bytes"),),
     ),
-    topic(
+    topic_key(
         "local.retention.ms",
         LONG,
         -2,
         Range(-2),
-        "Age at which tiered records leave the local disk; -2 = as the total retention.",
+        "Time to retain records on local disk with tiered storage. -2 uses the total retention time.",
         (Synonym("log.local.retention.ms"),),
     ),
-    topic(
+    topic_key(
         "max.compaction.lag.ms",
         LONG,
         LONG_MAX,
         Range(1),
-        "Age at which dirty records are compacted in any case.",
+        "Age at which an uncompacted record makes its log eligible for compaction regardless of the dirty ratio.",
         (Synonym("log.cleaner.max.compaction.lag.ms"),),
     ),
-    topic(
+    topic_key(
         "max.message.bytes",
         INT,
         1_048_588,
         Range(0),
-        "Largest batch accepted, headers included.",
+        "Maximum size of a record batch, including its header.",
         (Synonym("message.max.bytes"),),
     ),
-    topic(
+    topic_key(
         "message.timestamp.after.max.ms",
         LONG,
         3_600_000,
         Range(0),
-        "How far a record's timestamp may lie in the future.",
+        "Maximum amount by which a CreateTime timestamp can be later than the broker's clock.",
         (Synonym("log.message.timestamp.after.max.ms"),),
     ),
-    topic(
+    topic_key(
         "message.timestamp.before.max.ms",
         LONG,
         LONG_MAX,
         Range(0),
-        "How far a record's timestamp may lie in the past.",
+        "Maximum amount by which a CreateTime timestamp can be earlier than the broker's clock.",
         (Synonym("log.message.timestamp.before.max.ms"),),
     ),
-    topic(
+    topic_key(
         "message.timestamp.type",
         STRING,
         "CreateTime",
         OneOf(("CreateTime", "LogAppendTime")),
-        "Whose clock stamps records: CreateTime, the producer's; LogAppendTime, the broker's.",
+        "Source of record timestamps: CreateTime keeps the producer's timestamp, LogAppendTime uses the "
+        "broker's clock.",
         (Synonym("log.message.timestamp.type"),),
     ),
-    topic(
+    topic_key(
         "min.cleanable.dirty.ratio",
         DOUBLE,
         0.5,
         Range(0, 1),
-        "Share of dirty bytes above which the log is compacted.",
+        "Ratio of uncompacted bytes to total bytes above which a log is eligible for compaction.",
         (Synonym("log.cleaner.min.cleanable.ratio"),),
     ),
-    topic(
+    topic_key(
         "min.compaction.lag.ms",
         LONG,
         0,
         Range(0),
-        "Age below which records are safe from compaction.",
+        "Minimum age of a record before it can be compacted.",
         (Synonym("log.cleaner.min.compaction.lag.ms"),),
     ),
-    topic(
+    topic_key(
         "min.insync.replicas",
         INT,
         1,
         Range(1),
-        "In-sync replicas that a write with acks=all needs.",
+        "Minimum number of in-sync replicas required to accept a write with acks=all.",
         (Synonym("min.insync.replicas"),),
     ),
-    topic(
+    topic_key(
         "preallocate",
         BOOLEAN,
         False,
         None,
-        "Whether disk space of a whole segment is reserved ahead of its data.",
+        "Whether disk space is preallocated for each new segment.",
         (Synonym("log.preallocate"),),
     ),
-    topic(
+    topic_key(
         "remote.log.copy.disable",
         BOOLEAN,
         False,
         None,
         "Whether a tiered topic stops copying segments to the remote tier.",
     ),
-    topic(
-        "remote.log.delete.on.disable", BOOLEAN, False, None, "Whether remote data goes when tiering is switched off."
+    topic_key(
+        "remote.log.delete.on.disable",
+        BOOLEAN,
+        False,
+        None,
+        "Whether remote data is deleted when tiered storage is disabled for the topic.",
     ),
-    topic("remote.storage.enable", BOOLEAN, False, None, "Whether the topic uses the remote tier."),
-    topic(
+    topic_key("remote.storage.enable", BOOLEAN, False, None, "Whether tiered storage is enabled for the topic."),
+    topic_key(
         "retention.bytes",
         LONG,
         -1,
         None,
-        "Size of a partition above which its oldest segments are deleted; negative sets no bound.",
+        "Maximum size of a partition before its oldest segments are deleted. A negative value means no limit.",
         (Synonym("log.retention.bytes"),),
     ),
-    topic(
+    topic_key(
         "retention.ms",
         LONG,
         604_800_000,
         Range(-1),
-        "Age at which records may be deleted; -1 = never.",
+        "Time to retain records before they can be deleted, or -1 for no limit.",
         (
             Synonym("log.retention.ms", floor=-1),
             Synonym("log.retention.minutes", MINUTE_MS, floor=-1),
             Synonym("log.retention.hours", HOUR_MS, floor=-1),
         ),
     ),
-    topic(
+    topic_key(
         "segment.bytes",
         INT,
         1_073_741_824,
         Range(1_048_576),
-        "Size at which a segment rolls.",
+        "Maximum size of a log segment. A new segment is rolled when the active one is full.",
         (Synonym("log.segment.bytes"),),
     ),
-    topic(
+    topic_key(
         "segment.index.bytes",
         INT,
         10_485_760,
         Range(4),
-        "Size of each index file of a segment.",
+        "Maximum size of a segment's offset index and of its time index.",
         (Synonym("log.index.size.max.bytes"),),
     ),
-    topic(
+    topic_key(
         "segment.jitter.ms",
         LONG,
         0,
         Range(0),
-        "Random part taken off the roll age of a segment.",
+        "Maximum random jitter subtracted from segment.ms, so that segments do not all roll together.",
         (Synonym("log.roll.jitter.ms"), Synonym("log.roll.jitter.hours", HOUR_MS)),
     ),
-    topic(
+    topic_key(
         "segment.ms",
         LONG,
         604_800_000,
         Range(1),
-        "Age at which a segment rolls, even when not full.",
+        "Maximum age of the active segment before a new one is rolled, even if it is not full.",
         (Synonym("log.roll.ms"), Synonym("log.roll.hours", HOUR_MS)),
     ),
-    topic(
+    topic_key(
         "unclean.leader.election.enable",
         BOOLEAN,
         False,
         None,
-        "Whether a replica outside the in-sync set may lead when nobody else can, at the price of lost records.",
+        "Whether an out-of-sync replica can become leader when no in-sync replica is available. This can lose data.",
         (Synonym("unclean.leader.election.enable"),),
     ),
-    topic(
+    topic_key(
         "max.decompressed.message.bytes",
         INT,
         2_147_483_639,
         Range(1),
-        "Largest record inside a compressed batch, once decompressed; the default sets no bound.",
+        "Maximum decompressed size of a single record in a compressed batch. The default means no limit.",
         (Synonym("max.decompressed.message.bytes"),),
     ),
-    topic(
+    topic_key(
         "delivery.mode",
         STRING,
         "immediate",
         OneOf(("immediate", "scheduled")),
-        "When records become visible: at once, or at the time that they carry. Neither compacted topics can be "
-        "scheduled nor those with message.timestamp.type=LogAppendTime. Odradek's own key: kafka-topics.sh does not "
-        "know it, kafka-configs.sh sets it.",
+        "When records become visible to consumers: immediately, or (scheduled) once their timestamp is reached. "
+        "Scheduled delivery cannot be combined with compaction or message.timestamp.type=LogAppendTime. "
+        "Odradek-specific: set it with kafka-configs.sh, because kafka-topics.sh does not recognize it.",
     ),
-    topic(
+    topic_key(
         "delivery.max.delay.ms",
         LONG,
         604_800_000,
         Range(-1),
-        "Longest delay that a record may ask for under scheduled delivery; one that asks for more is refused. "
-        "-1 = any, 0 = only what is due. Odradek's own key.",
+        "Maximum delivery delay on a scheduled topic. Records scheduled further ahead are rejected. -1 means no "
+        "limit, and 0 accepts only records that are already due. Odradek-specific.",
     ),
-    topic(
+    topic_key(
         "delivery.schedule.monotonic",
         BOOLEAN,
         False,
         None,
-        "Whether scheduled records must come in the order of their times: one that is due before another that the "
-        "partition holds is refused. Odradek's own key.",
+        "Whether scheduled records must be produced in delivery time order. If true, a record that is due earlier "
+        "than one already in the partition is rejected. Odradek-specific.",
     ),
 )

@@ -1,94 +1,85 @@
-"""Keys of the transaction coordinator and its topic."""
+"""Broker configs for the transaction coordinator and the transaction state topic."""
 
 from __future__ import annotations
 
-from config.key import ConfigKey
-from config.keys.rows import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    HIGH,
-    INT,
-    LOW,
-    SHORT,
-    broker,
-)
-from config.validators import Range
+from odradek.config.definition import ConfigKey, Range
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LOW, SHORT, broker_key
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker(
+    broker_key(
         "transaction.max.timeout.ms",
         INT,
         900_000,
         Range(1),
         HIGH,
-        "Longest transaction timeout a producer may ask for.",
+        "Maximum transaction timeout that a producer can request.",
     ),
-    broker(
+    broker_key(
         "transactional.id.expiration.ms",
         INT,
         604_800_000,
         Range(1),
         HIGH,
-        "Idle time after which a transactional id is forgotten.",
+        "Time without activity before a transactional ID expires.",
     ),
-    broker(
+    broker_key(
         "transaction.abort.timed.out.transaction.cleanup.interval.ms",
         INT,
         10_000,
         Range(1),
         LOW,
-        "Period of the search for transactions past their timeout.",
+        "Interval between checks for transactions past their timeout.",
     ),
-    broker(
+    broker_key(
         "transaction.remove.expired.transaction.cleanup.interval.ms",
         INT,
         3_600_000,
         Range(1),
         LOW,
-        "Period of the search for expired transactional ids.",
+        "Interval between checks for expired transactional ids.",
     ),
-    broker(
+    broker_key(
         "transaction.partition.verification.enable",
         BOOLEAN,
         True,
         None,
         LOW,
-        "Whether an append checks that its transaction is really open.",
+        "Whether the broker verifies that a partition belongs to an ongoing transaction before appending its records.",
         CLUSTER_WIDE,
     ),
-    broker(
+    broker_key(
         "transaction.state.log.load.buffer.size",
         INT,
         5_242_880,
         Range(1),
         HIGH,
-        "Bytes read at once while transaction state is loaded.",
+        "Read buffer size, in bytes, for loading transaction state.",
     ),
-    broker(
+    broker_key(
         "transaction.state.log.min.isr",
         INT,
         2,
         Range(1),
         HIGH,
-        "In-sync replicas the transaction topic needs; a single node always uses one.",
+        "Value of min.insync.replicas for the transaction state topic. A single node always uses 1.",
     ),
-    broker(
+    broker_key(
         "transaction.state.log.num.partitions",
         INT,
         50,
         Range(1),
         HIGH,
-        "Partitions of the transaction topic; fixed once it exists.",
+        "Number of partitions in the transaction topic. Cannot be changed once the topic exists.",
     ),
-    broker(
+    broker_key(
         "transaction.state.log.replication.factor",
         SHORT,
         3,
         Range(1),
         HIGH,
-        "Replicas of the transaction topic; a single node always uses one.",
+        "Replication factor of the transaction topic. A single node always uses 1.",
     ),
-    broker(
+    broker_key(
         "transaction.state.log.segment.bytes",
         INT,
         104_857_600,
@@ -96,7 +87,7 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "Segment size of the transaction topic.",
     ),
-    broker(
+    broker_key(
         "transaction.two.phase.commit.enable",
         BOOLEAN,
         False,
@@ -104,20 +95,20 @@ KEYS: tuple[ConfigKey, ...] = (
         LOW,
         "Whether transactions may take part in a two-phase commit.",
     ),
-    broker(
+    broker_key(
         "add.partitions.to.txn.retry.backoff.ms",
         INT,
         20,
         Range(1),
         HIGH,
-        "Pause before a partition is added to a transaction again.",
+        "Backoff before retrying to add a partition to a transaction.",
     ),
-    broker(
+    broker_key(
         "add.partitions.to.txn.retry.backoff.max.ms",
         INT,
         100,
         Range(0),
         HIGH,
-        "Longest pause before a partition is added to a transaction again.",
+        "Maximum backoff when retrying to add a partition to a transaction.",
     ),
 )

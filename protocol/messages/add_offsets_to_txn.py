@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class AddOffsetsToTxnRequest:
-    """Request of AddOffsetsToTxn."""
+    """The AddOffsetsToTxn request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ADD_OFFSETS_TO_TXN
     MIN_VERSION: ClassVar[int] = 0
@@ -28,7 +28,7 @@ class AddOffsetsToTxnRequest:
 
 @message
 class AddOffsetsToTxnResponse:
-    """Response of AddOffsetsToTxn."""
+    """The AddOffsetsToTxn response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ADD_OFFSETS_TO_TXN
     MIN_VERSION: ClassVar[int] = 0

@@ -9,14 +9,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class AddPartitionsToTxnTopic:
-    """Struct of AddPartitionsToTxnTransaction.topics; AddPartitionsToTxnRequest.v3_and_below_topics."""
+    """An element of AddPartitionsToTxnTransaction.topics and AddPartitionsToTxnRequest.v3_and_below_topics."""
 
     name: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -24,7 +24,7 @@ class AddPartitionsToTxnTopic:
 
 @message
 class AddPartitionsToTxnTransaction:
-    """Struct of AddPartitionsToTxnRequest.transactions."""
+    """An element of AddPartitionsToTxnRequest.transactions."""
 
     transactional_id: str = field(STRING)
     producer_id: int = field(INT64)
@@ -35,7 +35,7 @@ class AddPartitionsToTxnTransaction:
 
 @message
 class AddPartitionsToTxnRequest:
-    """Request of AddPartitionsToTxn."""
+    """The AddPartitionsToTxn request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ADD_PARTITIONS_TO_TXN
     MIN_VERSION: ClassVar[int] = 0
@@ -51,7 +51,7 @@ class AddPartitionsToTxnRequest:
 
 @message
 class AddPartitionsToTxnPartitionResult:
-    """Struct of AddPartitionsToTxnTopicResult.results_by_partition."""
+    """An element of AddPartitionsToTxnTopicResult.results_by_partition."""
 
     partition_index: int = field(INT32)
     partition_error_code: int = field(INT16)
@@ -59,7 +59,7 @@ class AddPartitionsToTxnPartitionResult:
 
 @message
 class AddPartitionsToTxnTopicResult:
-    """Struct of AddPartitionsToTxnResult.topic_results and others."""
+    """An element of AddPartitionsToTxnResult.topic_results and others."""
 
     name: str = field(STRING)
     results_by_partition: list[AddPartitionsToTxnPartitionResult] = field(array(AddPartitionsToTxnPartitionResult))
@@ -67,7 +67,7 @@ class AddPartitionsToTxnTopicResult:
 
 @message
 class AddPartitionsToTxnResult:
-    """Struct of AddPartitionsToTxnResponse.results_by_transaction."""
+    """An element of AddPartitionsToTxnResponse.results_by_transaction."""
 
     transactional_id: str = field(STRING)
     topic_results: list[AddPartitionsToTxnTopicResult] = field(array(AddPartitionsToTxnTopicResult))
@@ -75,7 +75,7 @@ class AddPartitionsToTxnResult:
 
 @message
 class AddPartitionsToTxnResponse:
-    """Response of AddPartitionsToTxn."""
+    """The AddPartitionsToTxn response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ADD_PARTITIONS_TO_TXN
     MIN_VERSION: ClassVar[int] = 0

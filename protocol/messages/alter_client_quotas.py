@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, FLOAT64, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, FLOAT64, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class RequestEntityData:
-    """Struct of RequestEntryData.entity."""
+    """An element of RequestEntryData.entity."""
 
     entity_type: str = field(STRING)
     entity_name: str | None = field(STRING, nullable=True)
@@ -20,7 +20,7 @@ class RequestEntityData:
 
 @message
 class OpData:
-    """Struct of RequestEntryData.ops."""
+    """An element of RequestEntryData.ops."""
 
     key: str = field(STRING)
     value: float = field(FLOAT64)
@@ -29,7 +29,7 @@ class OpData:
 
 @message
 class RequestEntryData:
-    """Struct of AlterClientQuotasRequest.entries."""
+    """An element of AlterClientQuotasRequest.entries."""
 
     entity: list[RequestEntityData] = field(array(RequestEntityData))
     ops: list[OpData] = field(array(OpData))
@@ -37,7 +37,7 @@ class RequestEntryData:
 
 @message
 class AlterClientQuotasRequest:
-    """Request of AlterClientQuotas."""
+    """The AlterClientQuotas request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_CLIENT_QUOTAS
     MIN_VERSION: ClassVar[int] = 0
@@ -50,7 +50,7 @@ class AlterClientQuotasRequest:
 
 @message
 class ResponseEntityData:
-    """Struct of ResponseEntryData.entity."""
+    """An element of ResponseEntryData.entity."""
 
     entity_type: str = field(STRING)
     entity_name: str | None = field(STRING, nullable=True)
@@ -58,7 +58,7 @@ class ResponseEntityData:
 
 @message
 class ResponseEntryData:
-    """Struct of AlterClientQuotasResponse.entries."""
+    """An element of AlterClientQuotasResponse.entries."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -67,7 +67,7 @@ class ResponseEntryData:
 
 @message
 class AlterClientQuotasResponse:
-    """Response of AlterClientQuotas."""
+    """The AlterClientQuotas response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_CLIENT_QUOTAS
     MIN_VERSION: ClassVar[int] = 0

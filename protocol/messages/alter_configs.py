@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class AlterableConfig:
-    """Struct of AlterConfigsResource.configs."""
+    """An element of AlterConfigsResource.configs."""
 
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
@@ -21,7 +21,7 @@ class AlterableConfig:
 
 @message
 class AlterConfigsResource:
-    """Struct of AlterConfigsRequest.resources."""
+    """An element of AlterConfigsRequest.resources."""
 
     resource_type: int = field(INT8)
     resource_name: str = field(STRING)
@@ -30,7 +30,7 @@ class AlterConfigsResource:
 
 @message
 class AlterConfigsRequest:
-    """Request of AlterConfigs."""
+    """The AlterConfigs request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_CONFIGS
     MIN_VERSION: ClassVar[int] = 0
@@ -43,7 +43,7 @@ class AlterConfigsRequest:
 
 @message
 class AlterConfigsResourceResponse:
-    """Struct of AlterConfigsResponse.responses."""
+    """An element of AlterConfigsResponse.responses."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -53,7 +53,7 @@ class AlterConfigsResourceResponse:
 
 @message
 class AlterConfigsResponse:
-    """Response of AlterConfigs."""
+    """The AlterConfigs response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_CONFIGS
     MIN_VERSION: ClassVar[int] = 0

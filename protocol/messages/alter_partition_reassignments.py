@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ReassignablePartition:
-    """Struct of ReassignableTopic.partitions."""
+    """An element of ReassignableTopic.partitions."""
 
     partition_index: int = field(INT32)
     replicas: list[int] | None = field(array(INT32), nullable=True, default=None)
@@ -20,7 +20,7 @@ class ReassignablePartition:
 
 @message
 class ReassignableTopic:
-    """Struct of AlterPartitionReassignmentsRequest.topics."""
+    """An element of AlterPartitionReassignmentsRequest.topics."""
 
     name: str = field(STRING)
     partitions: list[ReassignablePartition] = field(array(ReassignablePartition))
@@ -28,7 +28,7 @@ class ReassignableTopic:
 
 @message
 class AlterPartitionReassignmentsRequest:
-    """Request of AlterPartitionReassignments."""
+    """The AlterPartitionReassignments request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_PARTITION_REASSIGNMENTS
     MIN_VERSION: ClassVar[int] = 0
@@ -42,7 +42,7 @@ class AlterPartitionReassignmentsRequest:
 
 @message
 class ReassignablePartitionResponse:
-    """Struct of ReassignableTopicResponse.partitions."""
+    """An element of ReassignableTopicResponse.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -51,7 +51,7 @@ class ReassignablePartitionResponse:
 
 @message
 class ReassignableTopicResponse:
-    """Struct of AlterPartitionReassignmentsResponse.responses."""
+    """An element of AlterPartitionReassignmentsResponse.responses."""
 
     name: str = field(STRING)
     partitions: list[ReassignablePartitionResponse] = field(array(ReassignablePartitionResponse))
@@ -59,7 +59,7 @@ class ReassignableTopicResponse:
 
 @message
 class AlterPartitionReassignmentsResponse:
-    """Response of AlterPartitionReassignments."""
+    """The AlterPartitionReassignments response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_PARTITION_REASSIGNMENTS
     MIN_VERSION: ClassVar[int] = 0

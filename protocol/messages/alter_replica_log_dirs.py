@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class AlterReplicaLogDirTopic:
-    """Struct of AlterReplicaLogDir.topics."""
+    """An element of AlterReplicaLogDir.topics."""
 
     name: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -20,7 +20,7 @@ class AlterReplicaLogDirTopic:
 
 @message
 class AlterReplicaLogDir:
-    """Struct of AlterReplicaLogDirsRequest.dirs."""
+    """An element of AlterReplicaLogDirsRequest.dirs."""
 
     path: str = field(STRING)
     topics: list[AlterReplicaLogDirTopic] = field(array(AlterReplicaLogDirTopic))
@@ -28,7 +28,7 @@ class AlterReplicaLogDir:
 
 @message
 class AlterReplicaLogDirsRequest:
-    """Request of AlterReplicaLogDirs."""
+    """The AlterReplicaLogDirs request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_REPLICA_LOG_DIRS
     MIN_VERSION: ClassVar[int] = 1
@@ -40,7 +40,7 @@ class AlterReplicaLogDirsRequest:
 
 @message
 class AlterReplicaLogDirPartitionResult:
-    """Struct of AlterReplicaLogDirTopicResult.partitions."""
+    """An element of AlterReplicaLogDirTopicResult.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -48,7 +48,7 @@ class AlterReplicaLogDirPartitionResult:
 
 @message
 class AlterReplicaLogDirTopicResult:
-    """Struct of AlterReplicaLogDirsResponse.results."""
+    """An element of AlterReplicaLogDirsResponse.results."""
 
     topic_name: str = field(STRING)
     partitions: list[AlterReplicaLogDirPartitionResult] = field(array(AlterReplicaLogDirPartitionResult))
@@ -56,7 +56,7 @@ class AlterReplicaLogDirTopicResult:
 
 @message
 class AlterReplicaLogDirsResponse:
-    """Response of AlterReplicaLogDirs."""
+    """The AlterReplicaLogDirs response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_REPLICA_LOG_DIRS
     MIN_VERSION: ClassVar[int] = 1

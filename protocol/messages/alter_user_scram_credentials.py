@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ScramCredentialDeletion:
-    """Struct of AlterUserScramCredentialsRequest.deletions."""
+    """An element of AlterUserScramCredentialsRequest.deletions."""
 
     name: str = field(STRING)
     mechanism: int = field(INT8)
@@ -17,7 +17,7 @@ class ScramCredentialDeletion:
 
 @message
 class ScramCredentialUpsertion:
-    """Struct of AlterUserScramCredentialsRequest.upsertions."""
+    """An element of AlterUserScramCredentialsRequest.upsertions."""
 
     name: str = field(STRING)
     mechanism: int = field(INT8)
@@ -28,7 +28,7 @@ class ScramCredentialUpsertion:
 
 @message
 class AlterUserScramCredentialsRequest:
-    """Request of AlterUserScramCredentials."""
+    """The AlterUserScramCredentials request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_USER_SCRAM_CREDENTIALS
     MIN_VERSION: ClassVar[int] = 0
@@ -41,7 +41,7 @@ class AlterUserScramCredentialsRequest:
 
 @message
 class AlterUserScramCredentialsResult:
-    """Struct of AlterUserScramCredentialsResponse.results."""
+    """An element of AlterUserScramCredentialsResponse.results."""
 
     user: str = field(STRING)
     error_code: int = field(INT16)
@@ -50,7 +50,7 @@ class AlterUserScramCredentialsResult:
 
 @message
 class AlterUserScramCredentialsResponse:
-    """Response of AlterUserScramCredentials."""
+    """The AlterUserScramCredentials response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_USER_SCRAM_CREDENTIALS
     MIN_VERSION: ClassVar[int] = 0

@@ -8,14 +8,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ApiVersionsRequest:
-    """Request of ApiVersions."""
+    """The ApiVersions request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.API_VERSIONS
     MIN_VERSION: ClassVar[int] = 0
@@ -28,7 +28,7 @@ class ApiVersionsRequest:
 
 @message
 class ApiVersion:
-    """Struct of ApiVersionsResponse.api_keys."""
+    """An element of ApiVersionsResponse.api_keys."""
 
     api_key: int = field(INT16)
     min_version: int = field(INT16)
@@ -37,7 +37,7 @@ class ApiVersion:
 
 @message
 class SupportedFeatureKey:
-    """Struct of ApiVersionsResponse.supported_features."""
+    """An element of ApiVersionsResponse.supported_features."""
 
     name: str = field(STRING)
     min_version: int = field(INT16)
@@ -46,7 +46,7 @@ class SupportedFeatureKey:
 
 @message
 class FinalizedFeatureKey:
-    """Struct of ApiVersionsResponse.finalized_features."""
+    """An element of ApiVersionsResponse.finalized_features."""
 
     name: str = field(STRING)
     max_version_level: int = field(INT16)
@@ -55,7 +55,7 @@ class FinalizedFeatureKey:
 
 @message
 class ApiVersionsResponse:
-    """Response of ApiVersions."""
+    """The ApiVersions response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.API_VERSIONS
     MIN_VERSION: ClassVar[int] = 0

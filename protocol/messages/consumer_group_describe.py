@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ConsumerGroupDescribeRequest:
-    """Request of ConsumerGroupDescribe."""
+    """The ConsumerGroupDescribe request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CONSUMER_GROUP_DESCRIBE
     MIN_VERSION: ClassVar[int] = 0
@@ -25,7 +25,7 @@ class ConsumerGroupDescribeRequest:
 
 @message
 class TopicPartitions:
-    """Struct of Assignment.topic_partitions."""
+    """An element of Assignment.topic_partitions."""
 
     topic_id: bytes = field(UUID)
     topic_name: str = field(STRING)
@@ -34,14 +34,14 @@ class TopicPartitions:
 
 @message
 class Assignment:
-    """Struct of Member.assignment; Member.target_assignment."""
+    """The value of Member.assignment and Member.target_assignment."""
 
     topic_partitions: list[TopicPartitions] = field(array(TopicPartitions))
 
 
 @message
 class Member:
-    """Struct of DescribedGroup.members."""
+    """An element of DescribedGroup.members."""
 
     member_id: str = field(STRING)
     instance_id: str | None = field(STRING, nullable=True, default=None)
@@ -58,7 +58,7 @@ class Member:
 
 @message
 class DescribedGroup:
-    """Struct of ConsumerGroupDescribeResponse.groups."""
+    """An element of ConsumerGroupDescribeResponse.groups."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True, default=None)
@@ -73,7 +73,7 @@ class DescribedGroup:
 
 @message
 class ConsumerGroupDescribeResponse:
-    """Response of ConsumerGroupDescribe."""
+    """The ConsumerGroupDescribe response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CONSUMER_GROUP_DESCRIBE
     MIN_VERSION: ClassVar[int] = 0

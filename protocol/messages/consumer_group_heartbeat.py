@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class RequestTopicPartitions:
-    """Struct of ConsumerGroupHeartbeatRequest.topic_partitions."""
+    """An element of ConsumerGroupHeartbeatRequest.topic_partitions."""
 
     topic_id: bytes = field(UUID)
     partitions: list[int] = field(array(INT32))
@@ -20,7 +20,7 @@ class RequestTopicPartitions:
 
 @message
 class ConsumerGroupHeartbeatRequest:
-    """Request of ConsumerGroupHeartbeat."""
+    """The ConsumerGroupHeartbeat request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CONSUMER_GROUP_HEARTBEAT
     MIN_VERSION: ClassVar[int] = 0
@@ -43,7 +43,7 @@ class ConsumerGroupHeartbeatRequest:
 
 @message
 class ResponseTopicPartitions:
-    """Struct of Assignment.topic_partitions."""
+    """An element of Assignment.topic_partitions."""
 
     topic_id: bytes = field(UUID)
     partitions: list[int] = field(array(INT32))
@@ -51,14 +51,14 @@ class ResponseTopicPartitions:
 
 @message
 class Assignment:
-    """Struct of ConsumerGroupHeartbeatResponse.assignment."""
+    """The value of ConsumerGroupHeartbeatResponse.assignment."""
 
     topic_partitions: list[ResponseTopicPartitions] = field(array(ResponseTopicPartitions))
 
 
 @message
 class ConsumerGroupHeartbeatResponse:
-    """Response of ConsumerGroupHeartbeat."""
+    """The ConsumerGroupHeartbeat response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CONSUMER_GROUP_HEARTBEAT
     MIN_VERSION: ClassVar[int] = 0

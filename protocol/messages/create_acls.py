@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class AclCreation:
-    """Struct of CreateAclsRequest.creations."""
+    """An element of CreateAclsRequest.creations."""
 
     resource_type: int = field(INT8)
     resource_name: str = field(STRING)
@@ -26,7 +26,7 @@ class AclCreation:
 
 @message
 class CreateAclsRequest:
-    """Request of CreateAcls."""
+    """The CreateAcls request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_ACLS
     MIN_VERSION: ClassVar[int] = 1
@@ -38,7 +38,7 @@ class CreateAclsRequest:
 
 @message
 class AclCreationResult:
-    """Struct of CreateAclsResponse.results."""
+    """An element of CreateAclsResponse.results."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -46,7 +46,7 @@ class AclCreationResult:
 
 @message
 class CreateAclsResponse:
-    """Response of CreateAcls."""
+    """The CreateAcls response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_ACLS
     MIN_VERSION: ClassVar[int] = 1

@@ -7,14 +7,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class CreatableRenewers:
-    """Struct of CreateDelegationTokenRequest.renewers."""
+    """An element of CreateDelegationTokenRequest.renewers."""
 
     principal_type: str = field(STRING)
     principal_name: str = field(STRING)
@@ -22,7 +22,7 @@ class CreatableRenewers:
 
 @message
 class CreateDelegationTokenRequest:
-    """Request of CreateDelegationToken."""
+    """The CreateDelegationToken request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1
@@ -37,7 +37,7 @@ class CreateDelegationTokenRequest:
 
 @message
 class CreateDelegationTokenResponse:
-    """Response of CreateDelegationToken."""
+    """The CreateDelegationToken response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1

@@ -6,21 +6,21 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class CreatePartitionsAssignment:
-    """Struct of CreatePartitionsTopic.assignments."""
+    """An element of CreatePartitionsTopic.assignments."""
 
     broker_ids: list[int] = field(array(INT32))
 
 
 @message
 class CreatePartitionsTopic:
-    """Struct of CreatePartitionsRequest.topics."""
+    """An element of CreatePartitionsRequest.topics."""
 
     name: str = field(STRING)
     count: int = field(INT32)
@@ -29,7 +29,7 @@ class CreatePartitionsTopic:
 
 @message
 class CreatePartitionsRequest:
-    """Request of CreatePartitions."""
+    """The CreatePartitions request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_PARTITIONS
     MIN_VERSION: ClassVar[int] = 0
@@ -43,7 +43,7 @@ class CreatePartitionsRequest:
 
 @message
 class CreatePartitionsTopicResult:
-    """Struct of CreatePartitionsResponse.results."""
+    """An element of CreatePartitionsResponse.results."""
 
     name: str = field(STRING)
     error_code: int = field(INT16)
@@ -52,7 +52,7 @@ class CreatePartitionsTopicResult:
 
 @message
 class CreatePartitionsResponse:
-    """Response of CreatePartitions."""
+    """The CreatePartitions response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_PARTITIONS
     MIN_VERSION: ClassVar[int] = 0

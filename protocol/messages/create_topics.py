@@ -7,14 +7,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class CreatableReplicaAssignment:
-    """Struct of CreatableTopic.assignments."""
+    """An element of CreatableTopic.assignments."""
 
     partition_index: int = field(INT32)
     broker_ids: list[int] = field(array(INT32))
@@ -22,7 +22,7 @@ class CreatableReplicaAssignment:
 
 @message
 class CreatableTopicConfig:
-    """Struct of CreatableTopic.configs."""
+    """An element of CreatableTopic.configs."""
 
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
@@ -30,7 +30,7 @@ class CreatableTopicConfig:
 
 @message
 class CreatableTopic:
-    """Struct of CreateTopicsRequest.topics."""
+    """An element of CreateTopicsRequest.topics."""
 
     name: str = field(STRING)
     num_partitions: int = field(INT32)
@@ -41,7 +41,7 @@ class CreatableTopic:
 
 @message
 class CreateTopicsRequest:
-    """Request of CreateTopics."""
+    """The CreateTopics request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_TOPICS
     MIN_VERSION: ClassVar[int] = 2
@@ -55,7 +55,7 @@ class CreateTopicsRequest:
 
 @message
 class CreatableTopicConfigs:
-    """Struct of CreatableTopicResult.configs."""
+    """An element of CreatableTopicResult.configs."""
 
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
@@ -66,7 +66,7 @@ class CreatableTopicConfigs:
 
 @message
 class CreatableTopicResult:
-    """Struct of CreateTopicsResponse.topics."""
+    """An element of CreateTopicsResponse.topics."""
 
     name: str = field(STRING)
     topic_id: bytes = field(UUID, since=7)
@@ -80,7 +80,7 @@ class CreatableTopicResult:
 
 @message
 class CreateTopicsResponse:
-    """Response of CreateTopics."""
+    """The CreateTopics response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.CREATE_TOPICS
     MIN_VERSION: ClassVar[int] = 2

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DeleteAclsFilter:
-    """Struct of DeleteAclsRequest.filters."""
+    """An element of DeleteAclsRequest.filters."""
 
     resource_type_filter: int = field(INT8)
     resource_name_filter: str | None = field(STRING, nullable=True)
@@ -26,7 +26,7 @@ class DeleteAclsFilter:
 
 @message
 class DeleteAclsRequest:
-    """Request of DeleteAcls."""
+    """The DeleteAcls request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_ACLS
     MIN_VERSION: ClassVar[int] = 1
@@ -38,7 +38,7 @@ class DeleteAclsRequest:
 
 @message
 class DeleteAclsMatchingAcl:
-    """Struct of DeleteAclsFilterResult.matching_acls."""
+    """An element of DeleteAclsFilterResult.matching_acls."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -53,7 +53,7 @@ class DeleteAclsMatchingAcl:
 
 @message
 class DeleteAclsFilterResult:
-    """Struct of DeleteAclsResponse.filter_results."""
+    """An element of DeleteAclsResponse.filter_results."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -62,7 +62,7 @@ class DeleteAclsFilterResult:
 
 @message
 class DeleteAclsResponse:
-    """Response of DeleteAcls."""
+    """The DeleteAcls response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_ACLS
     MIN_VERSION: ClassVar[int] = 1

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DeleteGroupsRequest:
-    """Request of DeleteGroups."""
+    """The DeleteGroups request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_GROUPS
     MIN_VERSION: ClassVar[int] = 0
@@ -25,7 +25,7 @@ class DeleteGroupsRequest:
 
 @message
 class DeletableGroupResult:
-    """Struct of DeleteGroupsResponse.results."""
+    """An element of DeleteGroupsResponse.results."""
 
     group_id: str = field(STRING)
     error_code: int = field(INT16)
@@ -33,7 +33,7 @@ class DeletableGroupResult:
 
 @message
 class DeleteGroupsResponse:
-    """Response of DeleteGroups."""
+    """The DeleteGroups response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_GROUPS
     MIN_VERSION: ClassVar[int] = 0

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DeleteRecordsPartition:
-    """Struct of DeleteRecordsTopic.partitions."""
+    """An element of DeleteRecordsTopic.partitions."""
 
     partition_index: int = field(INT32)
     offset: int = field(INT64)
@@ -21,7 +21,7 @@ class DeleteRecordsPartition:
 
 @message
 class DeleteRecordsTopic:
-    """Struct of DeleteRecordsRequest.topics."""
+    """An element of DeleteRecordsRequest.topics."""
 
     name: str = field(STRING)
     partitions: list[DeleteRecordsPartition] = field(array(DeleteRecordsPartition))
@@ -29,7 +29,7 @@ class DeleteRecordsTopic:
 
 @message
 class DeleteRecordsRequest:
-    """Request of DeleteRecords."""
+    """The DeleteRecords request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_RECORDS
     MIN_VERSION: ClassVar[int] = 0
@@ -42,7 +42,7 @@ class DeleteRecordsRequest:
 
 @message
 class DeleteRecordsPartitionResult:
-    """Struct of DeleteRecordsTopicResult.partitions."""
+    """An element of DeleteRecordsTopicResult.partitions."""
 
     partition_index: int = field(INT32)
     low_watermark: int = field(INT64)
@@ -51,7 +51,7 @@ class DeleteRecordsPartitionResult:
 
 @message
 class DeleteRecordsTopicResult:
-    """Struct of DeleteRecordsResponse.topics."""
+    """An element of DeleteRecordsResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[DeleteRecordsPartitionResult] = field(array(DeleteRecordsPartitionResult))
@@ -59,7 +59,7 @@ class DeleteRecordsTopicResult:
 
 @message
 class DeleteRecordsResponse:
-    """Response of DeleteRecords."""
+    """The DeleteRecords response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_RECORDS
     MIN_VERSION: ClassVar[int] = 0

@@ -8,14 +8,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DeleteTopicState:
-    """Struct of DeleteTopicsRequest.topics."""
+    """An element of DeleteTopicsRequest.topics."""
 
     name: str | None = field(STRING, nullable=True, default=None)
     topic_id: bytes = field(UUID)
@@ -23,7 +23,7 @@ class DeleteTopicState:
 
 @message
 class DeleteTopicsRequest:
-    """Request of DeleteTopics."""
+    """The DeleteTopics request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_TOPICS
     MIN_VERSION: ClassVar[int] = 1
@@ -37,7 +37,7 @@ class DeleteTopicsRequest:
 
 @message
 class DeletableTopicResult:
-    """Struct of DeleteTopicsResponse.responses."""
+    """An element of DeleteTopicsResponse.responses."""
 
     name: str | None = field(STRING, nullable_since=6)
     topic_id: bytes = field(UUID, since=6)
@@ -47,7 +47,7 @@ class DeletableTopicResult:
 
 @message
 class DeleteTopicsResponse:
-    """Response of DeleteTopics."""
+    """The DeleteTopics response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_TOPICS
     MIN_VERSION: ClassVar[int] = 1

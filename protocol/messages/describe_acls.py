@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribeAclsRequest:
-    """Request of DescribeAcls."""
+    """The DescribeAcls request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_ACLS
     MIN_VERSION: ClassVar[int] = 1
@@ -31,7 +31,7 @@ class DescribeAclsRequest:
 
 @message
 class AclDescription:
-    """Struct of DescribeAclsResource.acls."""
+    """An element of DescribeAclsResource.acls."""
 
     principal: str = field(STRING)
     host: str = field(STRING)
@@ -41,7 +41,7 @@ class AclDescription:
 
 @message
 class DescribeAclsResource:
-    """Struct of DescribeAclsResponse.resources."""
+    """An element of DescribeAclsResponse.resources."""
 
     resource_type: int = field(INT8)
     resource_name: str = field(STRING)
@@ -51,7 +51,7 @@ class DescribeAclsResource:
 
 @message
 class DescribeAclsResponse:
-    """Response of DescribeAcls."""
+    """The DescribeAcls response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_ACLS
     MIN_VERSION: ClassVar[int] = 1

@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, FLOAT64, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, FLOAT64, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ComponentData:
-    """Struct of DescribeClientQuotasRequest.components."""
+    """An element of DescribeClientQuotasRequest.components."""
 
     entity_type: str = field(STRING)
     match_type: int = field(INT8)
@@ -21,7 +21,7 @@ class ComponentData:
 
 @message
 class DescribeClientQuotasRequest:
-    """Request of DescribeClientQuotas."""
+    """The DescribeClientQuotas request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_CLIENT_QUOTAS
     MIN_VERSION: ClassVar[int] = 0
@@ -34,7 +34,7 @@ class DescribeClientQuotasRequest:
 
 @message
 class EntityData:
-    """Struct of EntryData.entity."""
+    """An element of EntryData.entity."""
 
     entity_type: str = field(STRING)
     entity_name: str | None = field(STRING, nullable=True)
@@ -42,7 +42,7 @@ class EntityData:
 
 @message
 class ValueData:
-    """Struct of EntryData.values."""
+    """An element of EntryData.values."""
 
     key: str = field(STRING)
     value: float = field(FLOAT64)
@@ -50,7 +50,7 @@ class ValueData:
 
 @message
 class EntryData:
-    """Struct of DescribeClientQuotasResponse.entries."""
+    """An element of DescribeClientQuotasResponse.entries."""
 
     entity: list[EntityData] = field(array(EntityData))
     values: list[ValueData] = field(array(ValueData))
@@ -58,7 +58,7 @@ class EntryData:
 
 @message
 class DescribeClientQuotasResponse:
-    """Response of DescribeClientQuotas."""
+    """The DescribeClientQuotas response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_CLIENT_QUOTAS
     MIN_VERSION: ClassVar[int] = 0

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribeClusterRequest:
-    """Request of DescribeCluster."""
+    """The DescribeCluster request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_CLUSTER
     MIN_VERSION: ClassVar[int] = 0
@@ -27,7 +27,7 @@ class DescribeClusterRequest:
 
 @message
 class DescribeClusterBroker:
-    """Struct of DescribeClusterResponse.brokers."""
+    """An element of DescribeClusterResponse.brokers."""
 
     broker_id: int = field(INT32)
     host: str = field(STRING)
@@ -38,7 +38,7 @@ class DescribeClusterBroker:
 
 @message
 class DescribeClusterResponse:
-    """Response of DescribeCluster."""
+    """The DescribeCluster response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_CLUSTER
     MIN_VERSION: ClassVar[int] = 0

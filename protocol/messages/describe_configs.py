@@ -7,14 +7,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribeConfigsResource:
-    """Struct of DescribeConfigsRequest.resources."""
+    """An element of DescribeConfigsRequest.resources."""
 
     resource_type: int = field(INT8)
     resource_name: str = field(STRING)
@@ -23,7 +23,7 @@ class DescribeConfigsResource:
 
 @message
 class DescribeConfigsRequest:
-    """Request of DescribeConfigs."""
+    """The DescribeConfigs request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_CONFIGS
     MIN_VERSION: ClassVar[int] = 1
@@ -37,7 +37,7 @@ class DescribeConfigsRequest:
 
 @message
 class DescribeConfigsSynonym:
-    """Struct of DescribeConfigsResourceResult.synonyms."""
+    """An element of DescribeConfigsResourceResult.synonyms."""
 
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
@@ -46,7 +46,7 @@ class DescribeConfigsSynonym:
 
 @message
 class DescribeConfigsResourceResult:
-    """Struct of DescribeConfigsResult.configs."""
+    """An element of DescribeConfigsResult.configs."""
 
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
@@ -60,7 +60,7 @@ class DescribeConfigsResourceResult:
 
 @message
 class DescribeConfigsResult:
-    """Struct of DescribeConfigsResponse.results."""
+    """An element of DescribeConfigsResponse.results."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -71,7 +71,7 @@ class DescribeConfigsResult:
 
 @message
 class DescribeConfigsResponse:
-    """Response of DescribeConfigs."""
+    """The DescribeConfigs response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_CONFIGS
     MIN_VERSION: ClassVar[int] = 1

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribeDelegationTokenOwner:
-    """Struct of DescribeDelegationTokenRequest.owners."""
+    """An element of DescribeDelegationTokenRequest.owners."""
 
     principal_type: str = field(STRING)
     principal_name: str = field(STRING)
@@ -21,7 +21,7 @@ class DescribeDelegationTokenOwner:
 
 @message
 class DescribeDelegationTokenRequest:
-    """Request of DescribeDelegationToken."""
+    """The DescribeDelegationToken request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1
@@ -33,7 +33,7 @@ class DescribeDelegationTokenRequest:
 
 @message
 class DescribedDelegationTokenRenewer:
-    """Struct of DescribedDelegationToken.renewers."""
+    """An element of DescribedDelegationToken.renewers."""
 
     principal_type: str = field(STRING)
     principal_name: str = field(STRING)
@@ -41,7 +41,7 @@ class DescribedDelegationTokenRenewer:
 
 @message
 class DescribedDelegationToken:
-    """Struct of DescribeDelegationTokenResponse.tokens."""
+    """An element of DescribeDelegationTokenResponse.tokens."""
 
     principal_type: str = field(STRING)
     principal_name: str = field(STRING)
@@ -57,7 +57,7 @@ class DescribedDelegationToken:
 
 @message
 class DescribeDelegationTokenResponse:
-    """Response of DescribeDelegationToken."""
+    """The DescribeDelegationToken response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1

@@ -10,14 +10,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, BYTES, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, BYTES, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribeGroupsRequest:
-    """Request of DescribeGroups."""
+    """The DescribeGroups request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_GROUPS
     MIN_VERSION: ClassVar[int] = 0
@@ -30,7 +30,7 @@ class DescribeGroupsRequest:
 
 @message
 class DescribedGroupMember:
-    """Struct of DescribedGroup.members."""
+    """An element of DescribedGroup.members."""
 
     member_id: str = field(STRING)
     group_instance_id: str | None = field(STRING, since=4, nullable=True, default=None)
@@ -42,7 +42,7 @@ class DescribedGroupMember:
 
 @message
 class DescribedGroup:
-    """Struct of DescribeGroupsResponse.groups."""
+    """An element of DescribeGroupsResponse.groups."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, since=6, nullable=True, default=None)
@@ -56,7 +56,7 @@ class DescribedGroup:
 
 @message
 class DescribeGroupsResponse:
-    """Response of DescribeGroups."""
+    """The DescribeGroups response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_GROUPS
     MIN_VERSION: ClassVar[int] = 0

@@ -8,14 +8,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribableLogDirTopic:
-    """Struct of DescribeLogDirsRequest.topics."""
+    """An element of DescribeLogDirsRequest.topics."""
 
     topic: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -23,7 +23,7 @@ class DescribableLogDirTopic:
 
 @message
 class DescribeLogDirsRequest:
-    """Request of DescribeLogDirs."""
+    """The DescribeLogDirs request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_LOG_DIRS
     MIN_VERSION: ClassVar[int] = 1
@@ -35,7 +35,7 @@ class DescribeLogDirsRequest:
 
 @message
 class DescribeLogDirsPartition:
-    """Struct of DescribeLogDirsTopic.partitions."""
+    """An element of DescribeLogDirsTopic.partitions."""
 
     partition_index: int = field(INT32)
     partition_size: int = field(INT64)
@@ -45,7 +45,7 @@ class DescribeLogDirsPartition:
 
 @message
 class DescribeLogDirsTopic:
-    """Struct of DescribeLogDirsResult.topics."""
+    """An element of DescribeLogDirsResult.topics."""
 
     name: str = field(STRING)
     partitions: list[DescribeLogDirsPartition] = field(array(DescribeLogDirsPartition))
@@ -53,7 +53,7 @@ class DescribeLogDirsTopic:
 
 @message
 class DescribeLogDirsResult:
-    """Struct of DescribeLogDirsResponse.results."""
+    """An element of DescribeLogDirsResponse.results."""
 
     error_code: int = field(INT16)
     log_dir: str = field(STRING)
@@ -65,7 +65,7 @@ class DescribeLogDirsResult:
 
 @message
 class DescribeLogDirsResponse:
-    """Response of DescribeLogDirs."""
+    """The DescribeLogDirs response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_LOG_DIRS
     MIN_VERSION: ClassVar[int] = 1

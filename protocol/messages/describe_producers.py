@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class TopicRequest:
-    """Struct of DescribeProducersRequest.topics."""
+    """An element of DescribeProducersRequest.topics."""
 
     name: str = field(STRING)
     partition_indexes: list[int] = field(array(INT32))
@@ -17,7 +17,7 @@ class TopicRequest:
 
 @message
 class DescribeProducersRequest:
-    """Request of DescribeProducers."""
+    """The DescribeProducers request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_PRODUCERS
     MIN_VERSION: ClassVar[int] = 0
@@ -29,7 +29,7 @@ class DescribeProducersRequest:
 
 @message
 class ProducerState:
-    """Struct of PartitionResponse.active_producers."""
+    """An element of PartitionResponse.active_producers."""
 
     producer_id: int = field(INT64)
     producer_epoch: int = field(INT32)
@@ -41,7 +41,7 @@ class ProducerState:
 
 @message
 class PartitionResponse:
-    """Struct of TopicResponse.partitions."""
+    """An element of TopicResponse.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -51,7 +51,7 @@ class PartitionResponse:
 
 @message
 class TopicResponse:
-    """Struct of DescribeProducersResponse.topics."""
+    """An element of DescribeProducersResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[PartitionResponse] = field(array(PartitionResponse))
@@ -59,7 +59,7 @@ class TopicResponse:
 
 @message
 class DescribeProducersResponse:
-    """Response of DescribeProducers."""
+    """The DescribeProducers response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_PRODUCERS
     MIN_VERSION: ClassVar[int] = 0

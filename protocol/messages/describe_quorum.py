@@ -6,21 +6,21 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, UINT16, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, UINT16, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class RequestPartitionData:
-    """Struct of RequestTopicData.partitions."""
+    """An element of RequestTopicData.partitions."""
 
     partition_index: int = field(INT32)
 
 
 @message
 class RequestTopicData:
-    """Struct of DescribeQuorumRequest.topics."""
+    """An element of DescribeQuorumRequest.topics."""
 
     topic_name: str = field(STRING)
     partitions: list[RequestPartitionData] = field(array(RequestPartitionData))
@@ -28,7 +28,7 @@ class RequestTopicData:
 
 @message
 class DescribeQuorumRequest:
-    """Request of DescribeQuorum."""
+    """The DescribeQuorum request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_QUORUM
     MIN_VERSION: ClassVar[int] = 0
@@ -40,7 +40,7 @@ class DescribeQuorumRequest:
 
 @message
 class ReplicaState:
-    """Struct of ResponsePartitionData.current_voters; ResponsePartitionData.observers."""
+    """An element of ResponsePartitionData.current_voters and ResponsePartitionData.observers."""
 
     replica_id: int = field(INT32)
     replica_directory_id: bytes = field(UUID, since=2)
@@ -51,7 +51,7 @@ class ReplicaState:
 
 @message
 class ResponsePartitionData:
-    """Struct of ResponseTopicData.partitions."""
+    """An element of ResponseTopicData.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -65,7 +65,7 @@ class ResponsePartitionData:
 
 @message
 class ResponseTopicData:
-    """Struct of DescribeQuorumResponse.topics."""
+    """An element of DescribeQuorumResponse.topics."""
 
     topic_name: str = field(STRING)
     partitions: list[ResponsePartitionData] = field(array(ResponsePartitionData))
@@ -73,7 +73,7 @@ class ResponseTopicData:
 
 @message
 class Listener:
-    """Struct of Node.listeners."""
+    """An element of Node.listeners."""
 
     name: str = field(STRING)
     host: str = field(STRING)
@@ -82,7 +82,7 @@ class Listener:
 
 @message
 class Node:
-    """Struct of DescribeQuorumResponse.nodes."""
+    """An element of DescribeQuorumResponse.nodes."""
 
     node_id: int = field(INT32)
     listeners: list[Listener] = field(array(Listener))
@@ -90,7 +90,7 @@ class Node:
 
 @message
 class DescribeQuorumResponse:
-    """Response of DescribeQuorum."""
+    """The DescribeQuorum response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_QUORUM
     MIN_VERSION: ClassVar[int] = 0

@@ -2,21 +2,21 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class TopicRequest:
-    """Struct of DescribeTopicPartitionsRequest.topics."""
+    """An element of DescribeTopicPartitionsRequest.topics."""
 
     name: str = field(STRING)
 
 
 @message
 class RequestCursor:
-    """Struct of DescribeTopicPartitionsRequest.cursor."""
+    """The value of DescribeTopicPartitionsRequest.cursor."""
 
     topic_name: str = field(STRING)
     partition_index: int = field(INT32)
@@ -24,7 +24,7 @@ class RequestCursor:
 
 @message
 class DescribeTopicPartitionsRequest:
-    """Request of DescribeTopicPartitions."""
+    """The DescribeTopicPartitions request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_TOPIC_PARTITIONS
     MIN_VERSION: ClassVar[int] = 0
@@ -38,7 +38,7 @@ class DescribeTopicPartitionsRequest:
 
 @message
 class DescribeTopicPartitionsResponsePartition:
-    """Struct of DescribeTopicPartitionsResponseTopic.partitions."""
+    """An element of DescribeTopicPartitionsResponseTopic.partitions."""
 
     error_code: int = field(INT16)
     partition_index: int = field(INT32)
@@ -53,7 +53,7 @@ class DescribeTopicPartitionsResponsePartition:
 
 @message
 class DescribeTopicPartitionsResponseTopic:
-    """Struct of DescribeTopicPartitionsResponse.topics."""
+    """An element of DescribeTopicPartitionsResponse.topics."""
 
     error_code: int = field(INT16)
     name: str | None = field(STRING, nullable=True)
@@ -65,7 +65,7 @@ class DescribeTopicPartitionsResponseTopic:
 
 @message
 class ResponseCursor:
-    """Struct of DescribeTopicPartitionsResponse.next_cursor."""
+    """The value of DescribeTopicPartitionsResponse.next_cursor."""
 
     topic_name: str = field(STRING)
     partition_index: int = field(INT32)
@@ -73,7 +73,7 @@ class ResponseCursor:
 
 @message
 class DescribeTopicPartitionsResponse:
-    """Response of DescribeTopicPartitions."""
+    """The DescribeTopicPartitions response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_TOPIC_PARTITIONS
     MIN_VERSION: ClassVar[int] = 0

@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class DescribeTransactionsRequest:
-    """Request of DescribeTransactions."""
+    """The DescribeTransactions request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_TRANSACTIONS
     MIN_VERSION: ClassVar[int] = 0
@@ -21,7 +21,7 @@ class DescribeTransactionsRequest:
 
 @message
 class TopicData:
-    """Struct of TransactionState.topics."""
+    """An element of TransactionState.topics."""
 
     topic: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -29,7 +29,7 @@ class TopicData:
 
 @message
 class TransactionState:
-    """Struct of DescribeTransactionsResponse.transaction_states."""
+    """An element of DescribeTransactionsResponse.transaction_states."""
 
     error_code: int = field(INT16)
     transactional_id: str = field(STRING)
@@ -43,7 +43,7 @@ class TransactionState:
 
 @message
 class DescribeTransactionsResponse:
-    """Response of DescribeTransactions."""
+    """The DescribeTransactions response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_TRANSACTIONS
     MIN_VERSION: ClassVar[int] = 0

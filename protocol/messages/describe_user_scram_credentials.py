@@ -2,21 +2,21 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class UserName:
-    """Struct of DescribeUserScramCredentialsRequest.users."""
+    """An element of DescribeUserScramCredentialsRequest.users."""
 
     name: str = field(STRING)
 
 
 @message
 class DescribeUserScramCredentialsRequest:
-    """Request of DescribeUserScramCredentials."""
+    """The DescribeUserScramCredentials request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS
     MIN_VERSION: ClassVar[int] = 0
@@ -28,7 +28,7 @@ class DescribeUserScramCredentialsRequest:
 
 @message
 class CredentialInfo:
-    """Struct of DescribeUserScramCredentialsResult.credential_infos."""
+    """An element of DescribeUserScramCredentialsResult.credential_infos."""
 
     mechanism: int = field(INT8)
     iterations: int = field(INT32)
@@ -36,7 +36,7 @@ class CredentialInfo:
 
 @message
 class DescribeUserScramCredentialsResult:
-    """Struct of DescribeUserScramCredentialsResponse.results."""
+    """An element of DescribeUserScramCredentialsResponse.results."""
 
     user: str = field(STRING)
     error_code: int = field(INT16)
@@ -46,7 +46,7 @@ class DescribeUserScramCredentialsResult:
 
 @message
 class DescribeUserScramCredentialsResponse:
-    """Response of DescribeUserScramCredentials."""
+    """The DescribeUserScramCredentials response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS
     MIN_VERSION: ClassVar[int] = 0

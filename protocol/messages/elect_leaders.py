@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class TopicPartitions:
-    """Struct of ElectLeadersRequest.topic_partitions."""
+    """An element of ElectLeadersRequest.topic_partitions."""
 
     topic: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -21,7 +21,7 @@ class TopicPartitions:
 
 @message
 class ElectLeadersRequest:
-    """Request of ElectLeaders."""
+    """The ElectLeaders request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ELECT_LEADERS
     MIN_VERSION: ClassVar[int] = 0
@@ -35,7 +35,7 @@ class ElectLeadersRequest:
 
 @message
 class PartitionResult:
-    """Struct of ReplicaElectionResult.partition_result."""
+    """An element of ReplicaElectionResult.partition_result."""
 
     partition_id: int = field(INT32)
     error_code: int = field(INT16)
@@ -44,7 +44,7 @@ class PartitionResult:
 
 @message
 class ReplicaElectionResult:
-    """Struct of ElectLeadersResponse.replica_election_results."""
+    """An element of ElectLeadersResponse.replica_election_results."""
 
     topic: str = field(STRING)
     partition_result: list[PartitionResult] = field(array(PartitionResult))
@@ -52,7 +52,7 @@ class ReplicaElectionResult:
 
 @message
 class ElectLeadersResponse:
-    """Response of ElectLeaders."""
+    """The ElectLeaders response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ELECT_LEADERS
     MIN_VERSION: ClassVar[int] = 0

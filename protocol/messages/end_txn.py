@@ -7,14 +7,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, INT64, STRING
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class EndTxnRequest:
-    """Request of EndTxn."""
+    """The EndTxn request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.END_TXN
     MIN_VERSION: ClassVar[int] = 0
@@ -29,7 +29,7 @@ class EndTxnRequest:
 
 @message
 class EndTxnResponse:
-    """Response of EndTxn."""
+    """The EndTxn response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.END_TXN
     MIN_VERSION: ClassVar[int] = 0

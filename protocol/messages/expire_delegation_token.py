@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT16, INT32, INT64
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT16, INT32, INT64
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ExpireDelegationTokenRequest:
-    """Request of ExpireDelegationToken."""
+    """The ExpireDelegationToken request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.EXPIRE_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1
@@ -25,7 +25,7 @@ class ExpireDelegationTokenRequest:
 
 @message
 class ExpireDelegationTokenResponse:
-    """Response of ExpireDelegationToken."""
+    """The ExpireDelegationToken response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.EXPIRE_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1

@@ -16,14 +16,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, INT64, RECORDS, STRING, UUID, RecordData, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, RECORDS, STRING, UUID, RecordData, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ReplicaState:
-    """Struct of FetchRequest.replica_state."""
+    """The value of FetchRequest.replica_state."""
 
     replica_id: int = field(INT32, default=-1)
     replica_epoch: int = field(INT64, default=-1)
@@ -31,7 +31,7 @@ class ReplicaState:
 
 @message
 class FetchPartition:
-    """Struct of FetchTopic.partitions."""
+    """An element of FetchTopic.partitions."""
 
     partition: int = field(INT32)
     current_leader_epoch: int = field(INT32, since=9, default=-1)
@@ -45,7 +45,7 @@ class FetchPartition:
 
 @message
 class FetchTopic:
-    """Struct of FetchRequest.topics."""
+    """An element of FetchRequest.topics."""
 
     topic: str = field(STRING, until=12)
     topic_id: bytes = field(UUID, since=13)
@@ -54,7 +54,7 @@ class FetchTopic:
 
 @message
 class ForgottenTopic:
-    """Struct of FetchRequest.forgotten_topics_data."""
+    """An element of FetchRequest.forgotten_topics_data."""
 
     topic: str = field(STRING, until=12)
     topic_id: bytes = field(UUID, since=13)
@@ -63,7 +63,7 @@ class ForgottenTopic:
 
 @message
 class FetchRequest:
-    """Request of Fetch."""
+    """The Fetch request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.FETCH
     MIN_VERSION: ClassVar[int] = 4
@@ -86,7 +86,7 @@ class FetchRequest:
 
 @message
 class EpochEndOffset:
-    """Struct of PartitionData.diverging_epoch."""
+    """The value of PartitionData.diverging_epoch."""
 
     epoch: int = field(INT32, default=-1)
     end_offset: int = field(INT64, default=-1)
@@ -94,7 +94,7 @@ class EpochEndOffset:
 
 @message
 class LeaderIdAndEpoch:
-    """Struct of PartitionData.current_leader."""
+    """The value of PartitionData.current_leader."""
 
     leader_id: int = field(INT32, default=-1)
     leader_epoch: int = field(INT32, default=-1)
@@ -102,7 +102,7 @@ class LeaderIdAndEpoch:
 
 @message
 class SnapshotId:
-    """Struct of PartitionData.snapshot_id."""
+    """The value of PartitionData.snapshot_id."""
 
     end_offset: int = field(INT64, default=-1)
     epoch: int = field(INT32, default=-1)
@@ -110,7 +110,7 @@ class SnapshotId:
 
 @message
 class AbortedTransaction:
-    """Struct of PartitionData.aborted_transactions."""
+    """An element of PartitionData.aborted_transactions."""
 
     producer_id: int = field(INT64)
     first_offset: int = field(INT64)
@@ -118,7 +118,7 @@ class AbortedTransaction:
 
 @message
 class PartitionData:
-    """Struct of FetchableTopicResponse.partitions."""
+    """An element of FetchableTopicResponse.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -135,7 +135,7 @@ class PartitionData:
 
 @message
 class FetchableTopicResponse:
-    """Struct of FetchResponse.responses."""
+    """An element of FetchResponse.responses."""
 
     topic: str = field(STRING, until=12)
     topic_id: bytes = field(UUID, since=13)
@@ -144,7 +144,7 @@ class FetchableTopicResponse:
 
 @message
 class NodeEndpoint:
-    """Struct of FetchResponse.node_endpoints."""
+    """An element of FetchResponse.node_endpoints."""
 
     node_id: int = field(INT32)
     host: str = field(STRING)
@@ -154,7 +154,7 @@ class NodeEndpoint:
 
 @message
 class FetchResponse:
-    """Response of Fetch."""
+    """The Fetch response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.FETCH
     MIN_VERSION: ClassVar[int] = 4

@@ -9,14 +9,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class FindCoordinatorRequest:
-    """Request of FindCoordinator."""
+    """The FindCoordinator request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.FIND_COORDINATOR
     MIN_VERSION: ClassVar[int] = 0
@@ -30,7 +30,7 @@ class FindCoordinatorRequest:
 
 @message
 class Coordinator:
-    """Struct of FindCoordinatorResponse.coordinators."""
+    """An element of FindCoordinatorResponse.coordinators."""
 
     key: str = field(STRING)
     node_id: int = field(INT32)
@@ -42,7 +42,7 @@ class Coordinator:
 
 @message
 class FindCoordinatorResponse:
-    """Response of FindCoordinator."""
+    """The FindCoordinator response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.FIND_COORDINATOR
     MIN_VERSION: ClassVar[int] = 0

@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class GetTelemetrySubscriptionsRequest:
-    """Request of GetTelemetrySubscriptions."""
+    """The GetTelemetrySubscriptions request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.GET_TELEMETRY_SUBSCRIPTIONS
     MIN_VERSION: ClassVar[int] = 0
@@ -21,7 +21,7 @@ class GetTelemetrySubscriptionsRequest:
 
 @message
 class GetTelemetrySubscriptionsResponse:
-    """Response of GetTelemetrySubscriptions."""
+    """The GetTelemetrySubscriptions response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.GET_TELEMETRY_SUBSCRIPTIONS
     MIN_VERSION: ClassVar[int] = 0

@@ -8,14 +8,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class HeartbeatRequest:
-    """Request of Heartbeat."""
+    """The Heartbeat request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.HEARTBEAT
     MIN_VERSION: ClassVar[int] = 0
@@ -30,7 +30,7 @@ class HeartbeatRequest:
 
 @message
 class HeartbeatResponse:
-    """Response of Heartbeat."""
+    """The Heartbeat response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.HEARTBEAT
     MIN_VERSION: ClassVar[int] = 0

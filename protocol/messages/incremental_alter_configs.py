@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class AlterableConfig:
-    """Struct of AlterConfigsResource.configs."""
+    """An element of AlterConfigsResource.configs."""
 
     name: str = field(STRING)
     config_operation: int = field(INT8)
@@ -21,7 +21,7 @@ class AlterableConfig:
 
 @message
 class AlterConfigsResource:
-    """Struct of IncrementalAlterConfigsRequest.resources."""
+    """An element of IncrementalAlterConfigsRequest.resources."""
 
     resource_type: int = field(INT8)
     resource_name: str = field(STRING)
@@ -30,7 +30,7 @@ class AlterConfigsResource:
 
 @message
 class IncrementalAlterConfigsRequest:
-    """Request of IncrementalAlterConfigs."""
+    """The IncrementalAlterConfigs request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.INCREMENTAL_ALTER_CONFIGS
     MIN_VERSION: ClassVar[int] = 0
@@ -43,7 +43,7 @@ class IncrementalAlterConfigsRequest:
 
 @message
 class AlterConfigsResourceResponse:
-    """Struct of IncrementalAlterConfigsResponse.responses."""
+    """An element of IncrementalAlterConfigsResponse.responses."""
 
     error_code: int = field(INT16)
     error_message: str | None = field(STRING, nullable=True)
@@ -53,7 +53,7 @@ class AlterConfigsResourceResponse:
 
 @message
 class IncrementalAlterConfigsResponse:
-    """Response of IncrementalAlterConfigs."""
+    """The IncrementalAlterConfigs response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.INCREMENTAL_ALTER_CONFIGS
     MIN_VERSION: ClassVar[int] = 0

@@ -8,14 +8,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, INT64, STRING
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class InitProducerIdRequest:
-    """Request of InitProducerId."""
+    """The InitProducerId request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.INIT_PRODUCER_ID
     MIN_VERSION: ClassVar[int] = 0
@@ -32,7 +32,7 @@ class InitProducerIdRequest:
 
 @message
 class InitProducerIdResponse:
-    """Response of InitProducerId."""
+    """The InitProducerId response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.INIT_PRODUCER_ID
     MIN_VERSION: ClassVar[int] = 0

@@ -12,14 +12,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, BYTES, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, BYTES, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class JoinGroupRequestProtocol:
-    """Struct of JoinGroupRequest.protocols."""
+    """An element of JoinGroupRequest.protocols."""
 
     name: str = field(STRING)
     metadata: bytes = field(BYTES)
@@ -27,7 +27,7 @@ class JoinGroupRequestProtocol:
 
 @message
 class JoinGroupRequest:
-    """Request of JoinGroup."""
+    """The JoinGroup request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.JOIN_GROUP
     MIN_VERSION: ClassVar[int] = 0
@@ -46,7 +46,7 @@ class JoinGroupRequest:
 
 @message
 class JoinGroupResponseMember:
-    """Struct of JoinGroupResponse.members."""
+    """An element of JoinGroupResponse.members."""
 
     member_id: str = field(STRING)
     group_instance_id: str | None = field(STRING, since=5, nullable=True, default=None)
@@ -55,7 +55,7 @@ class JoinGroupResponseMember:
 
 @message
 class JoinGroupResponse:
-    """Response of JoinGroup."""
+    """The JoinGroup response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.JOIN_GROUP
     MIN_VERSION: ClassVar[int] = 0

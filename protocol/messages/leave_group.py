@@ -9,14 +9,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class MemberIdentity:
-    """Struct of LeaveGroupRequest.members."""
+    """An element of LeaveGroupRequest.members."""
 
     member_id: str = field(STRING)
     group_instance_id: str | None = field(STRING, nullable=True, default=None)
@@ -25,7 +25,7 @@ class MemberIdentity:
 
 @message
 class LeaveGroupRequest:
-    """Request of LeaveGroup."""
+    """The LeaveGroup request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LEAVE_GROUP
     MIN_VERSION: ClassVar[int] = 0
@@ -39,7 +39,7 @@ class LeaveGroupRequest:
 
 @message
 class MemberResponse:
-    """Struct of LeaveGroupResponse.members."""
+    """An element of LeaveGroupResponse.members."""
 
     member_id: str = field(STRING)
     group_instance_id: str | None = field(STRING, nullable=True)
@@ -48,7 +48,7 @@ class MemberResponse:
 
 @message
 class LeaveGroupResponse:
-    """Response of LeaveGroup."""
+    """The LeaveGroup response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LEAVE_GROUP
     MIN_VERSION: ClassVar[int] = 0

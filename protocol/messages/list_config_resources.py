@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ListConfigResourcesRequest:
-    """Request of ListConfigResources."""
+    """The ListConfigResources request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_CONFIG_RESOURCES
     MIN_VERSION: ClassVar[int] = 0
@@ -24,7 +24,7 @@ class ListConfigResourcesRequest:
 
 @message
 class ConfigResource:
-    """Struct of ListConfigResourcesResponse.config_resources."""
+    """An element of ListConfigResourcesResponse.config_resources."""
 
     resource_name: str = field(STRING)
     resource_type: int = field(INT8, since=1, default=16)
@@ -32,7 +32,7 @@ class ConfigResource:
 
 @message
 class ListConfigResourcesResponse:
-    """Response of ListConfigResources."""
+    """The ListConfigResources response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_CONFIG_RESOURCES
     MIN_VERSION: ClassVar[int] = 0

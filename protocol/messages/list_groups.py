@@ -9,14 +9,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ListGroupsRequest:
-    """Request of ListGroups."""
+    """The ListGroups request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_GROUPS
     MIN_VERSION: ClassVar[int] = 0
@@ -29,7 +29,7 @@ class ListGroupsRequest:
 
 @message
 class ListedGroup:
-    """Struct of ListGroupsResponse.groups."""
+    """An element of ListGroupsResponse.groups."""
 
     group_id: str = field(STRING)
     protocol_type: str = field(STRING)
@@ -39,7 +39,7 @@ class ListedGroup:
 
 @message
 class ListGroupsResponse:
-    """Response of ListGroups."""
+    """The ListGroups response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_GROUPS
     MIN_VERSION: ClassVar[int] = 0

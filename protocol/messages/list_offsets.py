@@ -9,14 +9,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ListOffsetsPartition:
-    """Struct of ListOffsetsTopic.partitions."""
+    """An element of ListOffsetsTopic.partitions."""
 
     partition_index: int = field(INT32)
     current_leader_epoch: int = field(INT32, since=4, default=-1)
@@ -25,7 +25,7 @@ class ListOffsetsPartition:
 
 @message
 class ListOffsetsTopic:
-    """Struct of ListOffsetsRequest.topics."""
+    """An element of ListOffsetsRequest.topics."""
 
     name: str = field(STRING)
     partitions: list[ListOffsetsPartition] = field(array(ListOffsetsPartition))
@@ -33,7 +33,7 @@ class ListOffsetsTopic:
 
 @message
 class ListOffsetsRequest:
-    """Request of ListOffsets."""
+    """The ListOffsets request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_OFFSETS
     MIN_VERSION: ClassVar[int] = 1
@@ -48,7 +48,7 @@ class ListOffsetsRequest:
 
 @message
 class ListOffsetsPartitionResponse:
-    """Struct of ListOffsetsTopicResponse.partitions."""
+    """An element of ListOffsetsTopicResponse.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -59,7 +59,7 @@ class ListOffsetsPartitionResponse:
 
 @message
 class ListOffsetsTopicResponse:
-    """Struct of ListOffsetsResponse.topics."""
+    """An element of ListOffsetsResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[ListOffsetsPartitionResponse] = field(array(ListOffsetsPartitionResponse))
@@ -67,7 +67,7 @@ class ListOffsetsTopicResponse:
 
 @message
 class ListOffsetsResponse:
-    """Response of ListOffsets."""
+    """The ListOffsets response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_OFFSETS
     MIN_VERSION: ClassVar[int] = 1

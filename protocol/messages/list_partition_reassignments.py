@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ListPartitionReassignmentsTopics:
-    """Struct of ListPartitionReassignmentsRequest.topics."""
+    """An element of ListPartitionReassignmentsRequest.topics."""
 
     name: str = field(STRING)
     partition_indexes: list[int] = field(array(INT32))
@@ -17,7 +17,7 @@ class ListPartitionReassignmentsTopics:
 
 @message
 class ListPartitionReassignmentsRequest:
-    """Request of ListPartitionReassignments."""
+    """The ListPartitionReassignments request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_PARTITION_REASSIGNMENTS
     MIN_VERSION: ClassVar[int] = 0
@@ -32,7 +32,7 @@ class ListPartitionReassignmentsRequest:
 
 @message
 class OngoingPartitionReassignment:
-    """Struct of OngoingTopicReassignment.partitions."""
+    """An element of OngoingTopicReassignment.partitions."""
 
     partition_index: int = field(INT32)
     replicas: list[int] = field(array(INT32))
@@ -42,7 +42,7 @@ class OngoingPartitionReassignment:
 
 @message
 class OngoingTopicReassignment:
-    """Struct of ListPartitionReassignmentsResponse.topics."""
+    """An element of ListPartitionReassignmentsResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[OngoingPartitionReassignment] = field(array(OngoingPartitionReassignment))
@@ -50,7 +50,7 @@ class OngoingTopicReassignment:
 
 @message
 class ListPartitionReassignmentsResponse:
-    """Response of ListPartitionReassignments."""
+    """The ListPartitionReassignments response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_PARTITION_REASSIGNMENTS
     MIN_VERSION: ClassVar[int] = 0

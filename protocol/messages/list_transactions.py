@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class ListTransactionsRequest:
-    """Request of ListTransactions."""
+    """The ListTransactions request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_TRANSACTIONS
     MIN_VERSION: ClassVar[int] = 0
@@ -28,7 +28,7 @@ class ListTransactionsRequest:
 
 @message
 class TransactionState:
-    """Struct of ListTransactionsResponse.transaction_states."""
+    """An element of ListTransactionsResponse.transaction_states."""
 
     transactional_id: str = field(STRING)
     producer_id: int = field(INT64)
@@ -37,7 +37,7 @@ class TransactionState:
 
 @message
 class ListTransactionsResponse:
-    """Response of ListTransactions."""
+    """The ListTransactions response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.LIST_TRANSACTIONS
     MIN_VERSION: ClassVar[int] = 0

@@ -18,14 +18,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class MetadataRequestTopic:
-    """Struct of MetadataRequest.topics."""
+    """An element of MetadataRequest.topics."""
 
     topic_id: bytes = field(UUID, since=10)
     name: str | None = field(STRING, nullable_since=10)
@@ -33,7 +33,7 @@ class MetadataRequestTopic:
 
 @message
 class MetadataRequest:
-    """Request of Metadata."""
+    """The Metadata request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.METADATA
     MIN_VERSION: ClassVar[int] = 0
@@ -48,7 +48,7 @@ class MetadataRequest:
 
 @message
 class MetadataResponseBroker:
-    """Struct of MetadataResponse.brokers."""
+    """An element of MetadataResponse.brokers."""
 
     node_id: int = field(INT32)
     host: str = field(STRING)
@@ -58,7 +58,7 @@ class MetadataResponseBroker:
 
 @message
 class MetadataResponsePartition:
-    """Struct of MetadataResponseTopic.partitions."""
+    """An element of MetadataResponseTopic.partitions."""
 
     error_code: int = field(INT16)
     partition_index: int = field(INT32)
@@ -71,7 +71,7 @@ class MetadataResponsePartition:
 
 @message
 class MetadataResponseTopic:
-    """Struct of MetadataResponse.topics."""
+    """An element of MetadataResponse.topics."""
 
     error_code: int = field(INT16)
     name: str | None = field(STRING, nullable_since=12)
@@ -83,7 +83,7 @@ class MetadataResponseTopic:
 
 @message
 class MetadataResponse:
-    """Response of Metadata."""
+    """The Metadata response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.METADATA
     MIN_VERSION: ClassVar[int] = 0

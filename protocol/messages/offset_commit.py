@@ -11,14 +11,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class OffsetCommitRequestPartition:
-    """Struct of OffsetCommitRequestTopic.partitions."""
+    """An element of OffsetCommitRequestTopic.partitions."""
 
     partition_index: int = field(INT32)
     committed_offset: int = field(INT64)
@@ -28,7 +28,7 @@ class OffsetCommitRequestPartition:
 
 @message
 class OffsetCommitRequestTopic:
-    """Struct of OffsetCommitRequest.topics."""
+    """An element of OffsetCommitRequest.topics."""
 
     name: str = field(STRING, until=9)
     topic_id: bytes = field(UUID, since=10)
@@ -37,7 +37,7 @@ class OffsetCommitRequestTopic:
 
 @message
 class OffsetCommitRequest:
-    """Request of OffsetCommit."""
+    """The OffsetCommit request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_COMMIT
     MIN_VERSION: ClassVar[int] = 2
@@ -54,7 +54,7 @@ class OffsetCommitRequest:
 
 @message
 class OffsetCommitResponsePartition:
-    """Struct of OffsetCommitResponseTopic.partitions."""
+    """An element of OffsetCommitResponseTopic.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -62,7 +62,7 @@ class OffsetCommitResponsePartition:
 
 @message
 class OffsetCommitResponseTopic:
-    """Struct of OffsetCommitResponse.topics."""
+    """An element of OffsetCommitResponse.topics."""
 
     name: str = field(STRING, until=9)
     topic_id: bytes = field(UUID, since=10)
@@ -71,7 +71,7 @@ class OffsetCommitResponseTopic:
 
 @message
 class OffsetCommitResponse:
-    """Response of OffsetCommit."""
+    """The OffsetCommit response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_COMMIT
     MIN_VERSION: ClassVar[int] = 2

@@ -2,21 +2,21 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class OffsetDeleteRequestPartition:
-    """Struct of OffsetDeleteRequestTopic.partitions."""
+    """An element of OffsetDeleteRequestTopic.partitions."""
 
     partition_index: int = field(INT32)
 
 
 @message
 class OffsetDeleteRequestTopic:
-    """Struct of OffsetDeleteRequest.topics."""
+    """An element of OffsetDeleteRequest.topics."""
 
     name: str = field(STRING)
     partitions: list[OffsetDeleteRequestPartition] = field(array(OffsetDeleteRequestPartition))
@@ -24,7 +24,7 @@ class OffsetDeleteRequestTopic:
 
 @message
 class OffsetDeleteRequest:
-    """Request of OffsetDelete."""
+    """The OffsetDelete request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_DELETE
     MIN_VERSION: ClassVar[int] = 0
@@ -37,7 +37,7 @@ class OffsetDeleteRequest:
 
 @message
 class OffsetDeleteResponsePartition:
-    """Struct of OffsetDeleteResponseTopic.partitions."""
+    """An element of OffsetDeleteResponseTopic.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -45,7 +45,7 @@ class OffsetDeleteResponsePartition:
 
 @message
 class OffsetDeleteResponseTopic:
-    """Struct of OffsetDeleteResponse.topics."""
+    """An element of OffsetDeleteResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[OffsetDeleteResponsePartition] = field(array(OffsetDeleteResponsePartition))
@@ -53,7 +53,7 @@ class OffsetDeleteResponseTopic:
 
 @message
 class OffsetDeleteResponse:
-    """Response of OffsetDelete."""
+    """The OffsetDelete response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_DELETE
     MIN_VERSION: ClassVar[int] = 0

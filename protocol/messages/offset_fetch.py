@@ -13,14 +13,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT16, INT32, INT64, STRING, UUID, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class OffsetFetchRequestTopic:
-    """Struct of OffsetFetchRequest.topics."""
+    """An element of OffsetFetchRequest.topics."""
 
     name: str = field(STRING)
     partition_indexes: list[int] = field(array(INT32))
@@ -28,7 +28,7 @@ class OffsetFetchRequestTopic:
 
 @message
 class OffsetFetchRequestTopics:
-    """Struct of OffsetFetchRequestGroup.topics."""
+    """An element of OffsetFetchRequestGroup.topics."""
 
     name: str = field(STRING, until=9)
     topic_id: bytes = field(UUID, since=10)
@@ -37,7 +37,7 @@ class OffsetFetchRequestTopics:
 
 @message
 class OffsetFetchRequestGroup:
-    """Struct of OffsetFetchRequest.groups."""
+    """An element of OffsetFetchRequest.groups."""
 
     group_id: str = field(STRING)
     member_id: str | None = field(STRING, since=9, nullable=True, default=None)
@@ -47,7 +47,7 @@ class OffsetFetchRequestGroup:
 
 @message
 class OffsetFetchRequest:
-    """Request of OffsetFetch."""
+    """The OffsetFetch request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_FETCH
     MIN_VERSION: ClassVar[int] = 1
@@ -62,7 +62,7 @@ class OffsetFetchRequest:
 
 @message
 class OffsetFetchResponsePartition:
-    """Struct of OffsetFetchResponseTopic.partitions."""
+    """An element of OffsetFetchResponseTopic.partitions."""
 
     partition_index: int = field(INT32)
     committed_offset: int = field(INT64)
@@ -73,7 +73,7 @@ class OffsetFetchResponsePartition:
 
 @message
 class OffsetFetchResponseTopic:
-    """Struct of OffsetFetchResponse.topics."""
+    """An element of OffsetFetchResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[OffsetFetchResponsePartition] = field(array(OffsetFetchResponsePartition))
@@ -81,7 +81,7 @@ class OffsetFetchResponseTopic:
 
 @message
 class OffsetFetchResponsePartitions:
-    """Struct of OffsetFetchResponseTopics.partitions."""
+    """An element of OffsetFetchResponseTopics.partitions."""
 
     partition_index: int = field(INT32)
     committed_offset: int = field(INT64)
@@ -92,7 +92,7 @@ class OffsetFetchResponsePartitions:
 
 @message
 class OffsetFetchResponseTopics:
-    """Struct of OffsetFetchResponseGroup.topics."""
+    """An element of OffsetFetchResponseGroup.topics."""
 
     name: str = field(STRING, until=9)
     topic_id: bytes = field(UUID, since=10)
@@ -101,7 +101,7 @@ class OffsetFetchResponseTopics:
 
 @message
 class OffsetFetchResponseGroup:
-    """Struct of OffsetFetchResponse.groups."""
+    """An element of OffsetFetchResponse.groups."""
 
     group_id: str = field(STRING)
     topics: list[OffsetFetchResponseTopics] = field(array(OffsetFetchResponseTopics))
@@ -110,7 +110,7 @@ class OffsetFetchResponseGroup:
 
 @message
 class OffsetFetchResponse:
-    """Response of OffsetFetch."""
+    """The OffsetFetch response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_FETCH
     MIN_VERSION: ClassVar[int] = 1

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class OffsetForLeaderPartition:
-    """Struct of OffsetForLeaderTopic.partitions."""
+    """An element of OffsetForLeaderTopic.partitions."""
 
     partition: int = field(INT32)
     current_leader_epoch: int = field(INT32, default=-1)
@@ -22,7 +22,7 @@ class OffsetForLeaderPartition:
 
 @message
 class OffsetForLeaderTopic:
-    """Struct of OffsetForLeaderEpochRequest.topics."""
+    """An element of OffsetForLeaderEpochRequest.topics."""
 
     topic: str = field(STRING)
     partitions: list[OffsetForLeaderPartition] = field(array(OffsetForLeaderPartition))
@@ -30,7 +30,7 @@ class OffsetForLeaderTopic:
 
 @message
 class OffsetForLeaderEpochRequest:
-    """Request of OffsetForLeaderEpoch."""
+    """The OffsetForLeaderEpoch request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_FOR_LEADER_EPOCH
     MIN_VERSION: ClassVar[int] = 2
@@ -43,7 +43,7 @@ class OffsetForLeaderEpochRequest:
 
 @message
 class EpochEndOffset:
-    """Struct of OffsetForLeaderTopicResult.partitions."""
+    """An element of OffsetForLeaderTopicResult.partitions."""
 
     error_code: int = field(INT16)
     partition: int = field(INT32)
@@ -53,7 +53,7 @@ class EpochEndOffset:
 
 @message
 class OffsetForLeaderTopicResult:
-    """Struct of OffsetForLeaderEpochResponse.topics."""
+    """An element of OffsetForLeaderEpochResponse.topics."""
 
     topic: str = field(STRING)
     partitions: list[EpochEndOffset] = field(array(EpochEndOffset))
@@ -61,7 +61,7 @@ class OffsetForLeaderTopicResult:
 
 @message
 class OffsetForLeaderEpochResponse:
-    """Response of OffsetForLeaderEpoch."""
+    """The OffsetForLeaderEpoch response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.OFFSET_FOR_LEADER_EPOCH
     MIN_VERSION: ClassVar[int] = 2

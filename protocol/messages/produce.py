@@ -10,14 +10,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, RECORDS, STRING, UUID, RecordData, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, RECORDS, STRING, UUID, RecordData, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class PartitionProduceData:
-    """Struct of TopicProduceData.partition_data."""
+    """An element of TopicProduceData.partition_data."""
 
     index: int = field(INT32)
     records: RecordData | None = field(RECORDS, nullable=True)
@@ -25,7 +25,7 @@ class PartitionProduceData:
 
 @message
 class TopicProduceData:
-    """Struct of ProduceRequest.topic_data."""
+    """An element of ProduceRequest.topic_data."""
 
     name: str = field(STRING, until=12)
     topic_id: bytes = field(UUID, since=13)
@@ -34,7 +34,7 @@ class TopicProduceData:
 
 @message
 class ProduceRequest:
-    """Request of Produce."""
+    """The Produce request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.PRODUCE
     MIN_VERSION: ClassVar[int] = 3
@@ -49,7 +49,7 @@ class ProduceRequest:
 
 @message
 class BatchIndexAndErrorMessage:
-    """Struct of PartitionProduceResponse.record_errors."""
+    """An element of PartitionProduceResponse.record_errors."""
 
     batch_index: int = field(INT32)
     batch_index_error_message: str | None = field(STRING, nullable=True, default=None)
@@ -57,7 +57,7 @@ class BatchIndexAndErrorMessage:
 
 @message
 class LeaderIdAndEpoch:
-    """Struct of PartitionProduceResponse.current_leader."""
+    """The value of PartitionProduceResponse.current_leader."""
 
     leader_id: int = field(INT32, default=-1)
     leader_epoch: int = field(INT32, default=-1)
@@ -65,7 +65,7 @@ class LeaderIdAndEpoch:
 
 @message
 class PartitionProduceResponse:
-    """Struct of TopicProduceResponse.partition_responses."""
+    """An element of TopicProduceResponse.partition_responses."""
 
     index: int = field(INT32)
     error_code: int = field(INT16)
@@ -79,7 +79,7 @@ class PartitionProduceResponse:
 
 @message
 class TopicProduceResponse:
-    """Struct of ProduceResponse.responses."""
+    """An element of ProduceResponse.responses."""
 
     name: str = field(STRING, until=12)
     topic_id: bytes = field(UUID, since=13)
@@ -88,7 +88,7 @@ class TopicProduceResponse:
 
 @message
 class NodeEndpoint:
-    """Struct of ProduceResponse.node_endpoints."""
+    """An element of ProduceResponse.node_endpoints."""
 
     node_id: int = field(INT32)
     host: str = field(STRING)
@@ -98,7 +98,7 @@ class NodeEndpoint:
 
 @message
 class ProduceResponse:
-    """Response of Produce."""
+    """The Produce response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.PRODUCE
     MIN_VERSION: ClassVar[int] = 3

@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, BYTES, INT8, INT16, INT32, UUID
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, BYTES, INT8, INT16, INT32, UUID
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class PushTelemetryRequest:
-    """Request of PushTelemetry."""
+    """The PushTelemetry request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.PUSH_TELEMETRY
     MIN_VERSION: ClassVar[int] = 0
@@ -25,7 +25,7 @@ class PushTelemetryRequest:
 
 @message
 class PushTelemetryResponse:
-    """Response of PushTelemetry."""
+    """The PushTelemetry response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.PUSH_TELEMETRY
     MIN_VERSION: ClassVar[int] = 0

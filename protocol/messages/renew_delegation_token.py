@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT16, INT32, INT64
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT16, INT32, INT64
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class RenewDelegationTokenRequest:
-    """Request of RenewDelegationToken."""
+    """The RenewDelegationToken request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.RENEW_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1
@@ -25,7 +25,7 @@ class RenewDelegationTokenRequest:
 
 @message
 class RenewDelegationTokenResponse:
-    """Response of RenewDelegationToken."""
+    """The RenewDelegationToken response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.RENEW_DELEGATION_TOKEN
     MIN_VERSION: ClassVar[int] = 1

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT16, INT64, STRING
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT16, INT64, STRING
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class SaslAuthenticateRequest:
-    """Request of SaslAuthenticate."""
+    """The SaslAuthenticate request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.SASL_AUTHENTICATE
     MIN_VERSION: ClassVar[int] = 0
@@ -25,7 +25,7 @@ class SaslAuthenticateRequest:
 
 @message
 class SaslAuthenticateResponse:
-    """Response of SaslAuthenticate."""
+    """The SaslAuthenticate response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.SASL_AUTHENTICATE
     MIN_VERSION: ClassVar[int] = 0

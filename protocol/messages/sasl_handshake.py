@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import INT16, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, STRING, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class SaslHandshakeRequest:
-    """Request of SaslHandshake."""
+    """The SaslHandshake request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.SASL_HANDSHAKE
     MIN_VERSION: ClassVar[int] = 0
@@ -24,7 +24,7 @@ class SaslHandshakeRequest:
 
 @message
 class SaslHandshakeResponse:
-    """Response of SaslHandshake."""
+    """The SaslHandshake response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.SASL_HANDSHAKE
     MIN_VERSION: ClassVar[int] = 0

@@ -9,14 +9,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BYTES, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class SyncGroupRequestAssignment:
-    """Struct of SyncGroupRequest.assignments."""
+    """An element of SyncGroupRequest.assignments."""
 
     member_id: str = field(STRING)
     assignment: bytes = field(BYTES)
@@ -24,7 +24,7 @@ class SyncGroupRequestAssignment:
 
 @message
 class SyncGroupRequest:
-    """Request of SyncGroup."""
+    """The SyncGroup request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.SYNC_GROUP
     MIN_VERSION: ClassVar[int] = 0
@@ -42,7 +42,7 @@ class SyncGroupRequest:
 
 @message
 class SyncGroupResponse:
-    """Response of SyncGroup."""
+    """The SyncGroup response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.SYNC_GROUP
     MIN_VERSION: ClassVar[int] = 0

@@ -7,14 +7,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class TxnOffsetCommitRequestPartition:
-    """Struct of TxnOffsetCommitRequestTopic.partitions."""
+    """An element of TxnOffsetCommitRequestTopic.partitions."""
 
     partition_index: int = field(INT32)
     committed_offset: int = field(INT64)
@@ -24,7 +24,7 @@ class TxnOffsetCommitRequestPartition:
 
 @message
 class TxnOffsetCommitRequestTopic:
-    """Struct of TxnOffsetCommitRequest.topics."""
+    """An element of TxnOffsetCommitRequest.topics."""
 
     name: str = field(STRING)
     partitions: list[TxnOffsetCommitRequestPartition] = field(array(TxnOffsetCommitRequestPartition))
@@ -32,7 +32,7 @@ class TxnOffsetCommitRequestTopic:
 
 @message
 class TxnOffsetCommitRequest:
-    """Request of TxnOffsetCommit."""
+    """The TxnOffsetCommit request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.TXN_OFFSET_COMMIT
     MIN_VERSION: ClassVar[int] = 0
@@ -51,7 +51,7 @@ class TxnOffsetCommitRequest:
 
 @message
 class TxnOffsetCommitResponsePartition:
-    """Struct of TxnOffsetCommitResponseTopic.partitions."""
+    """An element of TxnOffsetCommitResponseTopic.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -59,7 +59,7 @@ class TxnOffsetCommitResponsePartition:
 
 @message
 class TxnOffsetCommitResponseTopic:
-    """Struct of TxnOffsetCommitResponse.topics."""
+    """An element of TxnOffsetCommitResponse.topics."""
 
     name: str = field(STRING)
     partitions: list[TxnOffsetCommitResponsePartition] = field(array(TxnOffsetCommitResponsePartition))
@@ -67,7 +67,7 @@ class TxnOffsetCommitResponseTopic:
 
 @message
 class TxnOffsetCommitResponse:
-    """Response of TxnOffsetCommit."""
+    """The TxnOffsetCommit response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.TXN_OFFSET_COMMIT
     MIN_VERSION: ClassVar[int] = 0

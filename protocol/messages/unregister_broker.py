@@ -2,14 +2,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, STRING
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, STRING
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class UnregisterBrokerRequest:
-    """Request of UnregisterBroker."""
+    """The UnregisterBroker request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.UNREGISTER_BROKER
     MIN_VERSION: ClassVar[int] = 0
@@ -21,7 +21,7 @@ class UnregisterBrokerRequest:
 
 @message
 class UnregisterBrokerResponse:
-    """Response of UnregisterBroker."""
+    """The UnregisterBroker response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.UNREGISTER_BROKER
     MIN_VERSION: ClassVar[int] = 0

@@ -6,14 +6,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class FeatureUpdateKey:
-    """Struct of UpdateFeaturesRequest.feature_updates."""
+    """An element of UpdateFeaturesRequest.feature_updates."""
 
     feature: str = field(STRING)
     max_version_level: int = field(INT16)
@@ -23,7 +23,7 @@ class FeatureUpdateKey:
 
 @message
 class UpdateFeaturesRequest:
-    """Request of UpdateFeatures."""
+    """The UpdateFeatures request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.UPDATE_FEATURES
     MIN_VERSION: ClassVar[int] = 0
@@ -37,7 +37,7 @@ class UpdateFeaturesRequest:
 
 @message
 class UpdatableFeatureResult:
-    """Struct of UpdateFeaturesResponse.results."""
+    """An element of UpdateFeaturesResponse.results."""
 
     feature: str = field(STRING)
     error_code: int = field(INT16)
@@ -46,7 +46,7 @@ class UpdatableFeatureResult:
 
 @message
 class UpdateFeaturesResponse:
-    """Response of UpdateFeatures."""
+    """The UpdateFeatures response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.UPDATE_FEATURES
     MIN_VERSION: ClassVar[int] = 0

@@ -5,14 +5,14 @@
 
 from typing import ClassVar
 
-from protocol.api_keys import ApiKey
-from protocol.message import field, message
-from protocol.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class WritableTxnMarkerTopic:
-    """Struct of WritableTxnMarker.topics."""
+    """An element of WritableTxnMarker.topics."""
 
     name: str = field(STRING)
     partition_indexes: list[int] = field(array(INT32))
@@ -20,7 +20,7 @@ class WritableTxnMarkerTopic:
 
 @message
 class WritableTxnMarker:
-    """Struct of WriteTxnMarkersRequest.markers."""
+    """An element of WriteTxnMarkersRequest.markers."""
 
     producer_id: int = field(INT64)
     producer_epoch: int = field(INT16)
@@ -32,7 +32,7 @@ class WritableTxnMarker:
 
 @message
 class WriteTxnMarkersRequest:
-    """Request of WriteTxnMarkers."""
+    """The WriteTxnMarkers request."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.WRITE_TXN_MARKERS
     MIN_VERSION: ClassVar[int] = 1
@@ -44,7 +44,7 @@ class WriteTxnMarkersRequest:
 
 @message
 class WritableTxnMarkerPartitionResult:
-    """Struct of WritableTxnMarkerTopicResult.partitions."""
+    """An element of WritableTxnMarkerTopicResult.partitions."""
 
     partition_index: int = field(INT32)
     error_code: int = field(INT16)
@@ -52,7 +52,7 @@ class WritableTxnMarkerPartitionResult:
 
 @message
 class WritableTxnMarkerTopicResult:
-    """Struct of WritableTxnMarkerResult.topics."""
+    """An element of WritableTxnMarkerResult.topics."""
 
     name: str = field(STRING)
     partitions: list[WritableTxnMarkerPartitionResult] = field(array(WritableTxnMarkerPartitionResult))
@@ -60,7 +60,7 @@ class WritableTxnMarkerTopicResult:
 
 @message
 class WritableTxnMarkerResult:
-    """Struct of WriteTxnMarkersResponse.markers."""
+    """An element of WriteTxnMarkersResponse.markers."""
 
     producer_id: int = field(INT64)
     topics: list[WritableTxnMarkerTopicResult] = field(array(WritableTxnMarkerTopicResult))
@@ -68,7 +68,7 @@ class WritableTxnMarkerResult:
 
 @message
 class WriteTxnMarkersResponse:
-    """Response of WriteTxnMarkers."""
+    """The WriteTxnMarkers response."""
 
     API_KEY: ClassVar[ApiKey] = ApiKey.WRITE_TXN_MARKERS
     MIN_VERSION: ClassVar[int] = 1

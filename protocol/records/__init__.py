@@ -1,1 +1,1 @@
-"""Record batches: headers, records, compression."""
+"""Record batch parsing, validation, building and compression."""

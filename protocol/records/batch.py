@@ -1,7 +1,7 @@
-"""The v2 batch header: parse, check, walk, and patch in place the few fields a broker may change.
+"""Parsing, validation and in-place updates of v2 record batch headers.
 
-Offsets of the fields are Kafka's (DefaultRecordBatch). Base offset and leader epoch lie outside the CRC, so the
-leader stamps them without touching it; attributes and max timestamp lie inside, so changing them recomputes it.
+The layout is that of Kafka's DefaultRecordBatch. The CRC does not cover the base offset or the leader epoch, so the
+leader can assign them cheaply. Changing the attributes or the max timestamp requires a new CRC.
 """
 
 from collections.abc import Iterator
@@ -9,16 +9,16 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.records.crc import crc32c
-from protocol.records.errors import CorruptBatch
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.errors import CorruptBatch
 
 Buffer = bytes | bytearray | memoryview
 
 HEADER_SIZE: Final = 61
 LOG_OVERHEAD: Final = 12
-"""Base offset and batch length: the part that batch_length does not count."""
+"""Size of the base offset and batch length fields, which batch_length excludes."""
 PREFIX_SIZE: Final = 17
-"""Enough of any batch or legacy message to learn its size and magic."""
+"""Number of bytes needed to read the size and magic of a batch or legacy message."""
 MIN_BATCH_LENGTH: Final = HEADER_SIZE - LOG_OVERHEAD
 MIN_LEGACY_LENGTH: Final = 14
 MAGIC_V2: Final = 2
@@ -37,16 +37,16 @@ NO_LEADER_EPOCH: Final = -1
 MAX_SEQUENCE: Final = 0x7FFFFFFF
 
 CRC_START: Final = 21
-_LEADER_EPOCH_AT: Final = 12
-_CRC_AT: Final = 17
-_ATTRIBUTES_AT: Final = 21
-_MAX_TIMESTAMP_AT: Final = 35
+_LEADER_EPOCH_OFFSET: Final = 12
+_CRC_OFFSET: Final = 17
+_ATTRIBUTES_OFFSET: Final = 21
+_MAX_TIMESTAMP_OFFSET: Final = 35
 
 HEADER: Final = Struct(">qiibIhiqqqhii")
-ESSENTIALS: Final = Struct(">qiibIhi8xqq")
+PARTIAL_HEADER: Final = Struct(">qiibIhi8xqq")
 """Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer id."""
 _PREFIX: Final = Struct(">qiib")
-_HEAD: Final = Struct(">qii")
+_OFFSET_LENGTH_EPOCH: Final = Struct(">qii")
 _INT64: Final = Struct(">q")
 _INT32: Final = Struct(">i")
 _INT16: Final = Struct(">h")
@@ -54,14 +54,14 @@ _UINT32: Final = Struct(">I")
 
 
 class TimestampType(IntEnum):
-    """What the timestamps of a batch mean."""
+    """Whether a batch's timestamps were set by the producer or by the broker."""
 
     CREATE_TIME = 0
     LOG_APPEND_TIME = 1
 
 
 class BatchHeader(NamedTuple):
-    """The 61 bytes before the records of a v2 batch."""
+    """The 61-byte header of a v2 record batch."""
 
     base_offset: int
     batch_length: int
@@ -79,12 +79,12 @@ class BatchHeader(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The whole batch, header and the twelve uncounted bytes included."""
+        """Total size of the batch, including LOG_OVERHEAD."""
         return self.batch_length + LOG_OVERHEAD
 
     @property
     def last_offset(self) -> int:
-        """Offset of the last record the batch was made with, inclusive."""
+        """Offset of the batch's original last record, which compaction may have removed."""
         return self.base_offset + self.last_offset_delta
 
     @property
@@ -99,22 +99,22 @@ class BatchHeader(NamedTuple):
 
     @property
     def timestamp_type(self) -> TimestampType:
-        """CreateTime, or LogAppendTime when the broker stamped the batch."""
+        """The timestamp type encoded in the attributes."""
         return TimestampType.LOG_APPEND_TIME if self.attributes & LOG_APPEND_TIME_BIT else TimestampType.CREATE_TIME
 
     @property
     def is_transactional(self) -> bool:
-        """The batch belongs to a transaction, or is its marker."""
+        """Whether the batch contains transactional records or a transaction marker."""
         return self.attributes & TRANSACTIONAL_BIT != 0
 
     @property
     def is_control(self) -> bool:
-        """The records are control records, never shown to consumers."""
+        """Whether the batch contains control records, which consumers do not return to applications."""
         return self.attributes & CONTROL_BIT != 0
 
     @property
     def has_producer_id(self) -> bool:
-        """Some producer id is set; any negative one counts as none."""
+        """Whether the producer ID is non-negative."""
         return self.producer_id > NO_PRODUCER_ID
 
     @property
@@ -128,18 +128,23 @@ class BatchHeader(NamedTuple):
 _new_tuple: Final = tuple.__new__
 
 
-def header_from(fields: tuple[int, ...]) -> BatchHeader:
-    """Wrap the thirteen unpacked fields; the cheapest way to a BatchHeader."""
+def header_from_fields(fields: tuple[int, ...]) -> BatchHeader:
+    """Create a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor."""
     return _new_tuple(BatchHeader, fields)
 
 
 def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
-    """Parse the batch that starts at position, checking size and magic but not the CRC.
+    """Parse a v2 batch header without verifying the CRC.
 
-    Raises: CorruptBatch if fewer than 61 bytes are left, the length is impossible or the magic is not 2.
+    Args:
+        buffer: Data that contains at least the header.
+        position: Position of the batch in `buffer`.
+
+    Raises:
+        CorruptBatch: The header is truncated, the batch length is too small, or the magic is not 2.
     """
     if len(buffer) - position < HEADER_SIZE:
-        raise CorruptBatch(f"{len(buffer) - position} bytes are too few for a batch header")
+        raise CorruptBatch(f"truncated batch header: only {len(buffer) - position} bytes available")
     header = _new_tuple(BatchHeader, HEADER.unpack_from(buffer, position))
     if header.magic != MAGIC_V2:
         raise CorruptBatch(f"magic {header.magic} is not 2")
@@ -149,7 +154,7 @@ def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
 
 
 class BatchPrefix(NamedTuple):
-    """The fields that every format shares, at the same place."""
+    """The fields that have the same position in every message format version."""
 
     base_offset: int
     size_bytes: int
@@ -157,12 +162,17 @@ class BatchPrefix(NamedTuple):
 
 
 def parse_prefix(buffer: Buffer, position: int = 0) -> BatchPrefix:
-    """Read size and magic of a batch or legacy message from its first 17 bytes.
+    """Read the base offset, size and magic of a batch or legacy message.
 
-    Raises: CorruptBatch for a size no format allows; zeros (a preallocated tail) are such a size.
+    Args:
+        buffer: Data that contains at least PREFIX_SIZE bytes of the batch.
+        position: Position of the batch in `buffer`.
+
+    Raises:
+        CorruptBatch: The prefix is truncated or the size is invalid, as in the zero-filled tail of a preallocated file.
     """
     if len(buffer) - position < PREFIX_SIZE:
-        raise CorruptBatch(f"{len(buffer) - position} bytes are too few for a batch")
+        raise CorruptBatch(f"truncated batch: only {len(buffer) - position} bytes available")
     base_offset, length, _, magic = _PREFIX.unpack_from(buffer, position)
     if length < MIN_LEGACY_LENGTH or (magic >= MAGIC_V2 and length < MIN_BATCH_LENGTH):
         raise CorruptBatch(f"batch length {length} is impossible for magic {magic}")
@@ -170,55 +180,91 @@ def parse_prefix(buffer: Buffer, position: int = 0) -> BatchPrefix:
 
 
 def compute_crc(buffer: Buffer, position: int, size_bytes: int) -> int:
-    """CRC-32C over everything from the attributes to the end of the batch; copies nothing."""
+    """Compute a batch's CRC-32C, from the attributes to the end, without copying.
+
+    Args:
+        buffer: Data that contains the batch.
+        position: Position of the batch in `buffer`.
+        size_bytes: Total size of the batch.
+    """
     return crc32c(memoryview(buffer)[position + CRC_START : position + size_bytes])
 
 
-def check_crc(buffer: Buffer, position: int, header: BatchHeader) -> bool:
-    """Tell whether the batch lies whole in the buffer and its CRC holds."""
+def has_valid_crc(buffer: Buffer, position: int, header: BatchHeader) -> bool:
+    """Return whether a batch is complete and its CRC matches.
+
+    Args:
+        buffer: Data that contains the batch.
+        position: Position of the batch in `buffer`.
+        header: The batch's parsed header.
+    """
     end = position + header.batch_length + LOG_OVERHEAD
     return end <= len(buffer) and crc32c(memoryview(buffer)[position + CRC_START : end]) == header.crc
 
 
 def iter_batches(buffer: Buffer, position: int = 0) -> Iterator[tuple[int, BatchHeader]]:
-    """Walk whole v2 batches as (position, header); an incomplete last batch ends the walk.
+    """Yield (position, header) for each complete v2 batch, without verifying CRCs.
 
-    Raises: CorruptBatch where a length or magic is impossible. CRCs are the caller's choice.
+    Args:
+        buffer: Consecutive batches. An incomplete last batch is ignored.
+        position: Position of the first batch.
+
+    Raises:
+        CorruptBatch: A batch has an invalid length or magic.
     """
     end = len(buffer)
     while end - position >= HEADER_SIZE:
         header = parse_header(buffer, position)
-        following = position + header.batch_length + LOG_OVERHEAD
-        if following > end:
+        next_position = position + header.batch_length + LOG_OVERHEAD
+        if next_position > end:
             return
         yield position, header
-        position = following
+        position = next_position
 
 
-def pack_head(base_offset: int, batch_length: int, leader_epoch: int) -> bytes:
-    """Build the 16 bytes outside the CRC, for a batch whose buffer cannot be written in place."""
-    return _HEAD.pack(base_offset, batch_length, leader_epoch)
+def pack_header_prefix(base_offset: int, batch_length: int, leader_epoch: int) -> bytes:
+    """Encode the first 16 header bytes, which the CRC does not cover, for a batch in a read-only buffer."""
+    return _OFFSET_LENGTH_EPOCH.pack(base_offset, batch_length, leader_epoch)
 
 
-def patch_head(
+def patch_header_prefix(
     buffer: bytearray | memoryview, position: int, base_offset: int, batch_length: int, leader_epoch: int
 ) -> None:
-    """Stamp base offset and leader epoch in one store; batch_length must be the batch's own."""
-    _HEAD.pack_into(buffer, position, base_offset, batch_length, leader_epoch)
+    """Set a batch's base offset and leader epoch with a single write. The CRC remains valid.
+
+    Args:
+        buffer: Writable data that contains the batch.
+        position: Position of the batch in `buffer`.
+        base_offset: New base offset.
+        batch_length: The batch's existing length field, which is rewritten too.
+        leader_epoch: New partition leader epoch.
+    """
+    _OFFSET_LENGTH_EPOCH.pack_into(buffer, position, base_offset, batch_length, leader_epoch)
 
 
 def patch_offset_and_epoch(buffer: bytearray | memoryview, position: int, base_offset: int, leader_epoch: int) -> None:
-    """Stamp base offset and leader epoch; both lie outside the CRC."""
+    """Set the base offset and leader epoch of the batch at `position`. The CRC remains valid."""
     _INT64.pack_into(buffer, position, base_offset)
-    _INT32.pack_into(buffer, position + _LEADER_EPOCH_AT, leader_epoch)
+    _INT32.pack_into(buffer, position + _LEADER_EPOCH_OFFSET, leader_epoch)
 
 
 def patch_timestamps(
     buffer: bytearray | memoryview, position: int, header: BatchHeader, attributes: int, max_timestamp: int
 ) -> BatchHeader:
-    """Set attributes and max timestamp, recompute the CRC, and return the header as it is now."""
-    _INT16.pack_into(buffer, position + _ATTRIBUTES_AT, attributes)
-    _INT64.pack_into(buffer, position + _MAX_TIMESTAMP_AT, max_timestamp)
+    """Set a batch's attributes and max timestamp in place and recompute its CRC.
+
+    Args:
+        buffer: Writable data that contains the batch.
+        position: Position of the batch in `buffer`.
+        header: The current header.
+        attributes: New attributes, including the timestamp type bit.
+        max_timestamp: New max timestamp, in epoch milliseconds.
+
+    Returns:
+        The updated header.
+    """
+    _INT16.pack_into(buffer, position + _ATTRIBUTES_OFFSET, attributes)
+    _INT64.pack_into(buffer, position + _MAX_TIMESTAMP_OFFSET, max_timestamp)
     crc = compute_crc(buffer, position, header.size_bytes)
-    _UINT32.pack_into(buffer, position + _CRC_AT, crc)
+    _UINT32.pack_into(buffer, position + _CRC_OFFSET, crc)
     return header._replace(attributes=attributes, max_timestamp=max_timestamp, crc=crc)

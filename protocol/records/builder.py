@@ -1,10 +1,10 @@
-"""Write v2 batches: those the broker makes itself, and those it re-encodes."""
+"""Building of v2 record batches, for records that the broker writes or re-encodes."""
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from struct import Struct
 
-from protocol.records.batch import (
+from odradek.protocol.records.batch import (
     CONTROL_BIT,
     CRC_START,
     HEADER,
@@ -21,9 +21,9 @@ from protocol.records.batch import (
     BatchHeader,
     TimestampType,
 )
-from protocol.records.compression import compress
-from protocol.records.crc import crc32c
-from protocol.records.varint import encode_varint
+from odradek.protocol.records.compression import compress
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.varint import encode_varint
 
 HeaderList = Iterable[tuple[str, bytes | None]]
 RecordTuple = (
@@ -31,10 +31,10 @@ RecordTuple = (
     | tuple[bytes | None, bytes | None, HeaderList | None]
     | tuple[bytes | None, bytes | None, HeaderList | None, int]
 )
-"""(key, value), then headers, then timestamp; what is left out is empty, or the batch's timestamp."""
+"""(key, value[, headers[, timestamp]]). The defaults are no headers and the batch's timestamp."""
 
 _UINT32 = Struct(">I")
-_CRC_AT = 17
+_CRC_OFFSET = 17
 _NULL = encode_varint(-1)
 
 
@@ -53,9 +53,24 @@ def build_batch(
     is_transactional: bool = False,
     is_control: bool = False,
 ) -> bytearray:
-    """Build one batch with offsets base_offset, base_offset + 1, …; timestamp serves records that bring none.
+    """Build a batch of records with consecutive offsets.
 
-    Shape: the whole batch, writable, so that the log can stamp offset and epoch in place.
+    Args:
+        records: At least one record.
+        base_offset: Offset of the first record.
+        timestamp: Epoch milliseconds for records that have no timestamp.
+        leader_epoch: Partition leader epoch, or -1.
+        codec: CompressionType ID.
+        level: Compression level, or None for Kafka's default.
+        timestamp_type: Timestamp type to store in the attributes.
+        producer_id: Producer ID, or -1.
+        producer_epoch: Producer epoch, or -1.
+        base_sequence: Sequence number of the first record, or -1.
+        is_transactional: Whether the batch is part of a transaction.
+        is_control: Whether the records are control records.
+
+    Returns:
+        A writable batch, so that the log can assign its offset and epoch in place.
     """
     assert records, "a batch holds at least one record"
     timestamps = [record[3] if len(record) > 3 else timestamp for record in records]
@@ -88,10 +103,10 @@ def build_batch(
         base_sequence=base_sequence,
         record_count=len(records),
     )
-    return assemble(header, compress(codec, section, level) if codec else section)
+    return assemble_batch(header, compress(codec, section, level) if codec else section)
 
 
-def build_pairs(
+def build_key_value_batch(
     pairs: Sequence[tuple[bytes | None, bytes | None, object]],
     *,
     timestamp: int,
@@ -101,45 +116,69 @@ def build_pairs(
     base_sequence: int = NO_SEQUENCE,
     is_transactional: bool = False,
 ) -> bytearray:
-    """Build what `build_batch` would of records with one timestamp and no headers, several times as fast.
+    """Build an uncompressed batch without record headers, several times faster than build_batch.
 
-    A pair is a key and a value, each of which may be None; what follows them in it is left out.
+    Args:
+        pairs: At least one (key, value, ignored) tuple. Keys and values may be None.
+        timestamp: Epoch milliseconds for all records.
+        leader_epoch: Partition leader epoch, or -1.
+        producer_id: Producer ID, or -1.
+        producer_epoch: Producer epoch, or -1.
+        base_sequence: Sequence number of the first record, or -1.
+        is_transactional: Whether the batch is part of a transaction.
+
+    Returns:
+        A writable batch with base offset 0.
     """
     assert pairs, "a batch holds at least one record"
-    parts = [_ROOM_FOR_HEADER]
+    parts = [_HEADER_PLACEHOLDER]
     for delta, (key, value, _) in enumerate(pairs):
-        number = _zigzag(delta)
+        offset_delta = _cached_varint(delta)
         if key is None:
             key, key_size = b"", _NULL
         else:
-            key_size = _zigzag(len(key))
-        # Attributes and timestamp delta before the number, the count of headers at the end: three zeros.
-        size = 3 + len(number) + len(key_size) + len(key)
+            key_size = _cached_varint(len(key))
+        # The attributes, timestamp delta and header count are one zero byte each.
+        size = 3 + len(offset_delta) + len(key_size) + len(key)
         if value is None:
-            parts += (_zigzag(size + 1), b"\0\0", number, key_size, key, _NULL, b"\0")
+            parts += (_cached_varint(size + 1), b"\0\0", offset_delta, key_size, key, _NULL, b"\0")
         else:
-            value_size = _zigzag(len(value))
+            value_size = _cached_varint(len(value))
             size += len(value_size) + len(value)
-            parts += (_zigzag(size), b"\0\0", number, key_size, key, value_size, value, b"\0")
+            parts += (_cached_varint(size), b"\0\0", offset_delta, key_size, key, value_size, value, b"\0")
     batch = bytearray().join(parts)
     attributes = TRANSACTIONAL_BIT if is_transactional else 0
-    head = (attributes, len(pairs) - 1, timestamp, timestamp, producer_id, producer_epoch, base_sequence, len(pairs))
-    HEADER.pack_into(batch, 0, 0, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *head)
-    _UINT32.pack_into(batch, _CRC_AT, crc32c(memoryview(batch)[CRC_START:]))
+    header_fields = (
+        attributes,
+        len(pairs) - 1,
+        timestamp,
+        timestamp,
+        producer_id,
+        producer_epoch,
+        base_sequence,
+        len(pairs),
+    )
+    HEADER.pack_into(batch, 0, 0, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *header_fields)
+    _UINT32.pack_into(batch, _CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
     return batch
 
 
-_zigzag = lru_cache(maxsize=4096)(encode_varint)
-_ROOM_FOR_HEADER = bytes(HEADER_SIZE)
+_cached_varint = lru_cache(maxsize=4096)(encode_varint)
+_HEADER_PLACEHOLDER = bytes(HEADER_SIZE)
 
 
-def assemble(header: BatchHeader, payload: bytes | bytearray | memoryview) -> bytearray:
-    """Put header and (already compressed) records together; batch length and CRC are computed here."""
+def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview) -> bytearray:
+    """Combine a header and encoded records into a writable batch.
+
+    Args:
+        header: Header fields. The batch length and CRC are recomputed.
+        payload: Records, already compressed with the header's codec.
+    """
     size = HEADER_SIZE + len(payload)
     batch = bytearray(size)
     HEADER.pack_into(batch, 0, *header._replace(batch_length=size - LOG_OVERHEAD, crc=0))
     batch[HEADER_SIZE:] = payload
-    _UINT32.pack_into(batch, _CRC_AT, crc32c(memoryview(batch)[CRC_START:]))
+    _UINT32.pack_into(batch, _CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
     return batch
 
 
@@ -150,7 +189,15 @@ def encode_record(
     value: bytes | None,
     headers: HeaderList | None = None,
 ) -> bytes:
-    """Encode one record with its length prefix."""
+    """Encode a record, including its length prefix.
+
+    Args:
+        offset_delta: Offset relative to the batch's base offset.
+        timestamp_delta: Milliseconds relative to the batch's base timestamp.
+        key: Record key, or None.
+        value: Record value, or None for a tombstone.
+        headers: (name, value) pairs, if any.
+    """
     parts = [b"\x00", encode_varint(timestamp_delta), encode_varint(offset_delta)]
     _add_nullable(parts, key)
     _add_nullable(parts, value)

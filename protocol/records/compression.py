@@ -1,28 +1,36 @@
-"""Compress and decompress record sections in the framings that stock clients read and write.
+"""Record compression and decompression in the formats used by Kafka clients.
 
-- gzip: RFC 1952, concatenated members accepted.
-- snappy: written as the xerial stream of 32 KiB blocks; raw snappy is accepted too, told apart by the magic.
-- lz4: one frame of independent blocks. Linked blocks are refused: Java consumers cannot read them.
-- zstd: frames with or without content size, several in a row accepted.
+- gzip: RFC 1952. Concatenated members are accepted.
+- snappy: written as a xerial stream of 32 KiB blocks. Raw snappy, which lacks the magic, is also accepted.
+- lz4: one frame of independent blocks. Linked blocks are rejected because Java consumers cannot read them.
+- zstd: one or more frames, with or without a content size.
 
-Every decoder works within the caller's bound, so a small payload cannot make the broker allocate without limit.
-The compressor modules are imported when first used: together they would cost a tenth of the start-up time.
+Every decoder enforces the caller's size limit to guard against decompression bombs. The compression libraries are
+imported on first use, which saves about 10% of startup time.
 """
 
 import zlib
 from collections.abc import Callable, Iterator
 from enum import IntEnum
 from struct import Struct
+from typing import Any
 
-from protocol.records.errors import CorruptBatch, DecompressedTooLarge
+from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
 
 Buffer = bytes | bytearray | memoryview
 
 MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
-"""Default bound of one inflated record section: far above any batch a client builds, far below the memory of a host."""
+"""Default limit on a batch's decompressed size: well above real batches and well below host memory."""
+
+_MAX_BOUNDED_BLOCKS = 64
+"""Block limit for BoundedDecompressor. With normal block sizes the size limit is reached first."""
+_ZSTD_MIN_OUTPUT_SIZE = 1024
+_LZ4_HEADER_SIZE = 7
+_LZ4_MAX_BLOCK_DESCRIPTOR = 0x5F
+"""Allows blocks of up to 256 KiB. LZ4 decompresses a whole block regardless of the output limit."""
 
 
-class Codec(IntEnum):
+class CompressionType(IntEnum):
     """Codec ids as stored in the attributes of a batch."""
 
     NONE = 0
@@ -37,111 +45,123 @@ _XERIAL_HEADER = XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
 _XERIAL_BLOCK_SIZE = 32 * 1024
 
 _LZ4_FAST_LEVEL = 9
-"""Kafka's default level: Java's lz4 takes it as the fast compressor, every other level as the HC one."""
+"""Kafka's default level, which selects the fast compressor in Java. Other levels select LZ4 HC."""
 _LZ4_LOWEST_HC_LEVEL = 3
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
-_LZ4_HEAD_MIN = 7
+_LZ4_MIN_HEADER_SIZE = 7
 _LZ4_FLAGS_MASK = 0xE3  # version, block independence, reserved bit, dictionary
 _LZ4_FLAGS = 0x60  # version 1, independent blocks
 _LZ4_BLOCK_DESCRIPTOR_MASK = 0x8F  # every bit but the block size id
 _LZ4_HAS_CONTENT_SIZE = 0x08
 
-_GZIP_STEP = 64 * 1024
-"""Input given to the decoder at a time: at the end of each member, and there may be many, it copies what is left."""
+_GZIP_INPUT_CHUNK_SIZE = 64 * 1024
+"""Input is fed in chunks because zlib copies all unused input at the end of every gzip member."""
 
 _SNAPPY_MAX_RATIO = 22
-"""No element of a snappy block gives more than 64 bytes for 3."""
+"""A snappy element expands at most from 3 bytes to 64."""
 
-_ZSTD_HEAD_MAX = 18
+_ZSTD_MAX_HEADER_SIZE = 18
 _ZSTD_BLOCK_HEADER = 3
-ZSTD_BLOCK_MAX = 128 * 1024
+ZSTD_MAX_BLOCK_SIZE = 128 * 1024
 _ZSTD_CHECKSUM = 4
 _ZSTD_RLE = 1
-_ZSTD_AT_ONCE = 8 * 1024 * 1024
-"""Frames that can inflate to more than this are decoded piece by piece."""
+_ZSTD_STREAMING_THRESHOLD = 8 * 1024 * 1024
+"""Frames that could decompress to more than this many bytes are streamed."""
 
 _NO_LIMIT = -1
 
-_PIECE_MIN = 64 * 1024
-_PIECE_MAX = 1024 * 1024
+_MIN_CHUNK_SIZE = 64 * 1024
+_MAX_CHUNK_SIZE = 1024 * 1024
 
 _INT32 = Struct(">i")
 _MASK32 = 0xFFFFFFFF
 
 
 def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:
-    """Compress a record section; level None means Kafka's default of the codec. Blocking: cpu."""
+    """Compress a batch's records. CPU-bound.
+
+    Args:
+        codec: CompressionType ID.
+        data: Encoded records.
+        level: Compression level, or None for Kafka's default.
+    """
     return _ENCODERS[codec](data, level)
 
 
 def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYTES) -> bytes | bytearray:
-    """Inflate a record section.
+    """Decompress a batch's records. CPU-bound.
 
-    Raises: DecompressedTooLarge beyond max_size; CorruptBatch if the payload is damaged, truncated, followed by
-    other bytes, or its codec is unknown. Blocking: cpu.
+    Args:
+        codec: CompressionType ID.
+        data: Compressed payload.
+        max_size: Limit on the decompressed size, in bytes.
+
+    Raises:
+        DecompressedTooLarge: The output would exceed `max_size`.
+        CorruptBatch: The codec is unknown, or the payload is corrupt, truncated or has trailing bytes.
     """
     decoder = _DECODERS.get(codec)
     if decoder is None:
         raise CorruptBatch(f"unknown compression codec {codec}")
-    whole: bytes | bytearray = b""
-    for piece in decoder(data, max_size):
-        if len(whole) + len(piece) > max_size:
-            whole = piece = b""  # or the traceback of the refusal would keep them alive
+    output: bytes | bytearray = b""
+    for chunk in decoder(data, max_size):
+        if len(output) + len(chunk) > max_size:
+            output = chunk = b""  # otherwise the traceback would keep these buffers alive
             raise DecompressedTooLarge(max_size)
-        if not whole:
-            whole = piece
-        elif isinstance(whole, bytearray):
-            whole += piece
+        if not output:
+            output = chunk
+        elif isinstance(output, bytearray):
+            output += chunk
         else:
-            whole = bytearray(whole)
-            whole += piece
-    return whole
+            output = bytearray(output)
+            output += chunk
+    return output
 
 
-def _piece_size(data: Buffer, max_size: int) -> int:
-    """Choose how much output to ask for at once: most batches then take one call, a bomb is cut early."""
-    return min(max_size + 1, _PIECE_MAX, max(_PIECE_MIN, 8 * len(data)))
+def _output_chunk_size(data: Buffer, max_size: int) -> int:
+    """Choose a size that decompresses most batches in one call but stops a decompression bomb early."""
+    return min(max_size + 1, _MAX_CHUNK_SIZE, max(_MIN_CHUNK_SIZE, 8 * len(data)))
 
 
-def _store(data: Buffer, level: int | None) -> bytes:
+def _compress_none(data: Buffer, level: int | None) -> bytes:
     return bytes(data)
 
 
-def _unstore(data: Buffer, max_size: int) -> Iterator[bytes]:
+def _decompress_none(data: Buffer, max_size: int) -> Iterator[bytes]:
     yield bytes(data)
 
 
-def _gzip(data: Buffer, level: int | None) -> bytes:
+def _compress_gzip(data: Buffer, level: int | None) -> bytes:
     encoder = zlib.compressobj(-1 if level is None else level, zlib.DEFLATED, 31)
     return encoder.compress(data) + encoder.flush()
 
 
-def _gunzip(data: Buffer, max_size: int) -> Iterator[bytes]:
-    piece_size = _piece_size(data, max_size)
+def _decompress_gzip(data: Buffer, max_size: int) -> Iterator[bytes]:
+    chunk_size = _output_chunk_size(data, max_size)
     view = memoryview(data)
     position, end = 0, len(view)
-    rest: Buffer = b""
+    remaining: Buffer = b""
     decoder = zlib.decompressobj(31)
     try:
         while True:
-            if not rest:
-                rest = view[position : position + _GZIP_STEP]
-                position += len(rest)
-            piece = decoder.decompress(rest, piece_size)
-            rest = decoder.unconsumed_tail
-            yield piece
+            if not remaining:
+                remaining = view[position : position + _GZIP_INPUT_CHUNK_SIZE]
+                position += len(remaining)
+            chunk = decoder.decompress(remaining, chunk_size)
+            remaining = decoder.unconsumed_tail
+            yield chunk
             if decoder.eof:
-                rest = decoder.unused_data
-                if not rest and position == end:
+                remaining = decoder.unused_data
+                if not remaining and position == end:
                     return
                 decoder = zlib.decompressobj(31)
-            elif not piece and not rest and position == end:
+            elif not chunk and not remaining and position == end:
                 raise CorruptBatch("gzip payload is truncated")
-    except zlib.error as fault:
-        raise CorruptBatch(f"gzip payload is damaged: {fault}") from fault
+    except zlib.error as error:
+        raise CorruptBatch(f"gzip payload is corrupt: {error}") from error
 
 
-def _snap(data: Buffer, level: int | None) -> bytes:
+def _compress_snappy(data: Buffer, level: int | None) -> bytes:
     import snappy
 
     view = memoryview(data)
@@ -153,13 +173,13 @@ def _snap(data: Buffer, level: int | None) -> bytes:
     return bytes(out)
 
 
-def _unsnap(data: Buffer, max_size: int) -> Iterator[bytes]:
-    for block in snappy_blocks(memoryview(data)):
-        yield unsnap_block(block, max_size)
+def _decompress_snappy(data: Buffer, max_size: int) -> Iterator[bytes]:
+    for block in iter_snappy_blocks(memoryview(data)):
+        yield decompress_snappy_block(block, max_size)
 
 
-def snappy_blocks(view: memoryview) -> Iterator[memoryview]:
-    """Cut a payload into the raw blocks of its stream; without a stream it is one. Raises: CorruptBatch."""
+def iter_snappy_blocks(view: memoryview) -> Iterator[memoryview]:
+    """Yield the raw blocks of a xerial stream, or the whole payload if it is raw snappy."""
     if view[: len(XERIAL_MAGIC)] != XERIAL_MAGIC:
         yield view
         return
@@ -172,13 +192,13 @@ def snappy_blocks(view: memoryview) -> Iterator[memoryview]:
         (size,) = _INT32.unpack_from(view, position)
         position += 4
         if not 0 <= size <= end - position:
-            raise CorruptBatch(f"snappy block of {size} bytes in {end - position}")
+            raise CorruptBatch(f"invalid snappy block size {size} with {end - position} bytes remaining")
         yield view[position : position + size]
         position += size
 
 
-def unsnap_block(block: memoryview, max_size: int) -> bytes:
-    """Inflate one raw block; its own preamble tells the size, so the bound is checked before anything is allocated."""
+def decompress_snappy_block(block: memoryview, max_size: int) -> bytes:
+    """Decompress a raw snappy block, checking its declared size before allocating."""
     import snappy
 
     size = shift = 0
@@ -194,19 +214,19 @@ def unsnap_block(block: memoryview, max_size: int) -> bytes:
     if size > _SNAPPY_MAX_RATIO * len(block):
         raise CorruptBatch(f"snappy block of {len(block)} bytes claims {size}")
     try:
-        inflated: bytes = snappy.uncompress(bytes(block))
-    except snappy.UncompressError as fault:
-        raise CorruptBatch("snappy block is damaged") from fault
-    return inflated
+        decompressed: bytes = snappy.uncompress(bytes(block))
+    except snappy.UncompressError as error:
+        raise CorruptBatch("snappy block is corrupt") from error
+    return decompressed
 
 
-def _lz4(data: Buffer, level: int | None) -> bytes:
+def _compress_lz4(data: Buffer, level: int | None) -> bytes:
     import lz4.frame
 
-    effort = 0 if level is None or level == _LZ4_FAST_LEVEL else max(level, _LZ4_LOWEST_HC_LEVEL)
+    compression_level = 0 if level is None or level == _LZ4_FAST_LEVEL else max(level, _LZ4_LOWEST_HC_LEVEL)
     frame: bytes = lz4.frame.compress(
         data,
-        compression_level=effort,
+        compression_level=compression_level,
         block_size=lz4.frame.BLOCKSIZE_MAX64KB,
         block_linked=False,
         store_size=False,
@@ -214,133 +234,146 @@ def _lz4(data: Buffer, level: int | None) -> bytes:
     return frame
 
 
-def _unlz4(data: Buffer, max_size: int) -> Iterator[bytes]:
+def _decompress_lz4(data: Buffer, max_size: int) -> Iterator[bytes]:
     import lz4.frame
 
     view = memoryview(data)
-    if len(view) < _LZ4_HEAD_MIN or view[:4] != _LZ4_MAGIC:
+    if len(view) < _LZ4_MIN_HEADER_SIZE or view[:4] != _LZ4_MAGIC:
         raise CorruptBatch("lz4 payload does not begin with a frame")
-    if not is_readable_lz4(view):
+    if not is_supported_lz4_frame(view):
         raise CorruptBatch("lz4 frame needs version 1, independent blocks, no dictionary and clear reserved bits")
-    piece_size = _piece_size(data, max_size)
+    chunk_size = _output_chunk_size(data, max_size)
     decoder = lz4.frame.LZ4FrameDecompressor()
-    rest: Buffer = data
+    remaining: Buffer = data
     try:
         while not decoder.eof:
-            piece = decoder.decompress(rest, piece_size)
-            rest = b""
-            yield piece
-            if not piece and decoder.needs_input and not decoder.eof:
+            chunk = decoder.decompress(remaining, chunk_size)
+            remaining = b""
+            yield chunk
+            if not chunk and decoder.needs_input and not decoder.eof:
                 raise CorruptBatch("lz4 payload is truncated")
-    except (RuntimeError, EOFError) as fault:
-        raise CorruptBatch(f"lz4 payload is damaged: {fault}") from fault
+    except (RuntimeError, EOFError) as error:
+        raise CorruptBatch(f"lz4 payload is corrupt: {error}") from error
     if decoder.unused_data:
         raise CorruptBatch("lz4 frame is followed by other bytes")
 
 
-def is_readable_lz4(view: bytes | memoryview) -> bool:
-    """Tell whether a payload begins with a frame that Java consumers read."""
+def is_supported_lz4_frame(view: bytes | memoryview) -> bool:
+    """Return whether the payload starts with an LZ4 frame header that Java consumers accept."""
     return (
-        len(view) >= _LZ4_HEAD_MIN
+        len(view) >= _LZ4_MIN_HEADER_SIZE
         and view[:4] == _LZ4_MAGIC
         and view[4] & _LZ4_FLAGS_MASK == _LZ4_FLAGS
         and not view[5] & _LZ4_BLOCK_DESCRIPTOR_MASK
     )
 
 
-def mend_lz4_checksum(data: Buffer) -> bytes:
-    """Return an lz4 frame with the right header checksum.
+def fix_lz4_header_checksum(data: Buffer) -> bytes:
+    """Recompute the header checksum of an LZ4 frame from a magic 0 message.
 
-    In messages of magic 0 it was computed over the frame's magic too, so that nobody else can check it; readers of such
-    messages ignore it. What is no frame is returned as it is. Source: KIP-57, KafkaLZ4BlockInputStream.
+    Old Kafka versions wrongly included the frame magic in this checksum, so standard decoders reject it and Kafka
+    ignores it. See KIP-57 and KafkaLZ4BlockInputStream.
+
+    Args:
+        data: Compressed payload.
+
+    Returns:
+        A corrected copy, or an unchanged copy if `data` is not an LZ4 frame.
     """
     frame = bytearray(data)
-    if len(frame) >= _LZ4_HEAD_MIN and frame[:4] == _LZ4_MAGIC:
+    if len(frame) >= _LZ4_MIN_HEADER_SIZE and frame[:4] == _LZ4_MAGIC:
         end = 6 + (8 if frame[4] & _LZ4_HAS_CONTENT_SIZE else 0)
         if end < len(frame):
-            frame[end] = _xxh32_of_few(bytes(frame[4:end])) >> 8 & 0xFF
+            frame[end] = _xxh32_short(bytes(frame[4:end])) >> 8 & 0xFF
     return bytes(frame)
 
 
-def _xxh32_of_few(data: bytes) -> int:
-    """XXH32 with seed 0 of fewer than 16 bytes, which a frame descriptor is."""
+def _xxh32_short(data: bytes) -> int:
+    """Compute XXH32 with seed 0 for input under 16 bytes, such as a frame descriptor."""
     value = 0x165667B1 + len(data)
-    whole = len(data) - len(data) % 4
-    for position in range(0, whole, 4):
+    aligned_size = len(data) - len(data) % 4
+    for position in range(0, aligned_size, 4):
         value += int.from_bytes(data[position : position + 4], "little") * 0xC2B2AE3D
-        value = _rotated(value & _MASK32, 17) * 0x27D4EB2F & _MASK32
-    for byte in data[whole:]:
-        value = _rotated(value + byte * 0x165667B1 & _MASK32, 11) * 0x9E3779B1 & _MASK32
+        value = _rotate_left(value & _MASK32, 17) * 0x27D4EB2F & _MASK32
+    for byte in data[aligned_size:]:
+        value = _rotate_left(value + byte * 0x165667B1 & _MASK32, 11) * 0x9E3779B1 & _MASK32
     value = (value ^ value >> 15) * 0x85EBCA77 & _MASK32
     value = (value ^ value >> 13) * 0xC2B2AE3D & _MASK32
     return value ^ value >> 16
 
 
-def _rotated(value: int, count: int) -> int:
+def _rotate_left(value: int, count: int) -> int:
     return (value << count | value >> 32 - count) & _MASK32
 
 
-def _zstd(data: Buffer, level: int | None) -> bytes:
+def _compress_zstd(data: Buffer, level: int | None) -> bytes:
     import zstandard
 
     return zstandard.ZstdCompressor(level=3 if level is None else level).compress(data)
 
 
-def _unzstd(data: Buffer, max_size: int) -> Iterator[bytes]:
+def _decompress_zstd(data: Buffer, max_size: int) -> Iterator[bytes]:
     import zstandard
 
     decoder = zstandard.ZstdDecompressor()
     try:
-        for frame, blocks in _zstd_frames(memoryview(data)):
+        for frame, blocks in _iter_zstd_frames(memoryview(data)):
             if zstandard.frame_content_size(frame) > max_size:
                 raise DecompressedTooLarge(max_size)
-            bound = blocks * ZSTD_BLOCK_MAX
-            if bound <= _ZSTD_AT_ONCE:
+            bound = blocks * ZSTD_MAX_BLOCK_SIZE
+            if bound <= _ZSTD_STREAMING_THRESHOLD:
                 yield decoder.decompress(frame, max_output_size=bound, allow_extra_data=False)
                 continue
             with decoder.stream_reader(frame) as reader:
-                while piece := reader.read(_PIECE_MAX):
-                    yield piece
-    except zstandard.ZstdError as fault:
-        raise CorruptBatch(f"zstd payload is damaged: {fault}") from fault
+                while chunk := reader.read(_MAX_CHUNK_SIZE):
+                    yield chunk
+    except zstandard.ZstdError as error:
+        raise CorruptBatch(f"zstd payload is corrupt: {error}") from error
 
 
-def _zstd_frames(view: memoryview) -> Iterator[tuple[memoryview, int]]:
-    """Cut the payload into frames: (frame, number of blocks)."""
+def _iter_zstd_frames(view: memoryview) -> Iterator[tuple[memoryview, int]]:
+    """Yield (frame, block count) for each frame in the payload."""
     position = 0
     while True:
-        end, blocks = zstd_frame(view, position)
+        end, blocks = scan_zstd_frame(view, position)
         yield view[position:end], blocks
         if end == len(view):
             return
         position = end
 
 
-def zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) -> tuple[int, int]:
-    """Find the end of a frame by walking its block headers: (end, number of blocks); end -1 for more than the limit.
+def scan_zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) -> tuple[int, int]:
+    """Find the end of a zstd frame by scanning its block headers (RFC 8878, section 3.1.1).
 
-    The walk proves that nothing is cut off, which the streaming decoder does not tell, and bounds the output before
-    anything is decoded: a block inflates to 128 KiB at most. Source: RFC 8878, 3.1.1.
-    Raises: CorruptBatch, zstandard.ZstdError.
+    This detects truncation, which the streaming decoder does not report. It also bounds the output size in advance,
+    because a block decompresses to at most 128 KiB.
+
+    Returns:
+        (end position, block count). The end is -1 if the frame has more than `max_blocks` blocks.
+
+    Raises:
+        CorruptBatch: The frame is truncated.
+        zstandard.ZstdError: The frame header is invalid.
     """
     import zstandard
 
     end = len(view)
-    if end - start < _ZSTD_HEAD_MAX:
-        rest: Buffer = bytes(view[start:]) + bytes(_ZSTD_HEAD_MAX)  # a header is never read past these zeros
+    if end - start < _ZSTD_MAX_HEADER_SIZE:
+        # pad so that header parsing stays in bounds
+        remaining: Buffer = bytes(view[start:]) + bytes(_ZSTD_MAX_HEADER_SIZE)
     else:
-        rest = view[start:]
-    has_checksum = zstandard.get_frame_parameters(rest).has_checksum
-    position = start + zstandard.frame_header_size(rest)
+        remaining = view[start:]
+    has_checksum = zstandard.get_frame_parameters(remaining).has_checksum
+    position = start + zstandard.frame_header_size(remaining)
     blocks, is_last = 0, False
     while not is_last:
         if position + _ZSTD_BLOCK_HEADER > end:
             raise CorruptBatch("zstd payload is truncated")
         if blocks == max_blocks:
             return -1, blocks
-        word = view[position] | view[position + 1] << 8 | view[position + 2] << 16
-        is_last = bool(word & 1)
-        position += _ZSTD_BLOCK_HEADER + (1 if word >> 1 & 3 == _ZSTD_RLE else word >> 3)
+        block_header = view[position] | view[position + 1] << 8 | view[position + 2] << 16
+        is_last = bool(block_header & 1)
+        position += _ZSTD_BLOCK_HEADER + (1 if block_header >> 1 & 3 == _ZSTD_RLE else block_header >> 3)
         blocks += 1
     position += _ZSTD_CHECKSUM if has_checksum else 0
     if position > end:
@@ -349,17 +382,114 @@ def zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) -> tup
 
 
 _ENCODERS: dict[int, Callable[[Buffer, int | None], bytes]] = {
-    Codec.NONE: _store,
-    Codec.GZIP: _gzip,
-    Codec.SNAPPY: _snap,
-    Codec.LZ4: _lz4,
-    Codec.ZSTD: _zstd,
+    CompressionType.NONE: _compress_none,
+    CompressionType.GZIP: _compress_gzip,
+    CompressionType.SNAPPY: _compress_snappy,
+    CompressionType.LZ4: _compress_lz4,
+    CompressionType.ZSTD: _compress_zstd,
 }
 
 _DECODERS: dict[int, Callable[[Buffer, int], Iterator[bytes]]] = {
-    Codec.NONE: _unstore,
-    Codec.GZIP: _gunzip,
-    Codec.SNAPPY: _unsnap,
-    Codec.LZ4: _unlz4,
-    Codec.ZSTD: _unzstd,
+    CompressionType.NONE: _decompress_none,
+    CompressionType.GZIP: _decompress_gzip,
+    CompressionType.SNAPPY: _decompress_snappy,
+    CompressionType.LZ4: _decompress_lz4,
+    CompressionType.ZSTD: _decompress_zstd,
 }
+
+
+class BoundedDecompressor:
+    """Decompresses small payloads in one step with a bounded CPU cost.
+
+    Decoder contexts are reused between batches, so instances are not thread-safe.
+    """
+
+    __slots__ = ("_lz4", "_lz4_context", "_methods", "_zstd", "_zstd_decoder")
+
+    def __init__(self) -> None:
+        # Each library is imported when its codec is first used.
+        self._lz4: Any = None
+        self._lz4_context: Any = None
+        self._zstd: Any = None
+        self._zstd_decoder: Any = None
+        self._methods: dict[int, Callable[[memoryview, int], bytes | None]] = {
+            int(CompressionType.GZIP): self._try_gzip,
+            int(CompressionType.SNAPPY): self._try_snappy,
+            int(CompressionType.LZ4): self._try_lz4,
+            int(CompressionType.ZSTD): self._try_zstd,
+        }
+
+    def try_decompress(self, codec: int, data: memoryview, max_size: int) -> bytes | None:
+        """Decompress a payload if it is cheap to do so.
+
+        Args:
+            codec: CompressionType ID.
+            data: Compressed payload.
+            max_size: Limit in bytes on both the input and the output.
+
+        Returns:
+            The records, or None if the payload is too large, is corrupt, or has too many members, frames or blocks. The
+            caller should then use `decompress`, which also reports errors.
+        """
+        method = self._methods.get(codec)
+        if method is None or len(data) > max_size:
+            return None
+        section = method(data, max_size)
+        return section if section is not None and len(section) <= max_size else None
+
+    def _try_gzip(self, data: memoryview, max_size: int) -> bytes | None:
+        decoder = zlib.decompressobj(31)
+        try:
+            section = decoder.decompress(data, max_size + 1)
+        except zlib.error:
+            return None
+        return section if decoder.eof and not decoder.unused_data else None
+
+    def _try_snappy(self, data: memoryview, max_size: int) -> bytes | None:
+        chunks: list[bytes] = []
+        remaining_bytes = max_size
+        try:
+            for block in iter_snappy_blocks(data):
+                if len(chunks) == _MAX_BOUNDED_BLOCKS:
+                    return None
+                chunk = decompress_snappy_block(block, remaining_bytes)
+                remaining_bytes -= len(chunk)
+                chunks.append(chunk)
+        except (CorruptBatch, DecompressedTooLarge):
+            return None
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
+
+    def _try_lz4(self, data: memoryview, max_size: int) -> bytes | None:
+        header = data[:_LZ4_HEADER_SIZE].tobytes()
+        if not is_supported_lz4_frame(header) or header[5] > _LZ4_MAX_BLOCK_DESCRIPTOR:
+            return None
+        if self._lz4 is None:
+            import lz4.frame
+
+            self._lz4 = lz4.frame
+        context = self._lz4_context or self._lz4.create_decompression_context()
+        self._lz4_context = None  # the context is reusable only after a complete frame
+        try:
+            section, size, is_complete = self._lz4.decompress_chunk(context, data, max_size + 1)
+        except RuntimeError:
+            return None
+        if not is_complete:
+            return None
+        self._lz4_context = context
+        return section if size == len(data) else None
+
+    def _try_zstd(self, data: memoryview, max_size: int) -> bytes | None:
+        if self._zstd is None:
+            import zstandard
+
+            self._zstd = zstandard
+            self._zstd_decoder = zstandard.ZstdDecompressor()
+        try:
+            end, blocks = scan_zstd_frame(data, 0, _MAX_BOUNDED_BLOCKS)
+            if end != len(data) or self._zstd.frame_content_size(data) > max_size:
+                return None
+            size = max(min(blocks * ZSTD_MAX_BLOCK_SIZE, max_size), _ZSTD_MIN_OUTPUT_SIZE)
+            section: bytes = self._zstd_decoder.decompress(data, max_output_size=size, allow_extra_data=False)
+        except (self._zstd.ZstdError, CorruptBatch):
+            return None
+        return section

@@ -1,6 +1,6 @@
-"""Control batches: the markers that end transactions, and the one-record batches of the metadata log.
+"""Control batches: transaction markers and KRaft control records.
 
-A control record's key is (version int16, type int16); readers skip types they do not know.
+A control record's key is an int16 version and an int16 type. Readers skip unknown types.
 """
 
 from collections.abc import Sequence
@@ -8,10 +8,10 @@ from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
 
-from protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
-from protocol.records.builder import RecordTuple, build_batch
-from protocol.records.errors import InvalidBatch
-from protocol.records.record import iter_records
+from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
+from odradek.protocol.records.builder import RecordTuple, build_batch
+from odradek.protocol.records.errors import InvalidBatch
+from odradek.protocol.records.record import iter_records
 
 Buffer = bytes | bytearray | memoryview
 
@@ -21,8 +21,8 @@ _KEY_VERSION = 0
 _MARKER_VERSION = 0
 
 
-class ControlType(IntEnum):
-    """What a control record says; 2 and above occur in the metadata log only."""
+class ControlRecordType(IntEnum):
+    """Control record type. Values from 2 up occur only in the metadata log."""
 
     ABORT = 0
     COMMIT = 1
@@ -34,24 +34,28 @@ class ControlType(IntEnum):
 
 
 class EndTxnMarker(NamedTuple):
-    """The decision about one producer's transaction on one partition."""
+    """A marker that commits or aborts a producer's transaction on a partition."""
 
-    control_type: ControlType
+    control_type: ControlRecordType
     coordinator_epoch: int
 
     @property
     def is_abort(self) -> bool:
-        """The transaction's records must not reach read-committed consumers."""
-        return self.control_type is ControlType.ABORT
+        """Whether the transaction was aborted, which hides its records from read_committed consumers."""
+        return self.control_type is ControlRecordType.ABORT
 
 
-def control_key(control_type: int) -> bytes:
+def encode_control_key(control_type: int) -> bytes:
     """Encode the key of a control record."""
     return _KEY.pack(_KEY_VERSION, control_type)
 
 
-def control_type_of(key: bytes | None) -> int:
-    """Decode the type from a control record's key, known or not. Raises: InvalidBatch."""
+def parse_control_type(key: bytes | None) -> int:
+    """Return the type ID in a control record key, even if it is not a known ControlRecordType.
+
+    Raises:
+        InvalidBatch: The key is null, too short or has a negative version.
+    """
     if key is None or len(key) < _KEY.size:
         raise InvalidBatch("control record has no valid key")
     version, control_type = _KEY.unpack_from(key)
@@ -61,22 +65,31 @@ def control_type_of(key: bytes | None) -> int:
 
 
 def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None = None) -> EndTxnMarker | None:
-    """Read the marker of a control batch; None if the batch is empty (compacted) or holds another control type.
+    """Read the transaction marker in a control batch.
 
-    Raises: InvalidBatch if the record is malformed.
+    Args:
+        buffer: Data that contains the batch.
+        position: Position of the batch in `buffer`.
+        header: The batch's header, or None to parse it.
+
+    Returns:
+        The marker, or None if compaction emptied the batch or it has another control type.
+
+    Raises:
+        InvalidBatch: The record is malformed.
     """
     if header is None:
         header = parse_header(buffer, position)
     for record in iter_records(buffer, position, header):
-        kind = control_type_of(record.key)
-        if kind not in (ControlType.ABORT, ControlType.COMMIT):
+        record_type = parse_control_type(record.key)
+        if record_type not in (ControlRecordType.ABORT, ControlRecordType.COMMIT):
             return None
         if record.value is None or len(record.value) < _MARKER_VALUE.size:
             raise InvalidBatch("transaction marker has no valid value")
         version, coordinator_epoch = _MARKER_VALUE.unpack_from(record.value)
         if version < 0:
             raise InvalidBatch(f"transaction marker has version {version}")
-        return EndTxnMarker(ControlType(kind), coordinator_epoch)
+        return EndTxnMarker(ControlRecordType(record_type), coordinator_epoch)
     return None
 
 
@@ -90,10 +103,20 @@ def build_marker(
     base_offset: int = 0,
     leader_epoch: int = NO_LEADER_EPOCH,
 ) -> bytearray:
-    """Build the one-record batch that ends a producer's transaction on a partition."""
-    kind = ControlType.ABORT if is_abort else ControlType.COMMIT
+    """Build a control batch that contains one transaction marker.
+
+    Args:
+        is_abort: True for ABORT, False for COMMIT.
+        producer_id: Producer whose transaction ends.
+        producer_epoch: Epoch of that producer.
+        coordinator_epoch: Epoch of the transaction coordinator.
+        timestamp: Epoch milliseconds.
+        base_offset: Offset of the marker.
+        leader_epoch: Partition leader epoch, or -1.
+    """
+    record_type = ControlRecordType.ABORT if is_abort else ControlRecordType.COMMIT
     return build_batch(
-        [(control_key(kind), _MARKER_VALUE.pack(_MARKER_VERSION, coordinator_epoch))],
+        [(encode_control_key(record_type), _MARKER_VALUE.pack(_MARKER_VERSION, coordinator_epoch))],
         base_offset=base_offset,
         timestamp=timestamp,
         leader_epoch=leader_epoch,
@@ -105,12 +128,21 @@ def build_marker(
 
 
 def build_control_batch(
-    records: Sequence[tuple[ControlType, bytes]],
+    records: Sequence[tuple[ControlRecordType, bytes]],
     *,
     timestamp: int,
     base_offset: int = 0,
     leader_epoch: int = NO_LEADER_EPOCH,
 ) -> bytearray:
-    """Build a control batch of the metadata log from (type, encoded value) pairs."""
-    rows: list[RecordTuple] = [(control_key(kind), value) for kind, value in records]
-    return build_batch(rows, base_offset=base_offset, timestamp=timestamp, leader_epoch=leader_epoch, is_control=True)
+    """Build a control batch for the metadata log.
+
+    Args:
+        records: (type, encoded value) pairs.
+        timestamp: Epoch milliseconds.
+        base_offset: Offset of the first record.
+        leader_epoch: Quorum leader epoch, or -1.
+    """
+    control_records: list[RecordTuple] = [(encode_control_key(record_type), value) for record_type, value in records]
+    return build_batch(
+        control_records, base_offset=base_offset, timestamp=timestamp, leader_epoch=leader_epoch, is_control=True
+    )

@@ -1,7 +1,7 @@
-"""CRC-32C in C, without what the crc32c package imports around it.
+"""Loads the crc32c C extension without importing its package.
 
-Importing the package looks up its own version in the metadata of every installed distribution and loads a benchmark
-command line: a tenth of the time a broker may take to start. The extension module alone is all that is needed.
+The package scans installed distributions for its version and imports a benchmark CLI, which takes about 10% of the
+startup time budget.
 """
 
 from importlib.machinery import PathFinder
@@ -12,24 +12,24 @@ _EXTENSION = "_crc32c"
 
 
 class Checksum(Protocol):
-    """The function's shape."""
+    """Signature of the CRC-32C function."""
 
     def __call__(self, data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
-        """Return the CRC of `data`, or of what had the CRC `value` followed by `data`."""
+        """Return the CRC of `data`, continuing from the running CRC `value`."""
         ...
 
 
-def _load() -> Checksum:
+def _load_extension() -> Checksum:
     package = find_spec("crc32c")
-    found = PathFinder.find_spec(_EXTENSION, package.submodule_search_locations) if package else None
-    if found is None or found.loader is None:
-        from crc32c import crc32c as packaged  # a build of another shape: slower to import, equal to use
+    spec = PathFinder.find_spec(_EXTENSION, package.submodule_search_locations) if package else None
+    if spec is None or spec.loader is None:
+        from crc32c import crc32c as packaged  # unexpected package layout: use the slower import
 
         return packaged
-    module = module_from_spec(found)
-    found.loader.exec_module(module)
+    module = module_from_spec(spec)
+    spec.loader.exec_module(module)
     function: Checksum = module.crc32c
     return function
 
 
-crc32c = _load()
+crc32c = _load_extension()

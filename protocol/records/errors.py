@@ -1,20 +1,20 @@
-"""What can be wrong with record bytes, apart from who sent them."""
+"""Exceptions for corrupt, malformed or oversized record data."""
 
 
 class RecordsError(Exception):
-    """Parent of every fault found in record bytes."""
+    """Base class for errors in record data."""
 
 
 class CorruptBatch(RecordsError):
-    """Size, magic, CRC or compressed payload do not hold together: the bytes are damaged."""
+    """A batch has an invalid size, magic, CRC or compressed payload."""
 
 
 class InvalidBatch(RecordsError):
-    """The bytes are whole but the records in them are malformed."""
+    """A batch is intact but contains malformed records."""
 
 
-class BodyTooLarge(RecordsError):
-    """A record of a compressed batch is larger than the caller's limit for one."""
+class RecordBodyTooLarge(RecordsError):
+    """A record in a compressed batch exceeds the per-record size limit."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(f"a compressed record of {size_bytes} bytes exceeds the configured limit of {limit_bytes}")
@@ -23,7 +23,7 @@ class BodyTooLarge(RecordsError):
 
 
 class DecompressedTooLarge(RecordsError):
-    """A compressed payload inflates beyond the caller's bound."""
+    """A batch's decompressed records exceed the size limit."""
 
     def __init__(self, limit_bytes: int) -> None:
         super().__init__(f"decompressed records exceed {limit_bytes} bytes")

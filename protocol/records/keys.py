@@ -1,21 +1,31 @@
-"""The walk that compaction takes through a record section: where records lie, their keys, whether they have a value.
+"""Extraction of record keys and positions for log compaction. Values and headers are skipped."""
 
-Values and headers are stepped over, not read.
-"""
-
-from protocol.records.errors import InvalidBatch
-from protocol.records.varint import read_varint, read_varlong
+from odradek.protocol.records.errors import InvalidBatch
+from odradek.protocol.records.varint import read_varint, read_varlong
 
 KeyedRecord = tuple[int, int, int, int, int, bytes | None, bool]
-"""(start, where the offset delta begins, end, timestamp delta, offset delta, key, has a value).
+"""(start, offset delta position, end, timestamp delta, offset delta, key, has value).
 
-Places are positions in the section; what lies between the second and the third does not depend on time. A plain tuple:
-naming the fields would cost a sixth of the walk.
+The first three are byte positions. The bytes from the offset delta to the end do not depend on the base timestamp. A
+NamedTuple would slow the scan by about a sixth.
 """
 
 
-def keyed_records(data: bytes, count: int, position: int, end: int) -> list[KeyedRecord]:
-    """Walk `count` records that fill data[position:end]. Raises: InvalidBatch. Blocking: cpu, 1 us a record."""
+def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[KeyedRecord]:
+    """Extract the key and position of each record. Takes about 1 microsecond per record.
+
+    Args:
+        data: Buffer that contains uncompressed records.
+        count: Number of records.
+        position: Start of the first record.
+        end: End of the last record, exclusive.
+
+    Returns:
+        One KeyedRecord per record, in order.
+
+    Raises:
+        InvalidBatch: A record is malformed or the records do not exactly fill the range.
+    """
     records: list[KeyedRecord] = []
     append = records.append
     try:
@@ -33,9 +43,9 @@ def keyed_records(data: bytes, count: int, position: int, end: int) -> list[Keye
                     length, position = read_varint(data, start)
             else:
                 length = (raw >> 1) ^ -(raw & 1)
-            following = position + length
-            if length < 0 or following > end:
-                raise InvalidBatch(f"record of {length} bytes in {end - position}")
+            next_position = position + length
+            if length < 0 or next_position > end:
+                raise InvalidBatch(f"invalid record size {length} with {end - position} bytes remaining")
 
             position += 1  # attributes: reserved
             raw = data[position]
@@ -49,7 +59,7 @@ def keyed_records(data: bytes, count: int, position: int, end: int) -> list[Keye
             else:
                 timestamp_delta, position = read_varlong(data, position)
 
-            offset_at = position
+            offset_delta_position = position
             raw = data[position]
             if raw < 0x80:
                 offset_delta = (raw >> 1) ^ -(raw & 1)
@@ -73,12 +83,12 @@ def keyed_records(data: bytes, count: int, position: int, end: int) -> list[Keye
                 position = key_end
             else:
                 key = None
-            # The value's length is read even if it is not used: only its sign matters, and that is in the first byte.
-            if position >= following:
+            # Only the sign of the value length matters, and that is in its first byte.
+            if position >= next_position:
                 raise InvalidBatch("record ends before its value")
             raw = data[position]
-            append((start, offset_at, following, timestamp_delta, offset_delta, key, not raw & 1))
-            position = following
+            append((start, offset_delta_position, next_position, timestamp_delta, offset_delta, key, not raw & 1))
+            position = next_position
     except IndexError:
         raise InvalidBatch("record runs past the end of the batch") from None
     if position != end:

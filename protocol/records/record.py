@@ -1,12 +1,12 @@
-"""Iterate the records of a batch, for coordinators, compaction and refusals; find one by time, for lookups."""
+"""Iteration over the records in a batch, and record lookup by timestamp."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, parse_header
-from protocol.records.compression import MAX_DECOMPRESSED_BYTES, decompress
-from protocol.records.errors import BodyTooLarge, CorruptBatch, InvalidBatch
-from protocol.records.varint import read_varint, read_varlong
+from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, parse_header
+from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, decompress
+from odradek.protocol.records.errors import CorruptBatch, InvalidBatch, RecordBodyTooLarge
+from odradek.protocol.records.varint import read_varint, read_varlong
 
 Buffer = bytes | bytearray | memoryview
 Headers = tuple[tuple[str, bytes | None], ...]
@@ -26,16 +26,27 @@ MAX_INT32 = (1 << 31) - 1
 _new_record = tuple.__new__
 
 
-def record_section(
+def read_uncompressed_records(
     buffer: Buffer, position: int, header: BatchHeader, *, max_size: int = MAX_DECOMPRESSED_BYTES
 ) -> Buffer:
-    """Return the uncompressed records of the batch at position; a view where nothing had to be inflated.
+    """Return a batch's encoded records, decompressing them if necessary.
 
-    Raises: CorruptBatch if the batch is cut or its payload damaged, DecompressedTooLarge beyond max_size.
+    Args:
+        buffer: Data that contains the batch.
+        position: Position of the batch in `buffer`.
+        header: The batch's parsed header.
+        max_size: Limit on the decompressed size, in bytes.
+
+    Returns:
+        A view of `buffer` for an uncompressed batch, otherwise a new buffer.
+
+    Raises:
+        CorruptBatch: The batch is truncated or its payload is corrupt.
+        DecompressedTooLarge: The decompressed records exceed `max_size`.
     """
     end = position + header.size_bytes
     if end > len(buffer):
-        raise CorruptBatch(f"batch of {header.size_bytes} bytes in {len(buffer) - position}")
+        raise CorruptBatch(f"truncated batch: expected {header.size_bytes} bytes, found {len(buffer) - position}")
     section = memoryview(buffer)[position + HEADER_SIZE : end]
     return decompress(header.codec, section, max_size=max_size) if header.codec else section
 
@@ -47,19 +58,36 @@ def iter_records(
     *,
     max_size: int = MAX_DECOMPRESSED_BYTES,
 ) -> Iterator[Record]:
-    """Yield the records of the batch at position, inflating it first if it is compressed.
+    """Iterate over the records in a batch, decompressing it if necessary.
 
-    Gaps between offsets (compaction) and an empty batch are legal. Under LogAppendTime every record reports the
-    batch's max timestamp.
-    Raises: InvalidBatch for malformed records, bytes after the last one included; else as record_section.
+    Compacted batches may have offset gaps or be empty. With LogAppendTime, every record has the batch's max timestamp.
+
+    Args:
+        buffer: Data that contains the batch.
+        position: Position of the batch in `buffer`.
+        header: The batch's header, or None to parse it.
+        max_size: Limit on the decompressed size, in bytes.
+
+    Raises:
+        InvalidBatch: A record is malformed or there are trailing bytes.
+        CorruptBatch: The batch is truncated or its payload is corrupt.
+        DecompressedTooLarge: The decompressed records exceed `max_size`.
     """
     if header is None:
         header = parse_header(buffer, position)
-    return iter_section(header, record_section(buffer, position, header, max_size=max_size))
+    return iter_uncompressed_records(header, read_uncompressed_records(buffer, position, header, max_size=max_size))
 
 
-def iter_section(header: BatchHeader, section: Buffer) -> Iterator[Record]:
-    """Yield the records of an uncompressed section that belongs to header."""
+def iter_uncompressed_records(header: BatchHeader, section: Buffer) -> Iterator[Record]:
+    """Iterate over records that are already decompressed.
+
+    Args:
+        header: Header of their batch.
+        section: The batch's uncompressed records.
+
+    Raises:
+        InvalidBatch: A record is malformed or there are trailing bytes.
+    """
     data = section if isinstance(section, bytes) else bytes(section)
     append_time = header.max_timestamp if header.timestamp_type is TimestampType.LOG_APPEND_TIME else None
     position = 0
@@ -76,18 +104,31 @@ def iter_section(header: BatchHeader, section: Buffer) -> Iterator[Record]:
 def find_by_timestamp(
     header: BatchHeader, section: Buffer, timestamp: int, start_offset: int, *, max_body_bytes: int = MAX_INT32
 ) -> tuple[int, int] | None:
-    """Return (timestamp, offset) of the first record with that timestamp or a later one, at or above start_offset.
+    """Find the first record at or after both a timestamp and an offset.
 
-    Looks at nothing else of the records, which is a multiple faster than reading them. Raises: InvalidBatch;
-    BodyTooLarge for a record before or at the one that is found.
+    Skips keys, values and headers, so it is several times faster than iter_records.
+
+    Args:
+        header: Header of the batch.
+        section: The batch's uncompressed records.
+        timestamp: Minimum timestamp, in epoch milliseconds.
+        start_offset: Minimum offset.
+        max_body_bytes: Size limit for each record.
+
+    Returns:
+        The record's (timestamp, offset), or None if no record matches.
+
+    Raises:
+        InvalidBatch: A record is malformed.
+        RecordBodyTooLarge: A record up to and including the match exceeds `max_body_bytes`.
     """
     data = section if isinstance(section, bytes) else bytes(section)
     size = len(data)
     has_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
     if has_append_time and header.max_timestamp < timestamp:
         return None
-    least_timestamp_delta = timestamp - header.base_timestamp
-    least_offset_delta = start_offset - header.base_offset
+    min_timestamp_delta = timestamp - header.base_timestamp
+    min_offset_delta = start_offset - header.base_offset
     position = 0
     try:
         for _ in range(header.record_count):
@@ -99,9 +140,9 @@ def find_by_timestamp(
                 length, position = read_varint(data, position)
             end = position + length
             if length < 0 or end > size:
-                raise InvalidBatch(f"record of {length} bytes in {size - position}")
+                raise InvalidBatch(f"invalid record size {length} with {size - position} bytes remaining")
             if length > max_body_bytes:
-                raise BodyTooLarge(length, max_body_bytes)
+                raise RecordBodyTooLarge(length, max_body_bytes)
             position += 1
             raw = data[position]
             if raw < 0x80:
@@ -109,11 +150,13 @@ def find_by_timestamp(
                 position += 1
             else:
                 timestamp_delta, position = read_varlong(data, position)
-            if has_append_time or timestamp_delta >= least_timestamp_delta:
+            if has_append_time or timestamp_delta >= min_timestamp_delta:
                 offset_delta, _ = read_varint(data, position)
-                if offset_delta >= least_offset_delta:
-                    found = header.max_timestamp if has_append_time else header.base_timestamp + timestamp_delta
-                    return found, header.base_offset + offset_delta
+                if offset_delta >= min_offset_delta:
+                    record_timestamp = (
+                        header.max_timestamp if has_append_time else header.base_timestamp + timestamp_delta
+                    )
+                    return record_timestamp, header.base_offset + offset_delta
             position = end
     except IndexError:
         raise InvalidBatch("record runs past the end of the batch") from None
@@ -121,11 +164,11 @@ def find_by_timestamp(
 
 
 def _read_record(data: bytes, position: int, base_offset: int, base_timestamp: int) -> tuple[Record, int]:
-    """Read one record; one-byte varints, by far the most frequent, are decoded in line."""
+    """Read one record, decoding the common one-byte varints inline."""
     length, position = read_varint(data, position)
     end = position + length
     if length < 0 or end > len(data):
-        raise InvalidBatch(f"record of {length} bytes in {len(data) - position}")
+        raise InvalidBatch(f"invalid record size {length} with {len(data) - position} bytes remaining")
     position += 1
     raw = data[position]
     if raw < 0x80:
@@ -147,7 +190,7 @@ def _read_record(data: bytes, position: int, base_offset: int, base_timestamp: i
     else:
         position += 1
     if position != end:
-        raise InvalidBatch(f"record ends {end - position} bytes off its length")
+        raise InvalidBatch(f"record size differs from its declared length by {end - position} bytes")
     fields = (base_offset + offset_delta, base_timestamp + timestamp_delta, key, value, headers)
     return _new_record(Record, fields), position
 
@@ -155,7 +198,7 @@ def _read_record(data: bytes, position: int, base_offset: int, base_timestamp: i
 def _read_headers(data: bytes, position: int, end: int) -> tuple[Headers, int]:
     count, position = read_varint(data, position)
     if not 0 <= count <= end - position:
-        raise InvalidBatch(f"record announces {count} headers in {end - position} bytes")
+        raise InvalidBatch(f"record declares {count} headers in {end - position} bytes")
     headers: list[tuple[str, bytes | None]] = []
     for _ in range(count):
         name, position = _read_nullable(data, position, end)
@@ -173,9 +216,9 @@ def _read_nullable(data: bytes, position: int, end: int) -> tuple[bytes | None, 
         position += 1
     else:
         size, position = read_varint(data, position)
-    following = position + size
-    if size >= 0 and following <= end:
-        return data[position:following], following
+    next_position = position + size
+    if size >= 0 and next_position <= end:
+        return data[position:next_position], next_position
     if size == -1:
         return None, position
     raise InvalidBatch(f"field of {size} bytes in a record with {end - position} left")

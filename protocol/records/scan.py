@@ -1,56 +1,68 @@
-"""The structural check of a record section that every produced batch passes through, in as little time as Python can.
+"""Structural validation of the records in a produced batch, optimized for speed.
 
-Two gears. The slow one parses record after record. The fast one exploits that records of one batch tend to be of the
-same shape: it lays the section out as a table with one row a record (a strided slice is one C call) and compares whole
-columns: the bytes that say lengths must equal those of the record before, offset deltas must equal a precomputed run,
-timestamp deltas must keep their width. If every column holds for n rows, then by induction each of the n records ends
-exactly where the next one begins, which is all that parsing them would have shown. Where a column breaks, the run ends
-and the slow gear decides what the next record is.
+The general path parses one record at a time. The fast path exploits the fact that records in a batch often have the
+same layout. It takes the last parsed record as a template, treats the data after it as a table with one record per row,
+and checks whole columns with strided slices, each a single C call. Length bytes must equal the template's, offset
+deltas must match a precomputed sequence, and timestamp deltas must have the same width.
+
+If all columns match for n rows, then by induction each of those records ends exactly where the next begins, which is
+all that parsing would establish. The general path resumes at the first mismatch.
 """
 
 from struct import unpack
 from typing import Final
 
-from protocol.records.errors import InvalidBatch
-from protocol.records.varint import read_varint, read_varlong
+from odradek.protocol.records.errors import InvalidBatch
+from odradek.protocol.records.varint import read_varint, read_varlong
 
 Buffer = bytes | bytearray | memoryview
 
 
 RecordScan = tuple[int, int, int]
-"""(lowest timestamp delta, highest timestamp delta, index of the first record without a key or -1); a plain tuple,
-because naming its fields would cost a tenth of the check of a small batch."""
+"""(min timestamp delta, max timestamp delta, index of the first null key or -1).
 
-_COPY_BELOW_BYTES_PER_RECORD: Final = 4096
-"""Indexing bytes is faster than indexing a memoryview; above this size a record the copy costs more than it saves."""
+A NamedTuple would add about 10% to the cost of validating a small batch.
+"""
+
+_COPY_THRESHOLD_BYTES_PER_RECORD: Final = 4096
+"""Bytes are faster to index than a memoryview, but above this average record size copying costs more."""
 _MIN_RECORD_SIZE: Final = 7
-_MIN_RUN: Final = 4
-"""Fewer rows than this are parsed faster than compared."""
+_MIN_RUN_LENGTH: Final = 4
+"""Shorter runs are faster to parse individually."""
 _MAX_BACKOFF: Final = 256
-_LOWEST_DELTA: Final = -(1 << 63)
-_HIGHEST_DELTA: Final = (1 << 63) - 1
+_INT64_MIN: Final = -(1 << 63)
+_INT64_MAX: Final = (1 << 63) - 1
 
 # Offset deltas 0, 1, 2, … as zig-zag varints, column by column. One byte holds deltas below 64, two below 8192;
 # with three bytes the first two repeat with a period of 8192 and the third is constant within it.
 _ONE_BYTE_LIMIT: Final = 64
 _PERIOD: Final = 8192
 _THREE_BYTE_LIMIT: Final = 1 << 20
-_ONLY: Final = bytes(range(0, 128, 2))
-_LOW: Final = bytes(range(128, 256, 2)) * 128
-_SECOND_OF_TWO: Final = b"".join(bytes((value,)) * 64 for value in range(128))
-_SECOND_OF_THREE: Final = b"".join(bytes((value,)) * 64 for value in range(128, 256))
+_SINGLE_BYTE_COLUMN: Final = bytes(range(0, 128, 2))
+_FIRST_BYTE_COLUMN: Final = bytes(range(128, 256, 2)) * 128
+_SECOND_BYTE_FINAL_COLUMN: Final = b"".join(bytes((value,)) * 64 for value in range(128))
+_SECOND_BYTE_CONTINUED_COLUMN: Final = b"".join(bytes((value,)) * 64 for value in range(128, 256))
 
-_CONTINUED: Final = bytes(range(128, 256))
-_FINAL: Final = bytes(range(128))
-_EVEN: Final = bytes(range(0, 256, 2))
+_CONTINUATION_BYTES: Final = bytes(range(128, 256))
+_FINAL_BYTES: Final = bytes(range(128))
+_EVEN_BYTES: Final = bytes(range(0, 256, 2))
 
 
 def scan_records(buffer: Buffer, count: int, position: int = 0) -> RecordScan:
-    """Check that the buffer, from position to its end, is count well-formed records with offset deltas 0, 1, 2, ….
+    """Validate that a batch's records are well-formed and have consecutive offset deltas from 0.
 
-    Shape: the uncompressed records of one batch. count is at least 1.
-    Raises: InvalidBatch naming the first fault.
-    Blocking: cpu, a twentieth of a microsecond a record of a repeated shape, about one else.
+    Takes about 50 ns per record if the records have the same layout, otherwise about 1 microsecond.
+
+    Args:
+        buffer: Data that ends with the uncompressed records of one batch.
+        count: Expected number of records, at least 1.
+        position: Position of the first record.
+
+    Returns:
+        The min and max timestamp deltas, and the index of the first record with a null key or -1.
+
+    Raises:
+        InvalidBatch: A record is malformed. The message describes the first error.
     """
     size = len(buffer)
     if count * _MIN_RECORD_SIZE > size - position:
@@ -62,7 +74,7 @@ def scan_records(buffer: Buffer, count: int, position: int = 0) -> RecordScan:
     try:
         if type(buffer) is bytes:
             return _scan(buffer, count, position, size, True)
-        if size - position < count * _COPY_BELOW_BYTES_PER_RECORD:
+        if size - position < count * _COPY_THRESHOLD_BYTES_PER_RECORD:
             return _scan(bytes(memoryview(buffer)[position:]), count, 0, size - position, True)
         return _scan(buffer, count, position, size, False)
     except IndexError:
@@ -70,7 +82,7 @@ def scan_records(buffer: Buffer, count: int, position: int = 0) -> RecordScan:
 
 
 def _scan_single(data: Buffer, position: int, size: int) -> RecordScan | None:
-    """Accept the most usual batch of one record (no headers, short key); None sends anything else the long way."""
+    """Validate a single record with a short key and no headers, or return None to use the general path."""
     raw = data[position]
     position += 1
     if raw >= 0x80:
@@ -80,7 +92,7 @@ def _scan_single(data: Buffer, position: int, size: int) -> RecordScan | None:
         raw = raw & 0x7F | byte << 7
         position += 1
     if raw & 1 or position + (raw >> 1) != size or data[position + 1] or data[position + 2]:
-        return None  # another length, or a timestamp or offset delta that is not 0
+        return None  # wrong length, or a non-zero timestamp or offset delta
     raw = data[position + 3]
     position += 4
     first_null_key = -1
@@ -108,11 +120,11 @@ def _scan_single(data: Buffer, position: int, size: int) -> RecordScan | None:
     return 0, 0, first_null_key
 
 
-def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> RecordScan:
+def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: bool) -> RecordScan:
     index = 0
-    lowest, highest = _HIGHEST_DELTA, _LOWEST_DELTA
+    min_delta, max_delta = _INT64_MAX, _INT64_MIN
     first_null_key = -1
-    next_try, backoff = 1 if may_run else count, 1
+    next_attempt_index, backoff = 1 if allow_strided else count, 1
     while index < count:
         start = position
         raw = data[position]
@@ -123,7 +135,7 @@ def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> 
                 raw = raw & 0x7F | byte << 7
                 position += 1
             else:
-                raw, position = _zigzag(read_varint(data, start))
+                raw, position = _to_zigzag(read_varint(data, start))
         if raw & 1:
             raise InvalidBatch(f"record {index} has a negative length")
         length_end = position
@@ -133,7 +145,7 @@ def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> 
         position += 1  # attributes: reserved, Kafka ignores them too
 
         raw = data[position]
-        timestamp_at = position
+        timestamp_position = position
         position += 1
         if raw < 0x80:
             delta = (raw >> 1) ^ -(raw & 1)
@@ -144,13 +156,13 @@ def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> 
                 position += 1
                 delta = (raw >> 1) ^ -(raw & 1)
             else:
-                delta, position = read_varlong(data, timestamp_at)
-        if delta > highest:
-            highest = delta
-        if delta < lowest:
-            lowest = delta
+                delta, position = read_varlong(data, timestamp_position)
+        if delta > max_delta:
+            max_delta = delta
+        if delta < min_delta:
+            min_delta = delta
 
-        offset_at = position
+        offset_position = position
         raw = data[position]
         position += 1
         if raw >= 0x80:
@@ -159,16 +171,16 @@ def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> 
                 raw = raw & 0x7F | byte << 7
                 position += 1
             else:
-                raw, position = _zigzag(read_varint(data, offset_at))
+                raw, position = _to_zigzag(read_varint(data, offset_position))
         if raw != index << 1:
             raise InvalidBatch(f"record {index} has offset delta {(raw >> 1) ^ -(raw & 1)}")
 
-        key_at = position
+        key_position = position
         raw = data[position]
         position += 1
         if raw >= 0x80:
-            raw, position = _zigzag(read_varint(data, key_at))
-        key_end = position
+            raw, position = _to_zigzag(read_varint(data, key_position))
+        key_length_end = position
         if not raw & 1:
             position += raw >> 1
         elif raw == 1:
@@ -177,7 +189,7 @@ def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> 
         else:
             raise InvalidBatch(f"record {index} has a key of negative length")
 
-        value_at = position
+        value_position = position
         raw = data[position]
         position += 1
         if raw >= 0x80:
@@ -186,60 +198,69 @@ def _scan(data: Buffer, count: int, position: int, size: int, may_run: bool) -> 
                 raw = raw & 0x7F | byte << 7
                 position += 1
             else:
-                raw, position = _zigzag(read_varint(data, value_at))
-        value_end = position
+                raw, position = _to_zigzag(read_varint(data, value_position))
+        value_length_end = position
         if not raw & 1:
             position += raw >> 1
         elif raw != 1:
             raise InvalidBatch(f"record {index} has a value of negative length")
 
-        headers_at = position
+        headers_position = position
         if data[position]:
             position = _skip_headers(data, position, end, index)
         else:
             position += 1
         if position != end:
-            raise InvalidBatch(f"record {index} is not as long as it says")
+            raise InvalidBatch(f"record {index} does not match its declared length")
         index += 1
 
-        if index >= next_try and index + _MIN_RUN <= count and data[end] == data[start]:
-            columns = [*range(start, length_end), *range(key_at, key_end), *range(value_at, value_end)]
-            if end - headers_at == 1:
-                columns.append(headers_at)
+        if index >= next_attempt_index and index + _MIN_RUN_LENGTH <= count and data[end] == data[start]:
+            columns = [
+                *range(start, length_end),
+                *range(key_position, key_length_end),
+                *range(value_position, value_length_end),
+            ]
+            if end - headers_position == 1:
+                columns.append(headers_position)
             else:
-                columns += _header_structure(data, headers_at)
+                columns += _header_length_positions(data, headers_position)
             assert isinstance(data, bytes), "only bytes are sliced with a stride"
-            rows, low, high = _run(data, end - start, columns, timestamp_at, offset_at, key_at, index, count)
+            rows, run_min, run_max = _scan_uniform_run(
+                data, end - start, columns, timestamp_position, offset_position, key_position, index, count
+            )
             if rows:
                 index += rows
                 position = end + rows * (end - start)
-                lowest = min(lowest, low)
-                highest = max(highest, high)
+                min_delta = min(min_delta, run_min)
+                max_delta = max(max_delta, run_max)
                 backoff = 1
             else:
                 backoff = min(backoff * 2, _MAX_BACKOFF)
-                next_try = index + backoff
+                next_attempt_index = index + backoff
     if position != size:
         raise InvalidBatch(f"{size - position} bytes follow the last record")
-    return lowest, highest, first_null_key
+    return min_delta, max_delta, first_null_key
 
 
-def _run(
+def _scan_uniform_run(
     data: bytes,
     stride: int,
     columns: list[int],
-    timestamp_at: int,
-    offset_at: int,
+    timestamp_position: int,
+    offset_position: int,
     offset_end: int,
     index: int,
     count: int,
 ) -> tuple[int, int, int]:
-    """Count the records behind the model that have its shape: (rows, lowest, highest timestamp delta); 0 rows if few.
+    """Count the records after the template record that have the same layout.
 
-    All places are the model's own: columns holds those whose bytes must not change from row to row.
+    All positions refer to the template. `columns` lists those whose bytes must be equal in every record.
+
+    Returns:
+        (record count, min timestamp delta, max timestamp delta). The count is 0 if the run is too short.
     """
     rows = min(count - index, (len(data) - columns[0]) // stride - 1)
-    width = offset_end - offset_at
+    width = offset_end - offset_position
     if width == 1:
         rows = min(rows, _ONE_BYTE_LIMIT - index)
     elif width == 2:
@@ -248,58 +269,62 @@ def _run(
         rows = min(rows, _PERIOD - index % _PERIOD)
     else:
         return 0, 0, 0
-    if rows < _MIN_RUN:
+    if rows < _MIN_RUN_LENGTH:
         return 0, 0, 0
 
     span = (rows + 1) * stride
-    for at in columns:
-        column = data[at : at + span : stride]  # the model's byte and one of each row
-        same = column[:1]
-        if column != same * len(column):
-            rows = min(rows, len(column) - len(column.lstrip(same)) - 1)
-            if rows < _MIN_RUN:
+    for position in columns:
+        column = data[position : position + span : stride]  # the template's byte, then one byte per row
+        template_byte = column[:1]
+        if column != template_byte * len(column):
+            rows = min(rows, len(column) - len(column.lstrip(template_byte)) - 1)
+            if rows < _MIN_RUN_LENGTH:
                 return 0, 0, 0
             span = (rows + 1) * stride
-    for place, expected in enumerate(_offset_columns(width, index, rows)):
-        at = offset_at + place + stride
-        column = data[at : at + rows * stride : stride]
+    for byte_index, expected in enumerate(_offset_columns(width, index, rows)):
+        position = offset_position + byte_index + stride
+        column = data[position : position + rows * stride : stride]
         if column != expected[:rows]:
-            rows = _common_prefix(column, expected)
-            if rows < _MIN_RUN:
+            rows = _common_prefix_length(column, expected)
+            if rows < _MIN_RUN_LENGTH:
                 return 0, 0, 0
-    return _timestamps(data, timestamp_at + stride, offset_at - timestamp_at, stride, rows)
+    return _scan_timestamp_deltas(data, timestamp_position + stride, offset_position - timestamp_position, stride, rows)
 
 
-def _timestamps(data: bytes, at: int, width: int, stride: int, rows: int) -> tuple[int, int, int]:
-    """Check the width of the timestamp deltas of the rows and find the extremes of those that have it."""
-    columns = [data[at + place : at + place + rows * stride : stride] for place in range(width)]
+def _scan_timestamp_deltas(data: bytes, position: int, width: int, stride: int, rows: int) -> tuple[int, int, int]:
+    """Return (count, min, max) for the leading rows whose timestamp delta has the expected width."""
+    columns = [
+        data[position + byte_index : position + byte_index + rows * stride : stride] for byte_index in range(width)
+    ]
     for column in columns[:-1]:
-        rows = min(rows, len(column) - len(column.lstrip(_CONTINUED)))
+        rows = min(rows, len(column) - len(column.lstrip(_CONTINUATION_BYTES)))
     last = columns[-1]
     if not last.isascii():
-        rows = min(rows, len(last) - len(last.lstrip(_FINAL)))
-    if rows < _MIN_RUN:
+        rows = min(rows, len(last) - len(last.lstrip(_FINAL_BYTES)))
+    if rows < _MIN_RUN_LENGTH:
         return 0, 0, 0
-    raws: set[int]
+    zigzag_values: set[int]
     if width == 1:
         last = last[:rows]
-        raws = {last[0]} if last == last[:1] * rows else set(last)
+        zigzag_values = {last[0]} if last == last[:1] * rows else set(last)
     elif width == 2:
-        # Both bytes of a row side by side order as the raw value does, the continuation bit being set in all.
+        # Every low byte has the continuation bit set, so (high, low) pairs sort like the zigzag values.
         pairs = bytearray(2 * rows)
         pairs[0::2] = last[:rows]
         pairs[1::2] = columns[0][:rows]
         words = unpack(f">{rows}H", pairs)
-        if not columns[0][:rows].translate(None, _EVEN):
-            words = (min(words), max(words))  # no delta is negative, so the extremes are the raw ones
-        raws = {word >> 8 << 7 | word & 0x7F for word in words}
+        if not columns[0][:rows].translate(None, _EVEN_BYTES):
+            words = (min(words), max(words))  # zigzag preserves the order of non-negative deltas
+        zigzag_values = {word >> 8 << 7 | word & 0x7F for word in words}
     else:
-        raws = {_join(digits) for digits in set(zip(*(column[:rows] for column in columns), strict=True))}
-    deltas = [(raw >> 1) ^ -(raw & 1) for raw in raws]
+        zigzag_values = {
+            _combine_varint_bytes(digits) for digits in set(zip(*(column[:rows] for column in columns), strict=True))
+        }
+    deltas = [(raw >> 1) ^ -(raw & 1) for raw in zigzag_values]
     return rows, min(deltas), max(deltas)
 
 
-def _join(digits: tuple[int, ...]) -> int:
+def _combine_varint_bytes(digits: tuple[int, ...]) -> int:
     raw = 0
     for digit in reversed(digits):
         raw = raw << 7 | digit & 0x7F
@@ -309,26 +334,26 @@ def _join(digits: tuple[int, ...]) -> int:
 
 
 def _offset_columns(width: int, index: int, rows: int) -> tuple[bytes, ...]:
-    """Spell the offset deltas index, index + 1, … as columns of their varint bytes."""
+    """Return the expected varint byte columns for consecutive offset deltas starting at `index`."""
     if width == 1:
-        return (_ONLY[index : index + rows],)
+        return (_SINGLE_BYTE_COLUMN[index : index + rows],)
     phase = index % _PERIOD
-    low = _LOW[phase : phase + rows]
+    low = _FIRST_BYTE_COLUMN[phase : phase + rows]
     if width == 2:
-        return low, _SECOND_OF_TWO[phase : phase + rows]
-    return low, _SECOND_OF_THREE[phase : phase + rows], bytes((index // _PERIOD,)) * rows
+        return low, _SECOND_BYTE_FINAL_COLUMN[phase : phase + rows]
+    return low, _SECOND_BYTE_CONTINUED_COLUMN[phase : phase + rows], bytes((index // _PERIOD,)) * rows
 
 
-def _common_prefix(left: bytes, right: bytes) -> int:
-    for place, (one, other) in enumerate(zip(left, right, strict=False)):
-        if one != other:
-            return place
+def _common_prefix_length(left: bytes, right: bytes) -> int:
+    for byte_index, (left_byte, right_byte) in enumerate(zip(left, right, strict=False)):
+        if left_byte != right_byte:
+            return byte_index
     return min(len(left), len(right))
 
 
-def _zigzag(read: tuple[int, int]) -> tuple[int, int]:
-    """Turn a decoded value back into its raw form, so that long varints meet the same checks as short ones."""
-    value, position = read
+def _to_zigzag(decoded: tuple[int, int]) -> tuple[int, int]:
+    """Convert a decoded value back to zigzag form, so that long and short varints share the same checks."""
+    value, position = decoded
     return (value << 1) ^ (value >> 31), position
 
 
@@ -336,24 +361,24 @@ def _skip_headers(data: Buffer, position: int, end: int, index: int) -> int:
     raw = data[position]
     position += 1
     if raw >= 0x80:
-        raw, position = _zigzag(read_varint(data, position - 1))
+        raw, position = _to_zigzag(read_varint(data, position - 1))
     if raw & 1:
         raise InvalidBatch(f"record {index} has a negative header count")
     count = raw >> 1
     if count > end - position:
-        raise InvalidBatch(f"record {index} announces more headers than it has bytes")
+        raise InvalidBatch(f"record {index} declares more headers than it has bytes")
     for _ in range(count):
         raw = data[position]
         position += 1
         if raw >= 0x80:
-            raw, position = _zigzag(read_varint(data, position - 1))
+            raw, position = _to_zigzag(read_varint(data, position - 1))
         if raw & 1:
             raise InvalidBatch(f"record {index} has a header without a key")
         position += raw >> 1
         raw = data[position]
         position += 1
         if raw >= 0x80:
-            raw, position = _zigzag(read_varint(data, position - 1))
+            raw, position = _to_zigzag(read_varint(data, position - 1))
         if not raw & 1:
             position += raw >> 1
         elif raw != 1:
@@ -361,21 +386,26 @@ def _skip_headers(data: Buffer, position: int, end: int, index: int) -> int:
     return position
 
 
-def _header_structure(data: Buffer, position: int) -> list[int]:
-    """List the places of the length bytes among the headers of a record that was parsed already."""
+def _header_length_positions(data: Buffer, position: int) -> list[int]:
+    """Return the positions of the count and length bytes in a validated record's headers."""
     start = position
     count, position = read_varint(data, position)
-    places = [*range(start, position)]
+    positions = [*range(start, position)]
     for _ in range(2 * count):
         start = position
         size, position = read_varint(data, position)
-        places += range(start, position)
+        positions += range(start, position)
         position += max(size, 0)
-    return places
+    return positions
 
 
-def largest_body(section: Buffer, count: int) -> int:
-    """Find the largest record body (what the length prefix counts) of a section that scan_records accepted."""
+def max_record_body_size(section: Buffer, count: int) -> int:
+    """Return the size in bytes of the largest record, excluding its length prefix.
+
+    Args:
+        section: Uncompressed records already validated by scan_records.
+        count: Number of records.
+    """
     largest = position = 0
     for _ in range(count):
         length, position = read_varint(section, position)

@@ -1,8 +1,8 @@
-"""Zig-zag base-128 integers as records use them; the hot loops inline the one-byte case and call here for the rest."""
+"""Zigzag varints as used in records. Hot loops inline the one-byte case and call these for the rest."""
 
 from typing import Final
 
-from protocol.records.errors import InvalidBatch
+from odradek.protocol.records.errors import InvalidBatch
 
 Buffer = bytes | bytearray | memoryview
 
@@ -11,7 +11,15 @@ MAX_VARLONG_SIZE: Final = 10
 
 
 def read_varint(buffer: Buffer, position: int) -> tuple[int, int]:
-    """Read a 32-bit value: (value, position after it). Raises: InvalidBatch, IndexError at the end of the buffer."""
+    """Read a signed 32-bit varint at `position`.
+
+    Returns:
+        (value, next position).
+
+    Raises:
+        InvalidBatch: The value exceeds 32 bits.
+        IndexError: The buffer ends inside the varint.
+    """
     raw, position = _read_unsigned(buffer, position, MAX_VARINT_SIZE)
     if raw > 0xFFFFFFFF:
         raise InvalidBatch("varint does not fit 32 bits")
@@ -19,7 +27,15 @@ def read_varint(buffer: Buffer, position: int) -> tuple[int, int]:
 
 
 def read_varlong(buffer: Buffer, position: int) -> tuple[int, int]:
-    """Read a 64-bit value: (value, position after it). Raises: InvalidBatch, IndexError at the end of the buffer."""
+    """Read a signed 64-bit varint at `position`.
+
+    Returns:
+        (value, next position).
+
+    Raises:
+        InvalidBatch: The value exceeds 64 bits.
+        IndexError: The buffer ends inside the varint.
+    """
     raw, position = _read_unsigned(buffer, position, MAX_VARLONG_SIZE)
     if raw > 0xFFFFFFFFFFFFFFFF:
         raise InvalidBatch("varlong does not fit 64 bits")

@@ -1,1 +1,1 @@
-"""Schemas kept in logs and files, never sent as requests."""
+"""Schemas for data stored in internal topics and files."""

@@ -19,13 +19,25 @@ BrokerRegistrationChangeRecord:
 
 from typing import ClassVar
 
-from protocol.message import field, message
-from protocol.primitives import BOOL, BYTES, FLOAT64, INT8, INT16, INT32, INT64, STRING, UINT16, UUID, array
+from odradek.protocol.codec.primitives import (
+    BOOL,
+    BYTES,
+    FLOAT64,
+    INT8,
+    INT16,
+    INT32,
+    INT64,
+    STRING,
+    UINT16,
+    UUID,
+    array,
+)
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class BrokerEndpoint:
-    """Struct of RegisterBrokerRecord.end_points."""
+    """An element of RegisterBrokerRecord.end_points."""
 
     name: str = field(STRING)
     host: str = field(STRING)
@@ -35,7 +47,7 @@ class BrokerEndpoint:
 
 @message
 class BrokerFeature:
-    """Struct of RegisterBrokerRecord.features."""
+    """An element of RegisterBrokerRecord.features."""
 
     name: str = field(STRING)
     min_supported_version: int = field(INT16)
@@ -44,7 +56,7 @@ class BrokerFeature:
 
 @message
 class RegisterBrokerRecord:
-    """Versions 0 to 4, flexible."""
+    """Registers a broker. Versions 0 to 4, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 0
     MIN_VERSION: ClassVar[int] = 0
@@ -66,7 +78,7 @@ class RegisterBrokerRecord:
 
 @message
 class UnregisterBrokerRecord:
-    """Version 0, flexible."""
+    """Removes a broker registration. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 1
     MIN_VERSION: ClassVar[int] = 0
@@ -79,7 +91,7 @@ class UnregisterBrokerRecord:
 
 @message
 class TopicRecord:
-    """Version 0, flexible."""
+    """Creates a topic. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 2
     MIN_VERSION: ClassVar[int] = 0
@@ -92,7 +104,7 @@ class TopicRecord:
 
 @message
 class PartitionRecord:
-    """Versions 0 to 2, flexible."""
+    """Creates a partition. Versions 0 to 2, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 3
     MIN_VERSION: ClassVar[int] = 0
@@ -116,7 +128,7 @@ class PartitionRecord:
 
 @message
 class ConfigRecord:
-    """Version 0, flexible."""
+    """Sets a dynamic config, or deletes it if the value is null. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 4
     MIN_VERSION: ClassVar[int] = 0
@@ -131,7 +143,7 @@ class ConfigRecord:
 
 @message
 class PartitionChangeRecord:
-    """Versions 0 to 2, flexible."""
+    """Changes a partition's leader, ISR, replicas or directories. Versions 0 to 2, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 5
     MIN_VERSION: ClassVar[int] = 0
@@ -153,7 +165,7 @@ class PartitionChangeRecord:
 
 @message
 class FenceBrokerRecord:
-    """Version 0, flexible."""
+    """Fences a broker. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 7
     MIN_VERSION: ClassVar[int] = 0
@@ -166,7 +178,7 @@ class FenceBrokerRecord:
 
 @message
 class UnfenceBrokerRecord:
-    """Version 0, flexible."""
+    """Unfences a broker. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 8
     MIN_VERSION: ClassVar[int] = 0
@@ -179,7 +191,7 @@ class UnfenceBrokerRecord:
 
 @message
 class RemoveTopicRecord:
-    """Version 0, flexible."""
+    """Deletes a topic. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 9
     MIN_VERSION: ClassVar[int] = 0
@@ -191,7 +203,7 @@ class RemoveTopicRecord:
 
 @message
 class DelegationTokenRecord:
-    """Version 0, flexible."""
+    """Creates or updates a delegation token. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 10
     MIN_VERSION: ClassVar[int] = 0
@@ -209,7 +221,7 @@ class DelegationTokenRecord:
 
 @message
 class UserScramCredentialRecord:
-    """Version 0, flexible."""
+    """Sets a SCRAM credential. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 11
     MIN_VERSION: ClassVar[int] = 0
@@ -226,7 +238,7 @@ class UserScramCredentialRecord:
 
 @message
 class FeatureLevelRecord:
-    """Version 0, flexible."""
+    """Sets a finalized feature level. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 12
     MIN_VERSION: ClassVar[int] = 0
@@ -239,7 +251,7 @@ class FeatureLevelRecord:
 
 @message
 class EntityData:
-    """Struct of ClientQuotaRecord.entity."""
+    """An element of ClientQuotaRecord.entity."""
 
     entity_type: str = field(STRING)
     entity_name: str | None = field(STRING, nullable=True)
@@ -247,7 +259,7 @@ class EntityData:
 
 @message
 class ClientQuotaRecord:
-    """Version 0, flexible."""
+    """Sets or removes a client quota. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 14
     MIN_VERSION: ClassVar[int] = 0
@@ -262,7 +274,7 @@ class ClientQuotaRecord:
 
 @message
 class ProducerIdsRecord:
-    """Version 0, flexible."""
+    """Allocates a block of producer IDs. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 15
     MIN_VERSION: ClassVar[int] = 0
@@ -276,7 +288,7 @@ class ProducerIdsRecord:
 
 @message
 class BrokerRegistrationChangeRecord:
-    """Versions 0 to 3, flexible."""
+    """Updates a broker registration. Versions 0 to 3, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 17
     MIN_VERSION: ClassVar[int] = 0
@@ -293,7 +305,7 @@ class BrokerRegistrationChangeRecord:
 
 @message
 class AccessControlEntryRecord:
-    """Version 0, flexible."""
+    """Creates an ACL. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 18
     MIN_VERSION: ClassVar[int] = 0
@@ -312,7 +324,7 @@ class AccessControlEntryRecord:
 
 @message
 class RemoveAccessControlEntryRecord:
-    """Version 0, flexible."""
+    """Deletes an ACL. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 19
     MIN_VERSION: ClassVar[int] = 0
@@ -324,7 +336,7 @@ class RemoveAccessControlEntryRecord:
 
 @message
 class NoOpRecord:
-    """Version 0, flexible."""
+    """Advances the log without changing metadata. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 20
     MIN_VERSION: ClassVar[int] = 0
@@ -334,7 +346,7 @@ class NoOpRecord:
 
 @message
 class ZkMigrationStateRecord:
-    """Version 0, flexible."""
+    """Sets the ZooKeeper migration state. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 21
     MIN_VERSION: ClassVar[int] = 0
@@ -346,7 +358,7 @@ class ZkMigrationStateRecord:
 
 @message
 class RemoveUserScramCredentialRecord:
-    """Version 0, flexible."""
+    """Deletes a SCRAM credential. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 22
     MIN_VERSION: ClassVar[int] = 0
@@ -359,7 +371,7 @@ class RemoveUserScramCredentialRecord:
 
 @message
 class BeginTransactionRecord:
-    """Version 0, flexible."""
+    """Begins a metadata transaction. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 23
     MIN_VERSION: ClassVar[int] = 0
@@ -371,7 +383,7 @@ class BeginTransactionRecord:
 
 @message
 class EndTransactionRecord:
-    """Version 0, flexible."""
+    """Commits a metadata transaction. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 24
     MIN_VERSION: ClassVar[int] = 0
@@ -381,7 +393,7 @@ class EndTransactionRecord:
 
 @message
 class AbortTransactionRecord:
-    """Version 0, flexible."""
+    """Aborts a metadata transaction. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 25
     MIN_VERSION: ClassVar[int] = 0
@@ -393,7 +405,7 @@ class AbortTransactionRecord:
 
 @message
 class RemoveDelegationTokenRecord:
-    """Version 0, flexible."""
+    """Deletes a delegation token. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 26
     MIN_VERSION: ClassVar[int] = 0
@@ -405,7 +417,7 @@ class RemoveDelegationTokenRecord:
 
 @message
 class ControllerEndpoint:
-    """Struct of RegisterControllerRecord.end_points."""
+    """An element of RegisterControllerRecord.end_points."""
 
     name: str = field(STRING)
     host: str = field(STRING)
@@ -415,7 +427,7 @@ class ControllerEndpoint:
 
 @message
 class ControllerFeature:
-    """Struct of RegisterControllerRecord.features."""
+    """An element of RegisterControllerRecord.features."""
 
     name: str = field(STRING)
     min_supported_version: int = field(INT16)
@@ -424,7 +436,7 @@ class ControllerFeature:
 
 @message
 class RegisterControllerRecord:
-    """Version 0, flexible."""
+    """Registers a controller. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 27
     MIN_VERSION: ClassVar[int] = 0
@@ -440,7 +452,7 @@ class RegisterControllerRecord:
 
 @message
 class ClearElrRecord:
-    """Version 0, flexible."""
+    """Clears eligible leader replicas. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 28
     MIN_VERSION: ClassVar[int] = 0
@@ -481,4 +493,4 @@ RECORDS: dict[int, type] = {
         ClearElrRecord,
     )
 }
-"""Record type number to class, as the frame of a metadata record names it."""
+"""Metadata record classes by record type ID."""

@@ -2,13 +2,13 @@
 
 from typing import ClassVar
 
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import BYTES, INT8, INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.primitives import BYTES, INT8, INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class ConsumerGroupCurrentMemberAssignmentKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group current member assignment record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 8
     MIN_VERSION: ClassVar[int] = 0
@@ -21,7 +21,7 @@ class ConsumerGroupCurrentMemberAssignmentKey:
 
 @message
 class TopicPartitions:
-    """Struct of ConsumerGroupCurrentMemberAssignmentValue.assigned_partitions and others."""
+    """An element of ConsumerGroupCurrentMemberAssignmentValue.assigned_partitions and others."""
 
     topic_id: bytes = field(UUID)
     partitions: list[int] = field(array(INT32))
@@ -30,7 +30,7 @@ class TopicPartitions:
 
 @message
 class ConsumerGroupCurrentMemberAssignmentValue:
-    """Version 0, flexible."""
+    """Value of the consumer group current member assignment record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 8
     MIN_VERSION: ClassVar[int] = 0
@@ -46,7 +46,7 @@ class ConsumerGroupCurrentMemberAssignmentValue:
 
 @message
 class ConsumerGroupMemberMetadataKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group member metadata record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 5
     MIN_VERSION: ClassVar[int] = 0
@@ -59,7 +59,7 @@ class ConsumerGroupMemberMetadataKey:
 
 @message
 class ClassicProtocol:
-    """Struct of ClassicMemberMetadata.supported_protocols."""
+    """An element of ClassicMemberMetadata.supported_protocols."""
 
     name: str = field(STRING)
     metadata: bytes = field(BYTES)
@@ -67,7 +67,7 @@ class ClassicProtocol:
 
 @message
 class ClassicMemberMetadata:
-    """Struct of ConsumerGroupMemberMetadataValue.classic_member_metadata."""
+    """The value of ConsumerGroupMemberMetadataValue.classic_member_metadata."""
 
     session_timeout_ms: int = field(INT32)
     supported_protocols: list[ClassicProtocol] = field(array(ClassicProtocol))
@@ -75,7 +75,7 @@ class ClassicMemberMetadata:
 
 @message
 class ConsumerGroupMemberMetadataValue:
-    """Version 0, flexible."""
+    """Value of the consumer group member metadata record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 5
     MIN_VERSION: ClassVar[int] = 0
@@ -95,7 +95,7 @@ class ConsumerGroupMemberMetadataValue:
 
 @message
 class ConsumerGroupMetadataKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group metadata record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 3
     MIN_VERSION: ClassVar[int] = 0
@@ -107,7 +107,7 @@ class ConsumerGroupMetadataKey:
 
 @message
 class ConsumerGroupMetadataValue:
-    """Version 0, flexible."""
+    """Value of the consumer group metadata record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 3
     MIN_VERSION: ClassVar[int] = 0
@@ -120,7 +120,7 @@ class ConsumerGroupMetadataValue:
 
 @message
 class ConsumerGroupPartitionMetadataKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group partition metadata record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 4
     MIN_VERSION: ClassVar[int] = 0
@@ -132,7 +132,7 @@ class ConsumerGroupPartitionMetadataKey:
 
 @message
 class PartitionMetadata:
-    """Struct of TopicMetadata.partition_metadata."""
+    """An element of TopicMetadata.partition_metadata."""
 
     partition: int = field(INT32)
     racks: list[str] = field(array(STRING))
@@ -140,7 +140,7 @@ class PartitionMetadata:
 
 @message
 class TopicMetadata:
-    """Struct of ConsumerGroupPartitionMetadataValue.topics."""
+    """An element of ConsumerGroupPartitionMetadataValue.topics."""
 
     topic_id: bytes = field(UUID)
     topic_name: str = field(STRING)
@@ -150,7 +150,7 @@ class TopicMetadata:
 
 @message
 class ConsumerGroupPartitionMetadataValue:
-    """Version 0, flexible."""
+    """Value of the consumer group partition metadata record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 4
     MIN_VERSION: ClassVar[int] = 0
@@ -162,7 +162,7 @@ class ConsumerGroupPartitionMetadataValue:
 
 @message
 class ConsumerGroupRegularExpressionKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group regular expression record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 16
     MIN_VERSION: ClassVar[int] = 0
@@ -175,7 +175,7 @@ class ConsumerGroupRegularExpressionKey:
 
 @message
 class ConsumerGroupRegularExpressionValue:
-    """Version 0, flexible."""
+    """Value of the consumer group regular expression record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 16
     MIN_VERSION: ClassVar[int] = 0
@@ -189,7 +189,7 @@ class ConsumerGroupRegularExpressionValue:
 
 @message
 class ConsumerGroupTargetAssignmentMemberKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group target assignment member record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 7
     MIN_VERSION: ClassVar[int] = 0
@@ -202,7 +202,7 @@ class ConsumerGroupTargetAssignmentMemberKey:
 
 @message
 class TopicPartition:
-    """Struct of ConsumerGroupTargetAssignmentMemberValue.topic_partitions."""
+    """An element of ConsumerGroupTargetAssignmentMemberValue.topic_partitions."""
 
     topic_id: bytes = field(UUID)
     partitions: list[int] = field(array(INT32))
@@ -210,7 +210,7 @@ class TopicPartition:
 
 @message
 class ConsumerGroupTargetAssignmentMemberValue:
-    """Version 0, flexible."""
+    """Value of the consumer group target assignment member record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 7
     MIN_VERSION: ClassVar[int] = 0
@@ -222,7 +222,7 @@ class ConsumerGroupTargetAssignmentMemberValue:
 
 @message
 class ConsumerGroupTargetAssignmentMetadataKey:
-    """Version 0, never flexible."""
+    """Key of the consumer group target assignment metadata record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 6
     MIN_VERSION: ClassVar[int] = 0
@@ -234,7 +234,7 @@ class ConsumerGroupTargetAssignmentMetadataKey:
 
 @message
 class ConsumerGroupTargetAssignmentMetadataValue:
-    """Version 0, flexible."""
+    """Value of the consumer group target assignment metadata record. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 6
     MIN_VERSION: ClassVar[int] = 0

@@ -1,22 +1,18 @@
-"""What classic consumers put into JoinGroup metadata and SyncGroup assignments.
+"""Classic consumer protocol payloads in JoinGroup metadata and SyncGroup assignments.
 
-ConsumerProtocolSubscription:
-- v1: adds owned_partitions.
-- v2: adds generation_id.
-- v3: adds rack_id.
-ConsumerProtocolAssignment:
-- Same layout as the version before: v1, v2, v3.
+ConsumerProtocolSubscription adds owned_partitions in v1, generation_id in v2 and rack_id in v3.
+ConsumerProtocolAssignment has the same layout in all versions.
 """
 
 from typing import ClassVar
 
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import BYTES, INT32, STRING, array
+from odradek.protocol.codec.primitives import BYTES, INT32, STRING, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class ConsumerProtocolSubscriptionTopicPartition:
-    """Struct of ConsumerProtocolSubscription.owned_partitions."""
+    """An element of ConsumerProtocolSubscription.owned_partitions."""
 
     topic: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -24,7 +20,7 @@ class ConsumerProtocolSubscriptionTopicPartition:
 
 @message
 class ConsumerProtocolSubscription:
-    """Versions 0 to 3, never flexible."""
+    """A classic consumer's subscription. Versions 0 to 3, never flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 3
@@ -41,7 +37,7 @@ class ConsumerProtocolSubscription:
 
 @message
 class ConsumerProtocolAssignmentTopicPartition:
-    """Struct of ConsumerProtocolAssignment.assigned_partitions."""
+    """An element of ConsumerProtocolAssignment.assigned_partitions."""
 
     topic: str = field(STRING)
     partitions: list[int] = field(array(INT32))
@@ -49,7 +45,7 @@ class ConsumerProtocolAssignmentTopicPartition:
 
 @message
 class ConsumerProtocolAssignment:
-    """Versions 0 to 3, never flexible."""
+    """A classic consumer's assignment. Versions 0 to 3, never flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 3

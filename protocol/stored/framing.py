@@ -1,20 +1,21 @@
-"""How stored messages are wrapped in the keys and values of records.
+"""Serialization of coordinator and metadata records.
 
-Coordinator logs (`__consumer_offsets`, `__transaction_state`): a key is the int16 record type and the key message in
-version 0, a value is its int16 version and the value message. `__cluster_metadata`: a value is the frame version
-(uvarint 1), the record type and its version (uvarints) and the message. Source: CoordinatorRecordSerde,
-MetadataRecordSerde.
+In `__consumer_offsets` and `__transaction_state`, a key is an int16 record type followed by the key message in version
+0, and a value is an int16 version followed by the value message. In `__cluster_metadata`, a value is three unsigned
+varints (frame version 1, record type, record version) followed by the message.
+
+Mirrors Kafka's CoordinatorRecordSerde and MetadataRecordSerde.
 """
 
 from collections.abc import Iterable, Mapping
 from struct import Struct
 from typing import Any, TypeVar
 
-from protocol.codec import decode, encode_bytes
-from protocol.compile_decode import read_uvarint
-from protocol.errors import ProtocolError
-from protocol.primitives import encode_uvarint
-from protocol.stored.cluster import RECORDS
+from odradek.protocol.codec.compiler import read_uvarint
+from odradek.protocol.codec.primitives import encode_uvarint
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.stored.cluster import RECORDS
 
 M = TypeVar("M")
 
@@ -23,16 +24,25 @@ _INT16 = Struct(">h")
 
 
 class UnknownRecord(ProtocolError):
-    """A well-formed frame around a type or version that this release does not know."""
+    """A well-formed record has a type or version that this release does not support."""
 
 
 def encode_key(key: Any) -> bytes:
-    """Return a coordinator record's key: int16 record type, message in version 0."""
+    """Encode a coordinator record key, prefixed with its int16 record type."""
     return _INT16.pack(key.RECORD_TYPE) + encode_bytes(key, 0)
 
 
 def decode_key(data: bytes | memoryview, key_types: Iterable[Any]) -> Any:
-    """Decode a coordinator record's key. Raises UnknownRecord when its type is none of `key_types`."""
+    """Decode a coordinator record key.
+
+    Args:
+        data: Encoded key.
+        key_types: Accepted key message classes.
+
+    Raises:
+        UnknownRecord: The record type is not in `key_types`.
+        ProtocolError: The key is malformed.
+    """
     record_type = _read_int16(data)
     for key_type in key_types:
         if record_type == key_type.RECORD_TYPE:
@@ -41,35 +51,66 @@ def decode_key(data: bytes | memoryview, key_types: Iterable[Any]) -> Any:
 
 
 def encode_versioned(value: Any, version: int) -> bytes:
-    """Return int16 version and the message: a coordinator record's value, or a consumer's subscription."""
+    """Encode a message, prefixed with its int16 version.
+
+    Args:
+        value: A coordinator record value or consumer protocol payload.
+        version: Schema version.
+    """
     return _INT16.pack(version) + encode_bytes(value, version)
 
 
 def decode_versioned(value_type: type[M], data: bytes | memoryview) -> tuple[M, int]:
-    """Decode int16 version and message; return both. Raises UnknownRecord for a version the schema lacks."""
+    """Decode a message that is prefixed with an int16 version.
+
+    Args:
+        value_type: Message class.
+        data: Encoded value.
+
+    Returns:
+        (message, version).
+
+    Raises:
+        UnknownRecord: The version is not supported.
+        ProtocolError: The value is malformed.
+    """
     version = _read_int16(data)
     _check_version(value_type, version)
     return decode(value_type, version, data, _INT16.size), version
 
 
 def encode_metadata_record(record: Any, version: int | None = None) -> bytes:
-    """Return the value of a `__cluster_metadata` record, in its highest version unless told otherwise."""
+    """Encode a `__cluster_metadata` record value.
+
+    Args:
+        record: Metadata record.
+        version: Schema version, or None for the latest.
+    """
     version = record.MAX_VERSION if version is None else version
-    head = bytes([METADATA_FRAME_VERSION]) + encode_uvarint(record.RECORD_TYPE) + encode_uvarint(version)
-    return head + encode_bytes(record, version)
+    header = bytes([METADATA_FRAME_VERSION]) + encode_uvarint(record.RECORD_TYPE) + encode_uvarint(version)
+    return header + encode_bytes(record, version)
 
 
 def decode_metadata_record(data: bytes | memoryview, records: Mapping[int, Any] = RECORDS) -> tuple[Any, int]:
-    """Decode the value of a `__cluster_metadata` record; return it with its version.
+    """Decode a `__cluster_metadata` record value.
 
-    Raises: UnknownRecord for a frame, type or version of a later release, ProtocolError on malformed bytes.
+    Args:
+        data: Encoded value.
+        records: Record classes by type ID.
+
+    Returns:
+        (record, version).
+
+    Raises:
+        UnknownRecord: The frame version, record type or record version is not supported.
+        ProtocolError: The value is malformed.
     """
     try:
         frame_version, position = read_uvarint(data, 0)
         record_type, position = read_uvarint(data, position)
         version, position = read_uvarint(data, position)
     except IndexError as error:
-        raise ProtocolError("metadata record shorter than its frame") from error
+        raise ProtocolError("truncated metadata record header") from error
     if frame_version != METADATA_FRAME_VERSION or record_type not in records:
         raise UnknownRecord(f"metadata record of frame version {frame_version}, type {record_type}")
     _check_version(records[record_type], version)

@@ -14,13 +14,13 @@ GroupMetadataValue:
 
 from typing import ClassVar
 
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import BYTES, INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.primitives import BYTES, INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class LegacyOffsetCommitKey:
-    """Version 0, never flexible."""
+    """Key of the legacy offset commit record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 0
     MIN_VERSION: ClassVar[int] = 0
@@ -34,7 +34,7 @@ class LegacyOffsetCommitKey:
 
 @message
 class LegacyOffsetCommitValue:
-    """Version 0, never flexible."""
+    """Value of the legacy offset commit record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 0
     MIN_VERSION: ClassVar[int] = 0
@@ -48,7 +48,7 @@ class LegacyOffsetCommitValue:
 
 @message
 class OffsetCommitKey:
-    """Version 0, never flexible."""
+    """Key of the offset commit record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 1
     MIN_VERSION: ClassVar[int] = 0
@@ -62,7 +62,7 @@ class OffsetCommitKey:
 
 @message
 class OffsetCommitValue:
-    """Versions 0 to 4, flexible since 4."""
+    """Value of the offset commit record. Versions 0 to 4, flexible since 4."""
 
     RECORD_TYPE: ClassVar[int] = 1
     MIN_VERSION: ClassVar[int] = 0
@@ -79,7 +79,7 @@ class OffsetCommitValue:
 
 @message
 class GroupMetadataKey:
-    """Version 0, never flexible."""
+    """Key of the group metadata record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 2
     MIN_VERSION: ClassVar[int] = 0
@@ -91,7 +91,7 @@ class GroupMetadataKey:
 
 @message
 class MemberMetadata:
-    """Struct of GroupMetadataValue.members."""
+    """An element of GroupMetadataValue.members."""
 
     member_id: str = field(STRING)
     group_instance_id: str | None = field(STRING, since=3, nullable=True, default=None)
@@ -105,7 +105,7 @@ class MemberMetadata:
 
 @message
 class GroupMetadataValue:
-    """Versions 0 to 4, flexible since 4."""
+    """Value of the group metadata record. Versions 0 to 4, flexible since 4."""
 
     RECORD_TYPE: ClassVar[int] = 2
     MIN_VERSION: ClassVar[int] = 0

@@ -1,14 +1,14 @@
-"""The `.snapshot` file beside a segment: producer state at its base offset."""
+"""Schema of a `.snapshot` file, which stores producer state as of the offset in its name."""
 
 from typing import ClassVar
 
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import INT16, INT32, INT64, UINT32, array
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, UINT32, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class ProducerEntry:
-    """Struct of ProducerSnapshot.producer_entries."""
+    """An element of ProducerSnapshot.producer_entries."""
 
     producer_id: int = field(INT64)
     epoch: int = field(INT16)
@@ -22,7 +22,7 @@ class ProducerEntry:
 
 @message
 class ProducerSnapshot:
-    """Version 1, never flexible."""
+    """The state of all producers on a partition. Version 1, never flexible."""
 
     MIN_VERSION: ClassVar[int] = 1
     MAX_VERSION: ClassVar[int] = 1

@@ -6,13 +6,13 @@ LeaderChangeMessage:
 
 from typing import ClassVar
 
-from protocol.message import field, message
-from protocol.primitives import INT16, INT32, INT64, STRING, UINT16, UUID, array
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, UINT16, UUID, array
+from odradek.protocol.codec.schema import field, message
 
 
 @message
 class LeaderChangeVoter:
-    """Struct of LeaderChangeMessage.voters; LeaderChangeMessage.granting_voters."""
+    """An element of LeaderChangeMessage.voters and LeaderChangeMessage.granting_voters."""
 
     voter_id: int = field(INT32)
     voter_directory_id: bytes = field(UUID, since=1)
@@ -20,7 +20,7 @@ class LeaderChangeVoter:
 
 @message
 class LeaderChangeMessage:
-    """Versions 0 to 1, flexible."""
+    """Records the election of a quorum leader. Versions 0 to 1, flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 1
@@ -34,7 +34,7 @@ class LeaderChangeMessage:
 
 @message
 class SnapshotHeaderRecord:
-    """Version 0, flexible."""
+    """Starts a metadata snapshot. Version 0, flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 0
@@ -46,7 +46,7 @@ class SnapshotHeaderRecord:
 
 @message
 class SnapshotFooterRecord:
-    """Version 0, flexible."""
+    """Ends a metadata snapshot. Version 0, flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 0
@@ -57,7 +57,7 @@ class SnapshotFooterRecord:
 
 @message
 class KRaftVersionRecord:
-    """Version 0, flexible."""
+    """Sets the KRaft protocol version. Version 0, flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 0
@@ -69,7 +69,7 @@ class KRaftVersionRecord:
 
 @message
 class Endpoint:
-    """Struct of VotersVoter.endpoints."""
+    """An element of VotersVoter.endpoints."""
 
     name: str = field(STRING)
     host: str = field(STRING)
@@ -78,7 +78,7 @@ class Endpoint:
 
 @message
 class KRaftVersionFeature:
-    """Struct of VotersVoter.k_raft_version_feature."""
+    """The value of VotersVoter.k_raft_version_feature."""
 
     min_supported_version: int = field(INT16)
     max_supported_version: int = field(INT16)
@@ -86,7 +86,7 @@ class KRaftVersionFeature:
 
 @message
 class VotersVoter:
-    """Struct of VotersRecord.voters."""
+    """An element of VotersRecord.voters."""
 
     voter_id: int = field(INT32)
     voter_directory_id: bytes = field(UUID)
@@ -96,7 +96,7 @@ class VotersVoter:
 
 @message
 class VotersRecord:
-    """Version 0, flexible."""
+    """Sets the quorum's voters. Version 0, flexible."""
 
     MIN_VERSION: ClassVar[int] = 0
     MAX_VERSION: ClassVar[int] = 0

@@ -6,13 +6,13 @@ TransactionLogValue:
 
 from typing import ClassVar
 
-from protocol.message import NEVER_FLEXIBLE, field, message
-from protocol.primitives import INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
 
 
 @message
 class TransactionLogKey:
-    """Version 0, never flexible."""
+    """Key of the transaction log record. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 0
     MIN_VERSION: ClassVar[int] = 0
@@ -24,7 +24,7 @@ class TransactionLogKey:
 
 @message
 class PartitionsSchema:
-    """Struct of TransactionLogValue.transaction_partitions."""
+    """An element of TransactionLogValue.transaction_partitions."""
 
     topic: str = field(STRING)
     partition_ids: list[int] = field(array(INT32))
@@ -32,7 +32,7 @@ class PartitionsSchema:
 
 @message
 class TransactionLogValue:
-    """Versions 0 to 1, flexible since 1."""
+    """Value of the transaction log record. Versions 0 to 1, flexible since 1."""
 
     RECORD_TYPE: ClassVar[int] = 0
     MIN_VERSION: ClassVar[int] = 0

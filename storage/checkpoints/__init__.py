@@ -1,1 +1,1 @@
-"""Small text files Kafka keeps in log directories."""
+"""Kafka's checkpoint and metadata file formats in log directories."""

@@ -1,1 +1,1 @@
-"""Compaction: keep the newest record of each key, files to files, and the swap that installs the result."""
+"""Log compaction: rewrites segments to retain the latest record per key, and swaps in the result."""

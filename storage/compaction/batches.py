@@ -1,8 +1,8 @@
-"""Writing what is left of a batch: fewer records, another base for the timestamps, or the bare header.
+"""Rebuilds record batches after compaction has removed records or set a delete horizon.
 
-A rewritten batch keeps its base offset, last offset delta, leader epoch, producer fields and codec. Its base timestamp
-is the delete horizon if it has one, else that of its first record, as the reference writes it; the deltas follow, so
-that every record reports the time it always had. Source: Kafka's MemoryRecords.filterTo, MemoryRecordsBuilder.
+A rebuilt batch keeps its base offset, last offset delta, leader epoch, producer fields and codec. As in Kafka, its base
+timestamp is the delete horizon if it has one, otherwise the first record's timestamp. Timestamp deltas are adjusted so
+that record timestamps do not change. Mirrors Kafka's MemoryRecords.filterTo and MemoryRecordsBuilder.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from protocol.records.batch import (
+from odradek.protocol.records.batch import (
     CODEC_MASK,
     DELETE_HORIZON_BIT,
     LOG_APPEND_TIME_BIT,
     NO_TIMESTAMP,
     BatchHeader,
 )
-from protocol.records.builder import assemble
-from protocol.records.compression import compress
-from protocol.records.keys import KeyedRecord
-from protocol.records.varint import encode_varint
+from odradek.protocol.records.builder import assemble_batch
+from odradek.protocol.records.compression import compress
+from odradek.protocol.records.keys import KeyedRecord
+from odradek.protocol.records.varint import encode_varint
 
 UNCHANGED: Final = b""
-"""Says instead of a new batch that the old bytes stay."""
+"""Sentinel returned instead of a new batch when the original bytes are retained."""
 
-_ATTRIBUTES: Final = b"\x00"  # of a record: reserved
+_RECORD_ATTRIBUTES: Final = b"\x00"  # reserved
 
 
-def empty_batch(header: BatchHeader) -> bytearray:
-    """Return the header alone: it goes on saying which offsets, sequences and epoch there were."""
-    return assemble(
+def build_empty_batch(header: BatchHeader) -> bytearray:
+    """Build a batch without records that preserves the offsets, sequence numbers and producer epoch."""
+    return assemble_batch(
         header._replace(
             attributes=header.attributes & ~(CODEC_MASK | DELETE_HORIZON_BIT),
             base_timestamp=NO_TIMESTAMP,
@@ -40,17 +40,22 @@ def empty_batch(header: BatchHeader) -> bytearray:
     )
 
 
-def rebuilt_batch(
+def rebuild_batch(
     header: BatchHeader,
-    section: bytes,
-    kept: Sequence[KeyedRecord],
+    records_buffer: bytes,
+    retained: Sequence[KeyedRecord],
     *,
     new_horizon_ms: int | None,
     level: int | None,
 ) -> bytearray:
-    """Return the batch with only the `kept` records of its uncompressed section; new_horizon_ms sets a delete horizon.
+    """Build a batch that contains only the retained records. CPU-bound.
 
-    Blocking: cpu.
+    Args:
+        header: Header of the original batch.
+        records_buffer: Its uncompressed records.
+        retained: The records to keep, as positions in `records_buffer`; must not be empty.
+        new_horizon_ms: Delete horizon to set, or None to leave it unchanged.
+        level: Compression level, or None for the codec's default.
     """
     has_append_time = header.attributes & LOG_APPEND_TIME_BIT != 0
     attributes = header.attributes
@@ -62,55 +67,59 @@ def rebuilt_batch(
     elif has_append_time:
         base_timestamp = header.max_timestamp
     else:
-        base_timestamp = header.base_timestamp + kept[0][3]
+        base_timestamp = header.base_timestamp + retained[0][3]
     if has_append_time:
         max_timestamp = header.max_timestamp
-        payload = _with_delta(section, kept, max_timestamp - base_timestamp)
+        payload = _join_with_fixed_delta(records_buffer, retained, max_timestamp - base_timestamp)
     else:
-        newest = max([record[3] for record in kept])
-        max_timestamp = max(header.base_timestamp + newest, NO_TIMESTAMP)
+        max_timestamp_delta = max([record[3] for record in retained])
+        max_timestamp = max(header.base_timestamp + max_timestamp_delta, NO_TIMESTAMP)
         shift = header.base_timestamp - base_timestamp
-        payload = _shifted(section, kept, shift) if shift else _sliced(section, kept)
+        payload = (
+            _join_with_shifted_deltas(records_buffer, retained, shift)
+            if shift
+            else _join_records(records_buffer, retained)
+        )
     codec = attributes & CODEC_MASK
-    return assemble(
+    return assemble_batch(
         header._replace(
             attributes=attributes,
             base_timestamp=base_timestamp,
             max_timestamp=max_timestamp,
-            record_count=len(kept),
+            record_count=len(retained),
         ),
         compress(codec, payload, level) if codec else payload,
     )
 
 
-def _sliced(section: bytes, kept: Sequence[KeyedRecord]) -> bytes:
-    """Join the kept records as they are, neighbours in one piece."""
-    pieces = []
-    start = end = kept[0][0]
-    for record in kept:
+def _join_records(records_buffer: bytes, retained: Sequence[KeyedRecord]) -> bytes:
+    """Concatenate records unchanged, copying adjacent ones as a single slice."""
+    chunks = []
+    start = end = retained[0][0]
+    for record in retained:
         if record[0] != end:
-            pieces.append(section[start:end])
+            chunks.append(records_buffer[start:end])
             start = record[0]
         end = record[2]
-    pieces.append(section[start:end])
-    return b"".join(pieces)
+    chunks.append(records_buffer[start:end])
+    return b"".join(chunks)
 
 
-def _shifted(section: bytes, kept: Sequence[KeyedRecord], shift: int) -> bytes:
-    """Join the kept records with `shift` added to their timestamp deltas."""
-    pieces: list[bytes] = []
-    for record in kept:
+def _join_with_shifted_deltas(records_buffer: bytes, retained: Sequence[KeyedRecord], shift: int) -> bytes:
+    """Concatenate records, adding `shift` to each timestamp delta."""
+    chunks: list[bytes] = []
+    for record in retained:
         delta = encode_varint(record[3] + shift)
-        rest = section[record[1] : record[2]]
-        pieces += (encode_varint(1 + len(delta) + len(rest)), _ATTRIBUTES, delta, rest)
-    return b"".join(pieces)
+        remaining_fields = records_buffer[record[1] : record[2]]
+        chunks += (encode_varint(1 + len(delta) + len(remaining_fields)), _RECORD_ATTRIBUTES, delta, remaining_fields)
+    return b"".join(chunks)
 
 
-def _with_delta(section: bytes, kept: Sequence[KeyedRecord], timestamp_delta: int) -> bytes:
-    """Join the kept records, all with one timestamp delta."""
-    head = _ATTRIBUTES + encode_varint(timestamp_delta)
-    pieces: list[bytes] = []
-    for record in kept:
-        rest = section[record[1] : record[2]]
-        pieces += (encode_varint(len(head) + len(rest)), head, rest)
-    return b"".join(pieces)
+def _join_with_fixed_delta(records_buffer: bytes, retained: Sequence[KeyedRecord], timestamp_delta: int) -> bytes:
+    """Concatenate records, giving them all the same timestamp delta."""
+    prefix = _RECORD_ATTRIBUTES + encode_varint(timestamp_delta)
+    chunks: list[bytes] = []
+    for record in retained:
+        remaining_fields = records_buffer[record[1] : record[2]]
+        chunks += (encode_varint(len(prefix) + len(remaining_fields)), prefix, remaining_fields)
+    return b"".join(chunks)

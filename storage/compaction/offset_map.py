@@ -1,8 +1,8 @@
-"""The offset map: hash of a key → the last offset that has it, in a fixed amount of memory.
+"""A fixed-size hash table from record key to its latest offset. Mirrors Kafka's SkimpyOffsetMap.
 
-A slot is 24 bytes, MD5 of the key and offset; equal hashes count as equal keys. Collisions probe: first at the other
-four-byte words of the hash, so that a full table still answers in about ten probes, then at one slot after the other.
-The table is anonymous memory, so pages that no key hashes to cost nothing. Source: Kafka's SkimpyOffsetMap.
+Each 24-byte slot holds the key's MD5 hash and an offset; equal hashes are treated as equal keys. Collisions first probe
+the other four-byte windows of the hash, which keeps lookups in a full table at about ten probes, and then probe
+linearly. The table is an anonymous memory mapping, so untouched pages use no memory.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _first_probe: Final = _FIRST_PROBE.unpack_from
 
 
 class OffsetMap:
-    """Put and get by key. `latest_offset` is the last offset the map speaks for; -1 in the beginning."""
+    """Maps keys to offsets. `latest_offset` is the highest offset that the map covers, initially -1."""
 
     __slots__ = ("_table", "entries", "latest_offset", "slots")
 
@@ -40,62 +40,62 @@ class OffsetMap:
         assert self.slots > 0, memory_bytes
         self._table = mmap.mmap(-1, self.slots * SLOT_BYTES)
         self.entries = 0  # written by put_all
-        self.latest_offset = NOT_FOUND  # written by put_all, and by whoever knows that no key follows for a while
+        self.latest_offset = NOT_FOUND  # advanced by put_all, and by the caller across offsets without keys
 
     def put_all(self, keys: Sequence[tuple[int, bytes]], max_entries: int) -> bool:
-        """Note the last offsets of keys, in their order; tell whether max_entries left no room for another record.
+        """Insert (offset, key) pairs in order; return True if `max_entries` was reached before the end.
 
-        The caller asks for no more entries than there are slots.
+        `max_entries` must not exceed the number of slots.
         """
         table, slots = self._table, self.slots
-        entries, latest = self.entries, self.latest_offset
+        entries, latest_offset = self.entries, self.latest_offset
         try:
             for offset, key in keys:
                 if entries >= max_entries:
                     return True
                 digest = md5(key, usedforsecurity=False).digest()
-                first: int = _first_probe(digest)[0]
-                position = first % slots * SLOT_BYTES
-                known = _read_slot(table, position)[0]
-                if known != digest:
-                    if known != _EMPTY:
-                        position, known = self._probe(digest)
-                    if known != digest:
-                        assert known == _EMPTY, "the offset map is full"
+                hash_prefix: int = _first_probe(digest)[0]
+                position = hash_prefix % slots * SLOT_BYTES
+                slot_hash = _read_slot(table, position)[0]
+                if slot_hash != digest:
+                    if slot_hash != _EMPTY:
+                        position, slot_hash = self._probe(digest)
+                    if slot_hash != digest:
+                        assert slot_hash == _EMPTY, "the offset map is full"
                         entries += 1
                 _write_slot(table, position, digest, offset)
-                latest = offset
+                latest_offset = offset
         finally:
-            self.entries, self.latest_offset = entries, latest
+            self.entries, self.latest_offset = entries, latest_offset
         return False
 
     def get(self, key: bytes) -> int:
-        """Return the last offset of a key, -1 when it is unknown."""
+        """Return the latest offset of a key, or -1 if it is not in the map."""
         digest = md5(key, usedforsecurity=False).digest()
-        first: int = _first_probe(digest)[0]
-        known, offset = _read_slot(self._table, first % self.slots * SLOT_BYTES)
-        if known == digest:
-            found: int = offset
-            return found
-        if known == _EMPTY:
+        hash_prefix: int = _first_probe(digest)[0]
+        slot_hash, offset = _read_slot(self._table, hash_prefix % self.slots * SLOT_BYTES)
+        if slot_hash == digest:
+            result: int = offset
+            return result
+        if slot_hash == _EMPTY:
             return NOT_FOUND
-        position, known = self._probe(digest)
-        return _read_slot(self._table, position)[1] if known == digest else NOT_FOUND
+        position, slot_hash = self._probe(digest)
+        return _read_slot(self._table, position)[1] if slot_hash == digest else NOT_FOUND
 
     def _probe(self, digest: bytes) -> tuple[int, bytes]:
-        """Return (position, its hash) of the slot that holds the hash or may take it.
+        """Return the (position, stored hash) of the matching slot or the first empty one.
 
-        When every slot holds another hash, the last one probed.
+        If the table is full and has no match, return the last slot probed.
         """
-        slot, known = 0, _EMPTY
+        slot, slot_hash = 0, _EMPTY
         for attempt in range(_HASH_PROBES + self.slots):
             slot = _first_probe(digest, attempt)[0] if attempt < _HASH_PROBES else slot + 1
             slot %= self.slots
-            known = _read_slot(self._table, slot * SLOT_BYTES)[0]
-            if known in (digest, _EMPTY):
+            slot_hash = _read_slot(self._table, slot * SLOT_BYTES)[0]
+            if slot_hash in (digest, _EMPTY):
                 break
-        return slot * SLOT_BYTES, known
+        return slot * SLOT_BYTES, slot_hash
 
     def close(self) -> None:
-        """Give the memory back."""
+        """Release the table's memory."""
         self._table.close()

@@ -1,8 +1,8 @@
-"""Which logs need cleaning, which part of them may be cleaned, and what the cleaning needs to know.
+"""Decides whether a log needs cleaning, computes its cleanable range and creates the cleaning task.
 
-The range [first dirty, first uncleanable) begins at the cleaner's checkpoint and ends with a whole segment: never in
-the active one, never above the last stable offset, never in a segment with a record younger than the minimum lag.
-Source: Kafka's LogCleanerManager, LogToClean, Cleaner.groupSegmentsBySize.
+The range [first dirty offset, first uncleanable offset) starts at the cleaner checkpoint and ends at a segment
+boundary. It excludes the active segment, offsets above the last stable offset, and segments with records newer than
+min.compaction.lag.ms. Mirrors Kafka's LogCleanerManager, LogToClean and Cleaner.groupSegmentsBySize.
 """
 
 from __future__ import annotations
@@ -12,75 +12,82 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from config.views import LONG_MAX
-from protocol.records.compression import Codec
-from storage.compaction.task import CleaningTask, LastRecord, SourceSegment, TxnIndexSource
-from storage.segment.offset_index import MAX_RELATIVE_OFFSET
+from odradek.config.views import LONG_MAX
+from odradek.protocol.records.compression import CompressionType
+from odradek.storage.compaction.task import CleaningTask, LastRecord, SourceSegment, TxnIndexSource
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 
-if TYPE_CHECKING:  # the cleaner's process has no use for them
-    from config.views import CleanerConfig, LogConfig
-    from storage.log.state import LogState
-    from storage.segment.segment import Segment
+if TYPE_CHECKING:  # keeps the imports of the cleaner process small
+    from odradek.config.views import CleanerConfig, LogConfig
+    from odradek.storage.log.state import LogState
+    from odradek.storage.segment.segment import LogSegment
 
 logger = logging.getLogger(__name__)
 
-_LEVELLED = (Codec.GZIP, Codec.LZ4, Codec.ZSTD)
+_CODECS_WITH_LEVELS = (CompressionType.GZIP, CompressionType.LZ4, CompressionType.ZSTD)
 
 
-class Dirtiness(NamedTuple):
-    """What one log has to clean; offsets are those of a pass that would begin now."""
+class DirtyRange(NamedTuple):
+    """The offsets and sizes that a cleaning pass would cover if it started now."""
 
     first_dirty_offset: int
     first_uncleanable_offset: int
     clean_bytes: int
     cleanable_bytes: int
-    is_forced: bool  # the oldest dirty segment exceeds the maximum lag
-    overdue_ms: int  # by how much, 0 when it does not
-    checkpoint_is_reset: bool  # the checkpoint was impossible: write first_dirty_offset in its place
+    is_forced: bool  # the oldest dirty segment exceeds max.compaction.lag.ms
+    compaction_delay_ms: int  # time beyond max.compaction.lag.ms, or 0
+    needs_checkpoint_reset: bool  # the checkpoint is out of range; replace it with first_dirty_offset
 
     @property
     def ratio(self) -> float:
-        """Share of cleanable bytes, 0 for an empty log."""
+        """The dirty ratio, or 0 for an empty log."""
         total = self.clean_bytes + self.cleanable_bytes
         return self.cleanable_bytes / total if total else 0.0
 
 
-def dirtiness(state: LogState, checkpoint: int | None, now_ms: int) -> Dirtiness:
-    """Measure a log. Blocking: index pages and one header a dirty segment, and these only where a lag is configured."""
+def compute_dirty_range(state: LogState, checkpoint: int | None, now_ms: int) -> DirtyRange:
+    """Compute a log's cleanable range.
+
+    If a compaction lag is configured, this reads index pages and one batch header per dirty segment.
+    """
     config = state.config
     first_dirty, is_reset = _first_dirty_offset(state, checkpoint)
     active = state.segments.active
     sealed = [segment for segment in state.segments if segment is not active]
-    dirty = _from_floor(sealed, first_dirty) if first_dirty < active.base_offset else []
-    bound = min(state.offsets.last_stable_offset, active.base_offset, _lag_bound(state, dirty, now_ms))
+    dirty = _segments_from(sealed, first_dirty) if first_dirty < active.base_offset else []
+    bound = min(
+        state.offsets.last_stable_offset, active.base_offset, _first_offset_within_min_lag(state, dirty, now_ms)
+    )
     bound = max(bound, first_dirty)
     first_uncleanable = active.base_offset
     if bound < active.base_offset:
-        first_uncleanable = next((one.base_offset for one in _from_floor(sealed, bound)), active.base_offset)
+        first_uncleanable = next(
+            (candidate.base_offset for candidate in _segments_from(sealed, bound)), active.base_offset
+        )
     start = min(first_dirty, first_uncleanable)
-    cleanable = _from_floor(sealed, start) if start < first_uncleanable else []
-    overdue_ms = _overdue_ms(dirty, config, now_ms)
-    return Dirtiness(
+    cleanable = _segments_from(sealed, start) if start < first_uncleanable else []
+    compaction_delay_ms = _compaction_delay_ms(dirty, config, now_ms)
+    return DirtyRange(
         first_dirty,
         first_uncleanable,
-        sum(one.log.size for one in sealed if one.base_offset < first_dirty),
-        sum(one.log.size for one in cleanable if one.base_offset < first_uncleanable),
-        overdue_ms > 0,
-        overdue_ms,
+        sum(candidate.log.size for candidate in sealed if candidate.base_offset < first_dirty),
+        sum(candidate.log.size for candidate in cleanable if candidate.base_offset < first_uncleanable),
+        compaction_delay_ms > 0,
+        compaction_delay_ms,
         is_reset,
     )
 
 
 def _first_dirty_offset(state: LogState, checkpoint: int | None) -> tuple[int, bool]:
-    """Return where the dirty part begins and whether the checkpoint cannot be right."""
+    """Return the first dirty offset and whether the checkpoint is out of range."""
     offsets = state.offsets
     if checkpoint is None:
         return offsets.log_start_offset, False
     if offsets.log_start_offset <= checkpoint <= offsets.log_end_offset:
         return checkpoint, False
-    if checkpoint > offsets.log_end_offset or not state.config.is_delete:  # retention may overtake a checkpoint
+    if checkpoint > offsets.log_end_offset or not state.config.is_delete:  # expected after retention
         logger.warning(
-            "the cleaner begins anew topic=%s partition=%d checkpoint=%d start=%d end=%d",
+            "resetting invalid cleaner checkpoint topic=%s partition=%d checkpoint=%d start=%d end=%d",
             *state.tp,
             checkpoint,
             offsets.log_start_offset,
@@ -89,54 +96,63 @@ def _first_dirty_offset(state: LogState, checkpoint: int | None) -> tuple[int, b
     return offsets.log_start_offset, True
 
 
-def _from_floor(segments: Sequence[Segment], offset: int) -> list[Segment]:
-    """Return the segment that holds `offset` and those after it; all of them when it lies below."""
-    at = bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1
-    return list(segments[max(at, 0) :])
+def _segments_from(segments: Sequence[LogSegment], offset: int) -> list[LogSegment]:
+    """Return the segment containing `offset` and all later ones, or all segments if it precedes them."""
+    index = bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1
+    return list(segments[max(index, 0) :])
 
 
-def _lag_bound(state: LogState, dirty: Iterable[Segment], now_ms: int) -> int:
-    """Return the base of the first dirty segment with a record younger than the minimum lag."""
+def _first_offset_within_min_lag(state: LogState, dirty: Iterable[LogSegment], now_ms: int) -> int:
+    """Return the base offset of the first dirty segment with a record newer than min.compaction.lag.ms."""
     config = state.config
     if config.min_compaction_lag_ms <= 0:
         return LONG_MAX
     for segment in dirty:
-        segment.ensure_indexes()
-        newest_ms = segment.largest_timestamp
-        if newest_ms < 0:
-            newest_ms = state.fs.mtime_ms(segment.log.path)
-        if newest_ms > now_ms - config.min_compaction_lag_ms:
+        segment.ensure_indexes_loaded()
+        largest_timestamp_ms = segment.largest_timestamp
+        if largest_timestamp_ms < 0:
+            largest_timestamp_ms = state.fs.mtime_ms(segment.log.path)
+        if largest_timestamp_ms > now_ms - config.min_compaction_lag_ms:
             return segment.base_offset
     return LONG_MAX
 
 
-def _overdue_ms(dirty: Iterable[Segment], config: LogConfig, now_ms: int) -> int:
+def _compaction_delay_ms(dirty: Iterable[LogSegment], config: LogConfig, now_ms: int) -> int:
     if config.max_compaction_lag_ms >= LONG_MAX:
         return 0
     timestamps = [timestamp for segment in dirty if (timestamp := segment.first_timestamp()) > 0]
     return max(now_ms - max(config.max_compaction_lag_ms, 0) - min(timestamps), 0) if timestamps else 0
 
 
-def is_cleanable(one: Dirtiness, config: LogConfig) -> bool:
-    """Tell whether a log is to be cleaned: by its ratio (strict), or because its oldest dirty data waits too long."""
-    return one.cleanable_bytes > 0 and (one.is_forced or one.ratio > config.min_cleanable_dirty_ratio)
+def is_cleanable(dirty_range: DirtyRange, config: LogConfig) -> bool:
+    """Return whether a log exceeds min.cleanable.dirty.ratio or max.compaction.lag.ms.
+
+    Args:
+        dirty_range: The log's current cleanable range.
+        config: The log's config.
+    """
+    return dirty_range.cleanable_bytes > 0 and (
+        dirty_range.is_forced or dirty_range.ratio > config.min_cleanable_dirty_ratio
+    )
 
 
-def task_for(state: LogState, one: Dirtiness, *, now_ms: int, cleaner: CleanerConfig) -> CleaningTask | None:
-    """Write down everything a pass needs; None when there is nothing to clean. Blocking: none."""
+def create_cleaning_task(
+    state: LogState, dirty_range: DirtyRange, *, now_ms: int, cleaner_config: CleanerConfig
+) -> CleaningTask | None:
+    """Capture the inputs of a pass without I/O; return None if there is nothing to clean."""
     sources = tuple(
         SourceSegment(segment.base_offset, segment.log.size)
         for segment in state.segments
-        if segment.base_offset < one.first_uncleanable_offset and segment is not state.segments.active
+        if segment.base_offset < dirty_range.first_uncleanable_offset and segment is not state.segments.active
     )
-    if not sources or one.first_dirty_offset >= one.first_uncleanable_offset:
+    if not sources or dirty_range.first_dirty_offset >= dirty_range.first_uncleanable_offset:
         return None
     config = state.config
-    levels = ((codec, config.compression_level(codec.name.lower())) for codec in _LEVELLED)
+    compression_levels = ((codec, config.compression_level(codec.name.lower())) for codec in _CODECS_WITH_LEVELS)
     return CleaningTask(
         directory=state.path,
         tp=state.tp,
-        cut_count=state.cut_count,
+        truncation_count=state.truncation_count,
         sources=sources,
         txn_indexes=tuple(
             TxnIndexSource(segment.base_offset, segment.txn_index.size)
@@ -146,25 +162,25 @@ def task_for(state: LogState, one: Dirtiness, *, now_ms: int, cleaner: CleanerCo
         active_producers=tuple(
             LastRecord(entry.producer_id, entry.producer_epoch, entry.last_offset)
             for entry in state.producers.producers.values()
-            if entry.last_offset < one.first_uncleanable_offset
+            if entry.last_offset < dirty_range.first_uncleanable_offset
         ),
-        first_dirty_offset=one.first_dirty_offset,
-        first_uncleanable_offset=one.first_uncleanable_offset,
+        first_dirty_offset=dirty_range.first_dirty_offset,
+        first_uncleanable_offset=dirty_range.first_uncleanable_offset,
         now_ms=now_ms,
         segment_bytes=config.segment_bytes,
         segment_index_bytes=config.segment_index_bytes,
         index_interval_bytes=config.index_interval_bytes,
         delete_retention_ms=config.delete_retention_ms,
         max_decompressed_message_bytes=config.max_decompressed_message_bytes,
-        compression_levels=tuple((int(codec), level) for codec, level in levels if level is not None),
-        dedupe_buffer_bytes=cleaner.dedupe_buffer_size // max(cleaner.threads, 1),
-        load_factor=cleaner.io_buffer_load_factor,
-        io_buffer_bytes=cleaner.io_buffer_size // max(cleaner.threads, 1) // 2,
+        compression_levels=tuple((int(codec), level) for codec, level in compression_levels if level is not None),
+        dedupe_buffer_bytes=cleaner_config.dedupe_buffer_size // max(cleaner_config.threads, 1),
+        load_factor=cleaner_config.io_buffer_load_factor,
+        io_buffer_bytes=cleaner_config.io_buffer_size // max(cleaner_config.threads, 1) // 2,
     )
 
 
 class SegmentSizes(NamedTuple):
-    """What decides which segments become one: bytes of the log and of the entries of both sparse indexes."""
+    """The log and index sizes that determine how segments are grouped."""
 
     source: SourceSegment
     index_bytes: int
@@ -174,17 +190,17 @@ class SegmentSizes(NamedTuple):
 def group_segments(
     segments: Sequence[SegmentSizes], *, segment_bytes: int, segment_index_bytes: int, end_offset: int
 ) -> list[list[SourceSegment]]:
-    """Join neighbours while their sum fits into one segment; `end_offset` is above every offset of the last one."""
+    """Group adjacent segments that together fit into one. `end_offset` is the exclusive end of the last."""
     groups: list[list[SourceSegment]] = []
     log_bytes = index_bytes = time_index_bytes = 0
-    for at, (source, index_size, time_index_size) in enumerate(segments):
-        following = segments[at + 1].source.base_offset if at + 1 < len(segments) else end_offset
+    for index, (source, index_size, time_index_size) in enumerate(segments):
+        next_base_offset = segments[index + 1].source.base_offset if index + 1 < len(segments) else end_offset
         fits = (
             bool(groups)
             and log_bytes + source.log_bytes <= segment_bytes
             and index_bytes + index_size <= segment_index_bytes
             and time_index_bytes + time_index_size <= segment_index_bytes
-            and (not source.log_bytes or following - 1 - groups[-1][0].base_offset <= MAX_RELATIVE_OFFSET)
+            and (not source.log_bytes or next_base_offset - 1 - groups[-1][0].base_offset <= MAX_RELATIVE_OFFSET)
         )
         if not fits:
             groups.append([])

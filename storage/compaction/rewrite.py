@@ -1,11 +1,11 @@
-"""One pass of a cleaning, files to files: learn the newest offset of each dirty key, then write what is still needed.
+"""Runs one cleaning pass over a log's segment files. Mirrors Kafka's Cleaner.
 
-1. fill the offset map from the dirty part, from first dirty on, until its end or until the map is full;
-2. group the segments below the end of the map so that the small ones become one;
-3. write each group as a `.cleaned` segment: judge batches and records, keep offsets as they are.
+1. Build the offset map from the first dirty offset, until the dirty range ends or the map is full.
+2. Group the segments below the map's end offset, merging small ones.
+3. Filter each group into a `.cleaned` segment, preserving offsets.
 
-Only reads the sources and only writes `.cleaned` files, so that it may run in another process. Whoever receives the
-result installs it (swap). Source: Kafka's Cleaner.
+The pass only reads source segments and writes `.cleaned` files, so it can run in another process. The caller installs
+the result with SegmentSwap.
 """
 
 from __future__ import annotations
@@ -15,67 +15,90 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
 
-from config.views import INT_MAX, NO_DECOMPRESSED_LIMIT
-from protocol.records.batch import CODEC_MASK, CONTROL_BIT, DELETE_HORIZON_BIT, HEADER_SIZE, MAGIC_V2, BatchHeader
-from protocol.records.compression import decompress
-from protocol.records.control import control_type_of
-from protocol.records.errors import RecordsError
-from protocol.records.keys import KeyedRecord, keyed_records
-from protocol.records.scan import largest_body
-from storage.compaction.batches import UNCHANGED, empty_batch, rebuilt_batch
-from storage.compaction.legacy import filter_legacy, legacy_keys
-from storage.compaction.offset_map import SLOT_BYTES, OffsetMap
-from storage.compaction.output import CleanedOutput, remove_cleaned
-from storage.compaction.plan import SegmentSizes, group_segments
-from storage.compaction.retain import BatchRules, BatchVerdict, CleanedTransactions, Fate
-from storage.compaction.source import SourceLog
-from storage.compaction.task import (
+from odradek.config.views import INT_MAX, NO_DECOMPRESSED_LIMIT
+from odradek.protocol.records.batch import (
+    CODEC_MASK,
+    CONTROL_BIT,
+    DELETE_HORIZON_BIT,
+    HEADER_SIZE,
+    MAGIC_V2,
+    BatchHeader,
+)
+from odradek.protocol.records.compression import decompress
+from odradek.protocol.records.control import parse_control_type
+from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.keys import KeyedRecord, scan_record_keys
+from odradek.protocol.records.scan import max_record_body_size
+from odradek.storage.compaction.batch_filter import (
+    BatchFilter,
+    BatchRetention,
+    BatchRetentionResult,
+    CleanedTransactionMetadata,
+)
+from odradek.storage.compaction.batches import UNCHANGED, build_empty_batch, rebuild_batch
+from odradek.storage.compaction.legacy import filter_legacy, read_legacy_keys
+from odradek.storage.compaction.offset_map import SLOT_BYTES, OffsetMap
+from odradek.storage.compaction.output import CleanedSegmentWriter, remove_cleaned
+from odradek.storage.compaction.plan import SegmentSizes, group_segments
+from odradek.storage.compaction.source import SourceSegmentReader
+from odradek.storage.compaction.task import (
     CleanedGroup,
+    CleaningProgress,
     CleaningResult,
     CleaningStats,
     CleaningTask,
-    Progress,
     SourceSegment,
 )
-from storage.env.clock import Clock
-from storage.env.fs import FileSystem
-from storage.errors import CorruptIndex, Uncleanable
-from storage.segment.log_file import parse_any_header
-from storage.segment.names import (
+from odradek.storage.env.clock import Clock
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptIndex, UncleanableLog
+from odradek.storage.segment.indexes import OffsetIndex
+from odradek.storage.segment.log_file import parse_any_header
+from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
     TIME_INDEX_SUFFIX,
     TXN_INDEX_SUFFIX,
-    segment_file,
+    segment_file_name,
 )
-from storage.segment.offset_index import OffsetIndex
-from storage.segment.txn_index import AbortedTxn, TxnIndex
+from odradek.storage.segment.txn_index import AbortedTxn, TransactionIndex
 
-_SLOTS_PER_OFFSET: Final = 2  # a table filled by half rarely probes
+_SLOTS_PER_OFFSET: Final = 2  # a half-full table has few collisions
 
 
-def rewrite(
+def clean_segments(
     task: CleaningTask,
     fs: FileSystem,
     clock: Clock,
     *,
-    report: Callable[[Progress], None],
+    report: Callable[[CleaningProgress], None],
 ) -> CleaningResult:
-    """Run one pass. A group that was reported as finished belongs to whoever took the report.
+    """Run one cleaning pass. Blocks on disk I/O and is CPU-bound.
 
-    `report` is called with each window that was read, and may take its time: that is how a pass is slowed down.
+    On failure the files of the unfinished group are removed. The caller owns the groups already reported as finished
+    and must install them or call `remove_cleaned`.
 
-    Raises: Uncleanable when the data does not allow it, OSError; the files of the unfinished group are then gone, those
-    of reported ones are left to `remove_cleaned`. Blocking: disk, cpu.
+    Args:
+        task: The segments to clean and the config to use.
+        fs: File system that holds the segments.
+        clock: Time source for the statistics.
+        report: Called after each buffer read and each finished group. It may sleep to throttle the pass.
+
+    Returns:
+        The cleaned groups, the new cleaner checkpoint and statistics.
+
+    Raises:
+        UncleanableLog: The data is corrupt or exceeds a configured limit.
+        OSError: An I/O error occurred.
     """
-    remove_cleaned(fs, task.directory)  # of an earlier pass: see storage.compaction.swap
+    remove_cleaned(fs, task.directory)  # stale files would break swap recovery; see odradek.storage.compaction.swap
     try:
-        return _Pass(task, fs, clock, report).run()
+        return _Cleaner(task, fs, clock, report).run()
     except (RecordsError, CorruptIndex) as error:
-        raise Uncleanable(str(error)) from error
+        raise UncleanableLog(str(error)) from error
 
 
-class _Pass:
+class _Cleaner:
     """The state of one pass."""
 
     def __init__(
@@ -83,24 +106,24 @@ class _Pass:
         task: CleaningTask,
         fs: FileSystem,
         clock: Clock,
-        report: Callable[[Progress], None],
+        report: Callable[[CleaningProgress], None],
     ) -> None:
         self._task = task
         self._fs = fs
         self._clock = clock
         self._report = report
-        self._levels = dict(task.compression_levels)
-        bases = [source.base_offset for source in task.sources]
-        self._end_offsets = dict(zip(bases, [*bases[1:], task.first_uncleanable_offset], strict=True))
-        self._aborted = list(self._aborted_transactions())
-        # Asked before any group is done: whoever takes a group may rename its sources while the pass goes on.
+        self._compression_levels = dict(task.compression_levels)
+        base_offsets = [source.base_offset for source in task.sources]
+        self._end_offsets = dict(zip(base_offsets, [*base_offsets[1:], task.first_uncleanable_offset], strict=True))
+        self._aborted = list(self._read_aborted_transactions())
+        # Computed up front, because the caller may rename a finished group's sources during the pass.
         self._legacy_horizon_ms = self._find_legacy_horizon_ms()
         self._started_ns = clock.monotonic_ns()
         dirty_offsets = task.first_uncleanable_offset - task.first_dirty_offset
-        slots = int(dirty_offsets * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2  # more would stay empty
+        slots = int(dirty_offsets * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2  # upper bound
         self._buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
-        self._map = OffsetMap(SLOT_BYTES * min(self._buffer_slots, slots))
-        # Counts, written by both phases.
+        self._offset_map = OffsetMap(SLOT_BYTES * min(self._buffer_slots, slots))
+        # Statistics, updated by both phases.
         self._map_bytes_read = 0
         self._bytes_read = 0
         self._bytes_to_read = 0
@@ -111,24 +134,27 @@ class _Pass:
 
     def run(self) -> CleaningResult:
         task = self._task
-        with closing(self._map):
-            self._fill_map()
+        with closing(self._offset_map):
+            self._build_offset_map()
             map_ns = self._clock.monotonic_ns() - self._started_ns
-            end_offset = self._map.latest_offset + 1
+            end_offset = self._offset_map.latest_offset + 1
             sources = [source for source in task.sources if source.base_offset < end_offset]
             self._bytes_to_read = self._map_bytes_read + sum(source.log_bytes for source in sources)
-            transactions = CleanedTransactions(self._aborted)
-            rules = BatchRules(
-                transactions, task.active_producers, now_ms=task.now_ms, round_end=task.first_uncleanable_offset
+            transactions = CleanedTransactionMetadata(self._aborted)
+            batch_filter = BatchFilter(
+                transactions,
+                task.active_producers,
+                now_ms=task.now_ms,
+                upper_bound_offset=task.first_uncleanable_offset,
             )
             groups = []
-            for members in self._groups(sources):
-                group = self._clean_group(members, rules, transactions)
+            for group_sources in self._group_segments(sources):
+                group = self._clean_group(group_sources, batch_filter, transactions)
                 groups.append(group)
-                self._tell(group)
+                self._report_progress(group)
             stats = CleaningStats(
                 map_bytes_read=self._map_bytes_read,
-                map_entries=self._map.entries,
+                map_entries=self._offset_map.entries,
                 map_slots=self._buffer_slots,
                 bytes_read=self._bytes_read,
                 bytes_written=self._bytes_written,
@@ -138,54 +164,56 @@ class _Pass:
                 map_ns=map_ns,
                 total_ns=self._clock.monotonic_ns() - self._started_ns,
             )
-        return CleaningResult(task.tp, task.cut_count, tuple(groups), end_offset, stats)
+        return CleaningResult(task.tp, task.truncation_count, tuple(groups), end_offset, stats)
 
-    def _tell(self, finished: CleanedGroup | None = None) -> None:
+    def _report_progress(self, finished: CleanedGroup | None = None) -> None:
         self._report(
-            Progress(self._map_bytes_read + self._bytes_read, self._bytes_to_read, self._bytes_written, finished)
+            CleaningProgress(
+                self._map_bytes_read + self._bytes_read, self._bytes_to_read, self._bytes_written, finished
+            )
         )
 
-    def _path(self, base_offset: int, kind: str) -> str:
-        return os.path.join(self._task.directory, segment_file(base_offset, kind))
+    def _path(self, base_offset: int, extension: str) -> str:
+        return os.path.join(self._task.directory, segment_file_name(base_offset, extension))
 
-    def _open(self, source: SourceSegment, on_read: Callable[[int], None]) -> SourceLog:
-        return SourceLog(
+    def _open(self, source: SourceSegment, on_read: Callable[[int], None]) -> SourceSegmentReader:
+        return SourceSegmentReader(
             self._fs,
             self._task.directory,
             source,
             end_offset=self._end_offsets[source.base_offset],
-            window_bytes=self._task.io_buffer_bytes,
+            buffer_bytes=self._task.io_buffer_bytes,
             on_read=on_read,
         )
 
-    def _aborted_transactions(self) -> Iterator[AbortedTxn]:
+    def _read_aborted_transactions(self) -> Iterator[AbortedTxn]:
         for base_offset, size in self._task.txn_indexes:
-            index = TxnIndex(self._fs, self._path(base_offset, TXN_INDEX_SUFFIX), base_offset)
+            index = TransactionIndex(self._fs, self._path(base_offset, TXN_INDEX_SUFFIX), base_offset)
             index.load(size)
             with closing(index):
                 yield from index.entries()
 
     # --- 1. the offset map ---
 
-    def _fill_map(self) -> None:
+    def _build_offset_map(self) -> None:
         task = self._task
-        max_entries = int(self._map.slots * task.load_factor)
+        max_entries = int(self._offset_map.slots * task.load_factor)
         if max_entries < 1:
-            raise Uncleanable(f"{task.dedupe_buffer_bytes} bytes for the offset map do not hold one key")
-        start = task.first_dirty_offset
-        transactions = CleanedTransactions(txn for txn in self._aborted if txn.last_offset >= start)
-        dirty = [source for source in task.sources if self._end_offsets[source.base_offset] > start]
+            raise UncleanableLog(f"offset map of {task.dedupe_buffer_bytes} bytes cannot hold one key")
+        start_offset = task.first_dirty_offset
+        transactions = CleanedTransactionMetadata(txn for txn in self._aborted if txn.last_offset >= start_offset)
+        dirty = [source for source in task.sources if self._end_offsets[source.base_offset] > start_offset]
         self._bytes_to_read = sum(source.log_bytes for source in (*dirty, *task.sources))  # map and copy
         for source in dirty:
-            position = self._position_of(start, source) if source.base_offset < start else 0
+            position = self._lookup_position(start_offset, source) if source.base_offset < start_offset else 0
             self._bytes_to_read -= position
-            if self._map_segment(source, position, max_entries, transactions):
+            if self._build_offset_map_for_segment(source, position, max_entries, transactions):
                 return
-            # Offsets that are missing at the end of the segment were read too.
-            self._map.latest_offset = self._end_offsets[source.base_offset] - 1
+            # The map also covers any offset gap at the end of the segment.
+            self._offset_map.latest_offset = self._end_offsets[source.base_offset] - 1
 
-    def _position_of(self, offset: int, source: SourceSegment) -> int:
-        """Return where to begin reading for `offset`; an index that is of no use only makes the way longer."""
+    def _lookup_position(self, offset: int, source: SourceSegment) -> int:
+        """Return the file position to scan from for `offset`, or 0 if the index is missing or corrupt."""
         size = self._index_size(source.base_offset, INDEX_SUFFIX)
         if not size:
             return 0
@@ -198,40 +226,52 @@ class _Pass:
                 return 0
         return position if position < source.log_bytes else 0
 
-    def _map_segment(
-        self, source: SourceSegment, position: int, max_entries: int, transactions: CleanedTransactions
+    def _build_offset_map_for_segment(
+        self, source: SourceSegment, position: int, max_entries: int, transactions: CleanedTransactionMetadata
     ) -> bool:
-        """Put the keys of one segment into the map; tell whether it was full before the end."""
-        offset_map, start = self._map, self._task.first_dirty_offset
-        with closing(self._open(source, self._note_map_read)) as log:
-            for window, at, end, header in log.batches(position):
+        """Add a segment's keys to the offset map; return True if the map filled up first."""
+        offset_map, start_offset = self._offset_map, self._task.first_dirty_offset
+        with closing(self._open(source, self._on_map_bytes_read)) as reader:
+            for buffer, batch_start, batch_end, header in reader.batches(position):
                 last_offset = header.last_offset
                 if header.magic >= MAGIC_V2 and header.attributes & CONTROL_BIT:
-                    transactions.is_marker_idle(header, self._control_type(header, window, at, end))
-                elif not transactions.is_aborted(header) and last_offset >= start:
-                    keys = self._keys(header, window, at, end, start)
+                    transactions.on_control_batch_read(
+                        header, self._control_type(header, buffer, batch_start, batch_end)
+                    )
+                elif not transactions.on_batch_read(header) and last_offset >= start_offset:
+                    keys = self._read_keys(header, buffer, batch_start, batch_end, start_offset)
                     if offset_map.put_all(keys, max_entries):
                         return True
-                if last_offset >= start:
+                if last_offset >= start_offset:
                     offset_map.latest_offset = last_offset
         return False
 
-    def _keys(self, header: BatchHeader, window: bytes, at: int, end: int, start: int) -> list[tuple[int, bytes]]:
-        """Return (offset, key) of the records from `start` on that have a key."""
+    def _read_keys(
+        self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int, start_offset: int
+    ) -> list[tuple[int, bytes]]:
+        """Return the (offset, key) of each keyed record at or after `start_offset`."""
         if header.magic < MAGIC_V2:
-            return [(n, key) for n, key in legacy_keys(window[at:end]) if key is not None and n >= start]
+            return [
+                (offset, key)
+                for offset, key in read_legacy_keys(buffer[batch_start:batch_end])
+                if key is not None and offset >= start_offset
+            ]
         base_offset = header.base_offset
-        records = self._records(header, window, at, end)[1]
-        least_delta = start - base_offset
-        return [(base_offset + one[4], one[5]) for one in records if one[5] is not None and one[4] >= least_delta]
+        records = self._parse_records(header, buffer, batch_start, batch_end)[1]
+        min_offset_delta = start_offset - base_offset
+        return [
+            (base_offset + record[4], record[5])
+            for record in records
+            if record[5] is not None and record[4] >= min_offset_delta
+        ]
 
-    def _note_map_read(self, size: int) -> None:
+    def _on_map_bytes_read(self, size: int) -> None:
         self._map_bytes_read += size
-        self._tell()
+        self._report_progress()
 
     # --- 2. groups ---
 
-    def _groups(self, sources: list[SourceSegment]) -> list[list[SourceSegment]]:
+    def _group_segments(self, sources: list[SourceSegment]) -> list[list[SourceSegment]]:
         task = self._task
         sizes = [
             SegmentSizes(
@@ -248,32 +288,34 @@ class _Pass:
             end_offset=self._end_offsets[sources[-1].base_offset],
         )
 
-    def _index_size(self, base_offset: int, kind: str) -> int:
-        path = self._path(base_offset, kind)
+    def _index_size(self, base_offset: int, extension: str) -> int:
+        path = self._path(base_offset, extension)
         return self._fs.file_size(path) if self._fs.exists(path) else 0
 
     # --- 3. the new segments ---
 
     def _clean_group(
-        self, members: list[SourceSegment], rules: BatchRules, transactions: CleanedTransactions
+        self, group_sources: list[SourceSegment], batch_filter: BatchFilter, transactions: CleanedTransactionMetadata
     ) -> CleanedGroup:
         task = self._task
-        mtime_ms = self._fs.mtime_ms(self._path(members[-1].base_offset, LOG_SUFFIX))
-        outputs = [CleanedOutput(self._fs, task, members[0].base_offset)]
+        mtime_ms = self._fs.mtime_ms(self._path(group_sources[-1].base_offset, LOG_SUFFIX))
+        outputs = [CleanedSegmentWriter(self._fs, task, group_sources[0].base_offset)]
         try:
-            for source in members:
-                keeps_legacy = self._fs.mtime_ms(self._path(source.base_offset, LOG_SUFFIX)) > self._legacy_horizon_ms
-                self._clean_segment(source, rules, transactions, outputs, keeps_legacy)
+            for source in group_sources:
+                retain_legacy_tombstones = (
+                    self._fs.mtime_ms(self._path(source.base_offset, LOG_SUFFIX)) > self._legacy_horizon_ms
+                )
+                self._clean_segment(source, batch_filter, transactions, outputs, retain_legacy_tombstones)
             segments = tuple(output.finish(mtime_ms) for output in outputs)
         except BaseException:
             for output in outputs:
                 output.discard()
             raise
         self._fs.sync_dir(task.directory)
-        return CleanedGroup(tuple(members), segments)
+        return CleanedGroup(tuple(group_sources), segments)
 
     def _find_legacy_horizon_ms(self) -> int:
-        """Return the time at which a segment must have been written for tombstones without a horizon to stay."""
+        """Return the legacy delete horizon; v0 and v1 tombstones survive in segments modified after it."""
         clean = [source for source in self._task.sources if source.base_offset < self._task.first_dirty_offset]
         if not clean:
             return 0
@@ -282,17 +324,19 @@ class _Pass:
     def _clean_segment(
         self,
         source: SourceSegment,
-        rules: BatchRules,
-        transactions: CleanedTransactions,
-        outputs: list[CleanedOutput],
-        keeps_legacy_tombstones: bool,
+        batch_filter: BatchFilter,
+        transactions: CleanedTransactionMetadata,
+        outputs: list[CleanedSegmentWriter],
+        retain_legacy_tombstones: bool,
     ) -> None:
-        with closing(self._open(source, self._note_read)) as log:
-            for window, at, end, header in log.batches():
+        with closing(self._open(source, self._on_bytes_read)) as reader:
+            for buffer, batch_start, batch_end, header in reader.batches():
                 is_control = header.magic >= MAGIC_V2 and header.attributes & CONTROL_BIT
-                control_type = self._control_type(header, window, at, end) if is_control else None
-                verdict = rules.judge(header, control_type, keeps_legacy_tombstones=keeps_legacy_tombstones)
-                self._clean_batch(header, window, at, end, verdict, outputs)
+                control_type = self._control_type(header, buffer, batch_start, batch_end) if is_control else None
+                decision = batch_filter.check_batch_retention(
+                    header, control_type, retain_legacy_tombstones=retain_legacy_tombstones
+                )
+                self._clean_batch(header, buffer, batch_start, batch_end, decision, outputs)
                 if transactions.retained:
                     for txn in transactions.retained:
                         outputs[-1].add_aborted(txn)
@@ -301,103 +345,116 @@ class _Pass:
     def _clean_batch(
         self,
         header: BatchHeader,
-        window: bytes,
-        at: int,
-        end: int,
-        verdict: BatchVerdict,
-        outputs: list[CleanedOutput],
+        buffer: bytes,
+        batch_start: int,
+        batch_end: int,
+        decision: BatchRetentionResult,
+        outputs: list[CleanedSegmentWriter],
     ) -> None:
-        """Write what stays of one batch."""
+        """Filter one batch and write the retained part."""
         self._records_read += header.record_count
-        new: bytes | bytearray | None
-        if verdict.fate is Fate.DROP_ALL or not header.record_count:
-            new = None
+        filtered: bytes | bytearray | None
+        if decision.retention is BatchRetention.DROP_ALL or not header.record_count:
+            filtered = None
         elif header.magic < MAGIC_V2:
-            new = filter_legacy(
-                window[at:end], self._is_newest, keeps_tombstones=verdict.keeps_tombstones, levels=self._levels
+            filtered = filter_legacy(
+                buffer[batch_start:batch_end],
+                self._is_latest_for_key,
+                retain_tombstones=decision.retain_tombstones,
+                compression_levels=self._compression_levels,
             )
         else:
-            new = self._filter(header, window, at, end, verdict)
-        if new is None:
-            if not verdict.stays_empty:
+            filtered = self._filter(header, buffer, batch_start, batch_end, decision)
+        if filtered is None:
+            if not decision.retain_empty:
                 return
-            new = empty_batch(header)
+            filtered = build_empty_batch(header)
         output = outputs[-1]
-        size = end - at if new is UNCHANGED else len(new)
-        if not output.has_room_for(size, header.last_offset):
-            output = CleanedOutput(self._fs, self._task, output.base_of_next(header.last_offset))
+        size = batch_end - batch_start if filtered is UNCHANGED else len(filtered)
+        if not output.can_append(size, header.last_offset):
+            output = CleanedSegmentWriter(self._fs, self._task, output.next_base_offset(header.last_offset))
             outputs.append(output)
-        if new is UNCHANGED:
-            output.copy(window, at, end, last_offset=header.last_offset, max_timestamp=header.max_timestamp)
+        if filtered is UNCHANGED:
+            output.copy(
+                buffer, batch_start, batch_end, last_offset=header.last_offset, max_timestamp=header.max_timestamp
+            )
         else:
-            written = parse_any_header(new, 0)
-            output.add(new, last_offset=written.last_offset, max_timestamp=written.max_timestamp)
+            new_header = parse_any_header(filtered, 0)
+            output.add(filtered, last_offset=new_header.last_offset, max_timestamp=new_header.max_timestamp)
         self._bytes_written += size
 
     def _filter(
-        self, header: BatchHeader, window: bytes, at: int, end: int, verdict: BatchVerdict
+        self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int, decision: BatchRetentionResult
     ) -> bytes | bytearray | None:
-        """Return the batch with the records that stay: UNCHANGED, rewritten, or None when no record stays."""
-        section, records = self._records(header, window, at, end)
-        kept: list[KeyedRecord] = []
-        if verdict.fate is Fate.KEEP_ALL:
-            kept = records
+        """Filter a v2 batch; return UNCHANGED, a rebuilt batch, or None if no record is retained."""
+        records_buffer, records = self._parse_records(header, buffer, batch_start, batch_end)
+        retained: list[KeyedRecord] = []
+        if decision.retention is BatchRetention.KEEP_ALL:
+            retained = records
         else:
-            offset_map, base_offset = self._map, header.base_offset
-            latest, keeps_tombstones = offset_map.latest_offset, verdict.keeps_tombstones
+            offset_map, base_offset = self._offset_map, header.base_offset
+            latest_offset, retain_tombstones = offset_map.latest_offset, decision.retain_tombstones
             for record in records:
                 offset, key = base_offset + record[4], record[5]
-                if offset > latest:
-                    kept.append(record)
+                if offset > latest_offset:
+                    retained.append(record)
                 elif key is None:
                     self._invalid_records += 1
-                elif offset >= offset_map.get(key) and (record[6] or keeps_tombstones):
-                    kept.append(record)
-        if not kept:
+                elif offset >= offset_map.get(key) and (record[6] or retain_tombstones):
+                    retained.append(record)
+        if not retained:
             return None
-        self._records_written += len(kept)
+        self._records_written += len(retained)
         has_horizon = header.attributes & DELETE_HORIZON_BIT
-        needs_horizon = not has_horizon and (verdict.needs_horizon or not all([record[6] for record in kept]))
-        if len(kept) == len(records) and not needs_horizon:
+        needs_horizon = not has_horizon and (
+            decision.needs_delete_horizon or not all([record[6] for record in retained])
+        )
+        if len(retained) == len(records) and not needs_horizon:
             return UNCHANGED
         codec = header.attributes & CODEC_MASK
-        return rebuilt_batch(
+        return rebuild_batch(
             header,
-            section,
-            kept,
+            records_buffer,
+            retained,
             new_horizon_ms=self._task.now_ms + self._task.delete_retention_ms if needs_horizon else None,
-            level=self._levels.get(codec),
+            level=self._compression_levels.get(codec),
         )
 
-    def _is_newest(self, key: bytes | None, offset: int) -> bool:
-        if offset > self._map.latest_offset:
+    def _is_latest_for_key(self, key: bytes | None, offset: int) -> bool:
+        if offset > self._offset_map.latest_offset:
             return True
         if key is None:
             self._invalid_records += 1
             return False
-        return offset >= self._map.get(key)
+        return offset >= self._offset_map.get(key)
 
-    def _note_read(self, size: int) -> None:
+    def _on_bytes_read(self, size: int) -> None:
         self._bytes_read += size
-        self._tell()
+        self._report_progress()
 
     # --- records ---
 
-    def _records(self, header: BatchHeader, window: bytes, at: int, end: int) -> tuple[bytes, list[KeyedRecord]]:
-        """Return (section, its records); the records' places are positions in the section."""
+    def _parse_records(
+        self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int
+    ) -> tuple[bytes, list[KeyedRecord]]:
+        """Return the buffer with the uncompressed records, and the records as positions in that buffer."""
         codec = header.attributes & CODEC_MASK
         if not codec:
-            return window, keyed_records(window, header.record_count, at + HEADER_SIZE, end)
-        section = bytes(decompress(codec, memoryview(window)[at + HEADER_SIZE : end], max_size=INT_MAX))
-        records = keyed_records(section, header.record_count, 0, len(section))
+            return buffer, scan_record_keys(buffer, header.record_count, batch_start + HEADER_SIZE, batch_end)
+        records_buffer = bytes(
+            decompress(codec, memoryview(buffer)[batch_start + HEADER_SIZE : batch_end], max_size=INT_MAX)
+        )
+        records = scan_record_keys(records_buffer, header.record_count, 0, len(records_buffer))
         limit = self._task.max_decompressed_message_bytes
-        if limit < NO_DECOMPRESSED_LIMIT and len(section) > limit:
-            largest = largest_body(section, header.record_count)
-            if largest > limit:
-                raise Uncleanable(f"a compressed record of {largest} bytes exceeds the configured limit of {limit}")
-        return section, records
+        if limit < NO_DECOMPRESSED_LIMIT and len(records_buffer) > limit:
+            largest_record_bytes = max_record_body_size(records_buffer, header.record_count)
+            if largest_record_bytes > limit:
+                raise UncleanableLog(
+                    f"a compressed record of {largest_record_bytes} bytes exceeds the configured limit of {limit}"
+                )
+        return records_buffer, records
 
-    def _control_type(self, header: BatchHeader, window: bytes, at: int, end: int) -> int | None:
+    def _control_type(self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int) -> int | None:
         if not header.record_count:
             return None
-        return control_type_of(self._records(header, window, at, end)[1][0][5])
+        return parse_control_type(self._parse_records(header, buffer, batch_start, batch_end)[1][0][5])

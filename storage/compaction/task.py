@@ -1,26 +1,26 @@
-"""What goes into a cleaning and what comes out of it: plain values that travel to a child process and back."""
+"""Inputs and results of a cleaning pass, as picklable values exchanged with the cleaner process."""
 
 from typing import NamedTuple
 
-from storage.types import TopicPartition
+from odradek.storage.types import TopicPartition
 
 
 class SourceSegment(NamedTuple):
-    """A sealed segment that may be read by its base offset and has `log_bytes` of batches."""
+    """A sealed segment to be cleaned."""
 
     base_offset: int
     log_bytes: int
 
 
 class TxnIndexSource(NamedTuple):
-    """A transaction index with entries; the segment need not be one of the sources, nor be sealed."""
+    """A non-empty transaction index. It may belong to any segment, including the active one."""
 
     base_offset: int
     index_bytes: int
 
 
 class LastRecord(NamedTuple):
-    """What must stay of an active producer: the batch that ends at last_data_offset, or else a marker of its epoch."""
+    """Identifies the batch to retain for an active producer: its last data batch, or else a marker."""
 
     producer_id: int
     producer_epoch: int
@@ -28,11 +28,11 @@ class LastRecord(NamedTuple):
 
 
 class CleaningTask(NamedTuple):
-    """Everything one pass over one log needs, taken at one moment on the owner's side."""
+    """A consistent snapshot of the log state and config that one cleaning pass needs."""
 
     directory: str
     tp: TopicPartition
-    cut_count: int  # of the log when the task was made; another one at the end means that offsets were reused
+    truncation_count: int  # if the log's count differs at install time, offsets may have been reused
     sources: tuple[SourceSegment, ...]  # every sealed segment below first_uncleanable_offset, ascending
     txn_indexes: tuple[TxnIndexSource, ...]
     active_producers: tuple[LastRecord, ...]
@@ -51,7 +51,7 @@ class CleaningTask(NamedTuple):
 
 
 class CleanedSegment(NamedTuple):
-    """One finished `.cleaned` segment: name and sizes of its files."""
+    """The base offset and file sizes of a completed `.cleaned` segment."""
 
     base_offset: int
     log_bytes: int
@@ -61,27 +61,27 @@ class CleanedSegment(NamedTuple):
 
 
 class CleanedGroup(NamedTuple):
-    """Neighbouring sources and what takes their place, all of it durable under the suffix `.cleaned`."""
+    """Adjacent source segments and the durable `.cleaned` segments that replace them."""
 
     sources: tuple[SourceSegment, ...]
     segments: tuple[CleanedSegment, ...]
 
 
-class Progress(NamedTuple):
-    """How far a pass has come; `finished` is a group that may be installed while the pass goes on."""
+class CleaningProgress(NamedTuple):
+    """Progress of a pass. `finished` is a group that may be installed while the pass continues."""
 
-    bytes_read: int  # for the map and for copying, as in bytes_to_read
-    bytes_to_read: int  # less once it turns out that the map does not reach the end
+    bytes_read: int  # offset map and copy phases combined
+    bytes_to_read: int  # decreases if the offset map fills up early
     bytes_written: int
     finished: CleanedGroup | None = None
 
 
 class CleaningStats(NamedTuple):
-    """Counts of one pass."""
+    """Statistics of one pass."""
 
     map_bytes_read: int
     map_entries: int
-    map_slots: int  # of the whole buffer; the table of a small pass is smaller
+    map_slots: int  # capacity of the whole dedupe buffer; a small pass allocates less
     bytes_read: int
     bytes_written: int
     records_read: int
@@ -92,10 +92,10 @@ class CleaningStats(NamedTuple):
 
 
 class CleaningResult(NamedTuple):
-    """A finished pass: once every group is installed, the log is clean below end_offset."""
+    """The result of a pass. Once every group is installed, the log is clean below `end_offset`."""
 
     tp: TopicPartition
-    cut_count: int
+    truncation_count: int
     groups: tuple[CleanedGroup, ...]
     end_offset: int
     stats: CleaningStats

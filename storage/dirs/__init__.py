@@ -1,1 +1,1 @@
-"""Log directories and the logs in them."""
+"""Management of log directories and the partition logs they contain."""

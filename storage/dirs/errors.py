@@ -1,17 +1,17 @@
-"""What makes a broker refuse to start with its directories; each message names the directory for the operator."""
+"""Log directory errors that prevent startup. Each message names the affected directory."""
 
 from __future__ import annotations
 
-from storage.errors import StorageError
-from storage.types import TopicPartition
+from odradek.storage.errors import StorageError
+from odradek.storage.types import TopicPartition
 
 
 class InconsistentDirs(StorageError):
-    """The directories contradict each other or the configuration."""
+    """The log directories are inconsistent with each other or with the config."""
 
 
 class NoUsableDir(StorageError):
-    """Not one directory can be created, read and locked."""
+    """None of the log directories can be created, read and locked."""
 
 
 class DuplicateLog(StorageError):
@@ -20,7 +20,7 @@ class DuplicateLog(StorageError):
     def __init__(self, tp: TopicPartition, first: str, second: str) -> None:
         super().__init__(
             f"Duplicate log directories for topic-partition {tp} found: {first} and {second}; "
-            "take the one away that is not to be served"
+            "remove the one that should not be served"
         )
         self.tp = tp
         self.first = first

@@ -1,8 +1,8 @@
-"""LogDir: one directory of `log.dirs`: its lock, its identity, its checkpoints, and whether it still is trusted.
+"""A single log directory: its lock, identity, checkpoint files and online state.
 
-The open directory is held, so that one which is put in its place later cannot be taken for it. A directory goes
-offline at its first I/O error and stays so until the process ends: nothing is written to it any more, no clean-shutdown
-marker above all. Source: KIP-112, KIP-858; Kafka's LogManager.
+The directory is kept open so that a replacement at the same path can be detected. It goes offline at the first I/O
+error and stays offline until restart. Nothing is written to an offline directory, in particular no clean shutdown file.
+See KIP-112, KIP-858 and Kafka's LogManager.
 """
 
 from __future__ import annotations
@@ -11,16 +11,21 @@ import logging
 import os.path
 from collections.abc import Callable, Mapping
 
-from protocol.uuids import random_uuid
-from storage.checkpoints.clean_shutdown import has_clean_shutdown, take_clean_shutdown, write_clean_shutdown
-from storage.checkpoints.lines import TMP_SUFFIX
-from storage.checkpoints.meta_properties import MetaProperties, read_meta_properties, write_meta_properties
-from storage.checkpoints.offsets import read_offsets, write_offsets
-from storage.env.clock import Rng
-from storage.env.fs import DirHandle, DirLock, FileSystem, Space
-from storage.errors import CorruptCheckpoint, DirLocked, StorageFailure
-from storage.segment.names import LOCK_FILE, META_PROPERTIES, RECOVERY_POINT_CHECKPOINT, WRITE_PROBE
-from storage.types import TopicPartition
+from odradek.protocol.uuids import random_uuid
+from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets, write_offsets
+from odradek.storage.checkpoints.metadata_files import (
+    MetaProperties,
+    has_clean_shutdown,
+    read_meta_properties,
+    remove_clean_shutdown,
+    write_clean_shutdown,
+    write_meta_properties,
+)
+from odradek.storage.env.clock import Rng
+from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
+from odradek.storage.errors import CorruptCheckpoint, DirLocked, StorageFailure
+from odradek.storage.segment.names import LOCK_FILE, META_PROPERTIES, RECOVERY_POINT_CHECKPOINT, WRITE_PROBE
+from odradek.storage.types import TopicPartition
 
 DATA_LOGS = "data logs"
 
@@ -28,52 +33,63 @@ logger = logging.getLogger(__name__)
 
 
 class LogDir:
-    """One log directory. `path` is absolute and without a trailing slash."""
+    """One log directory.
+
+    Args:
+        fs: File system that holds the directory.
+        path: Absolute path without a trailing slash.
+        component: Name of the first component to be loaded from it: the data logs or the metadata log.
+    """
 
     __slots__ = (
-        "_begun",
         "_fs",
         "_handle",
-        "_is_identified",
+        "_has_started_loading",
+        "_is_identity_persisted",
+        "_last_checkpoints",
         "_lock",
-        "_opened",
-        "_unloaded",
-        "_written",
+        "_opened_components",
+        "_unloaded_components",
         "failure",
+        "had_clean_shutdown",
         "is_new",
         "path",
         "properties",
-        "was_clean",
     )
 
-    def __init__(self, fs: FileSystem, path: str, contents: str = DATA_LOGS) -> None:
+    def __init__(self, fs: FileSystem, path: str, component: str = DATA_LOGS) -> None:
         self._fs = fs
         self.path = path
-        self.properties: MetaProperties | None = None  # set by settle_identity
-        self.is_new = False  # set by settle_identity: nobody has used the directory before
-        self._is_identified = False  # the file says what settle_identity found; set by it and by write_identity
-        self._begun = False  # set by begin_loading
-        self.was_clean = False  # set by look_whether_clean: the last stop of this directory was in order
-        self.failure: StorageFailure | None = None  # the first reason for being offline
-        self._unloaded = {contents}  # what of the directory has not been loaded, so that a stop cannot close it
-        self._opened: set[str] = set()  # what of it was begun to be loaded, so that its files may have changed
+        self.properties: MetaProperties | None = None  # set by assign_identity
+        self.is_new = False  # the directory was unformatted; set by assign_identity
+        self._is_identity_persisted = False  # meta.properties matches `properties`
+        self._has_started_loading = False  # set by begin_loading
+        self.had_clean_shutdown = False  # set by check_clean_shutdown
+        self.failure: StorageFailure | None = None  # the error that took the directory offline
+        self._unloaded_components = {component}  # these cannot be closed cleanly at shutdown
+        self._opened_components: set[str] = set()  # loading has started, so their files may have changed
         self._lock: DirLock | None = None
-        self._handle: DirHandle | None = None  # of the directory that was opened; held as long as the lock
-        self._written: dict[str, dict[TopicPartition, int]] = {}  # what each checkpoint file holds, to skip rewrites
+        self._handle: DirHandle | None = None  # held as long as the lock
+        self._last_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # by file name; avoids redundant writes
 
     @property
     def is_online(self) -> bool:
-        """Tell whether the directory is still trusted."""
+        """Whether the directory has not failed."""
         return self.failure is None
 
     @property
     def directory_id(self) -> bytes:
-        """The directory's own id; zeros before settle_identity."""
-        known = self.properties.directory_id if self.properties is not None else None
-        return known or bytes(16)
+        """The directory ID, or the zero UUID if none is assigned yet."""
+        directory_id = self.properties.directory_id if self.properties is not None else None
+        return directory_id or bytes(16)
 
     def fail(self, failure: StorageFailure, *, partitions: int = 0) -> None:
-        """Put the directory offline, with the partitions that are served from there; the first reason is kept."""
+        """Mark the directory as offline. Only the first failure is recorded.
+
+        Args:
+            failure: The cause.
+            partitions: Number of affected partitions, for the log message.
+        """
         if self.failure is None:
             self.failure = failure
             reason = str(failure)
@@ -84,10 +100,12 @@ class LogDir:
     # --- opening ---
 
     def open(self) -> None:
-        """Create the directory when missing, take its lock, read its identity and try whether it can be written.
+        """Create and lock the directory, read `meta.properties` and verify that it is writable.
 
-        Raises: DirLocked when another process has it; StorageFailure when it cannot be used; CorruptCheckpoint for an
-        unreadable meta.properties. Blocking: disk.
+        Raises:
+            DirLocked: Another process holds the lock.
+            StorageFailure: The directory is unusable.
+            CorruptCheckpoint: `meta.properties` is malformed.
         """
         probe = os.path.join(self.path, WRITE_PROBE)
         try:
@@ -103,138 +121,178 @@ class LogDir:
         except BlockingIOError as error:
             raise DirLocked(self.path) from error
         except FileExistsError as error:
-            raise StorageFailure(f"cannot use log directory {self.path}: it is no directory", self.path) from error
+            raise StorageFailure(f"cannot use log directory {self.path}: not a directory", self.path) from error
         except OSError as error:
-            where = "" if error.filename in (None, self.path) else f" ({error.filename})"
-            reason = f"cannot use log directory {self.path}: {error.strerror or error}{where}"
+            location = "" if error.filename in (None, self.path) else f" ({error.filename})"
+            reason = f"cannot use log directory {self.path}: {error.strerror or error}{location}"
             raise StorageFailure(reason, self.path) from error
 
     def ensure_present(self) -> None:
-        """Check that the path still leads to the directory that was opened, and that this was not emptied.
+        """Verify that the path still refers to the opened directory. Blocking; may run in any thread.
 
-        What is written to open files of a removed directory is gone with the last of them. Raises: StorageFailure.
-        Blocking: disk; any thread.
+        Writes to open files in a removed directory succeed but are lost when the files are closed.
+
+        Raises:
+            StorageFailure: The directory was removed, replaced or emptied, or is inaccessible.
         """
         handle = self._handle
         if handle is None:
             return
         try:
-            if not handle.is_at(self.path):
+            if not handle.is_same_dir(self.path):
                 raise StorageFailure(f"log directory {self.path} was removed or replaced", self.path)
             if not self._fs.exists(os.path.join(self.path, META_PROPERTIES)):
                 raise StorageFailure(f"log directory {self.path} was emptied: it has no {META_PROPERTIES}", self.path)
         except OSError as error:
-            raise StorageFailure(f"cannot look at log directory {self.path}: {error}", self.path) from error
+            raise StorageFailure(f"cannot access log directory {self.path}: {error}", self.path) from error
 
-    def space(self) -> Space:
-        """Return the room on the directory's file system. Raises: StorageFailure. Blocking: disk; any thread."""
+    def disk_space(self) -> DiskSpace:
+        """Return the total and usable space of the file system. Blocking; may run in any thread.
+
+        Raises:
+            StorageFailure: The file system could not be queried.
+        """
         try:
             return self._fs.space(self.path)
         except OSError as error:
-            raise StorageFailure(f"cannot look at the file system of {self.path}: {error}", self.path) from error
+            raise StorageFailure(f"cannot query the file system of {self.path}: {error}", self.path) from error
 
     def sync(self) -> None:
-        """Make the names of the folders in it durable. Raises: StorageFailure. Blocking: disk; any thread."""
-        if self.failure is not None:  # a second sync could pretend that the first one had gone well
+        """Fsync the directory to make its entries durable. Blocking; may run in any thread.
+
+        Raises:
+            StorageFailure: The fsync failed or the directory is offline.
+        """
+        if self.failure is not None:  # a retried fsync could succeed although data was lost
             raise StorageFailure(f"log directory {self.path} is offline", self.path)
         try:
             self._fs.sync_dir(self.path)
         except OSError as error:
             raise StorageFailure(f"cannot sync {self.path}: {error}", self.path) from error
 
-    def settle_identity(self, cluster_id: str, node_id: int, rng: Rng) -> None:
-        """Decide who a fresh directory is, and the id of an older one; write_identity makes it last.
+    def assign_identity(self, cluster_id: str, node_id: int, rng: Rng) -> None:
+        """Set the directory's identity in memory.
 
-        Nothing is written yet: the start may still be refused.
+        Nothing is written until `write_identity`, because startup validation may still fail.
+
+        Args:
+            cluster_id: ID of the cluster.
+            node_id: ID of this broker.
+            rng: Generates the directory ID if there is none yet.
         """
-        found = self.properties
-        self.is_new = self.is_new or found is None
-        directory_id = found.directory_id if found is not None else None
-        wanted = MetaProperties(cluster_id, node_id, directory_id or random_uuid(rng.random_bytes))
-        self._is_identified = wanted == found
-        self.properties = wanted
+        stored = self.properties
+        self.is_new = self.is_new or stored is None
+        directory_id = stored.directory_id if stored is not None else None
+        properties = MetaProperties(cluster_id, node_id, directory_id or random_uuid(rng.random_bytes))
+        self._is_identity_persisted = properties == stored
+        self.properties = properties
 
     def write_identity(self) -> None:
-        """Write what settle_identity has found, if the file does not say so. Raises: StorageFailure. Blocking: disk."""
-        wanted = self.properties
-        if self._is_identified or wanted is None:
-            return
-        self._guarded_write(lambda: write_meta_properties(self._fs, self.path, wanted))
-        self._is_identified = True
+        """Write `meta.properties` if `assign_identity` changed it. Blocks on disk I/O.
 
-    def look_whether_clean(self) -> bool:
-        """Tell whether the last stop was in order; nothing is changed. Raises: OSError. Blocking: disk."""
-        if not self._begun:
-            self.was_clean = has_clean_shutdown(self._fs, self.path)
-        return self.was_clean
-
-    def begin_loading(self, what: str) -> None:
-        """Take the clean-shutdown marker before anything of `what` is opened: from now on a crash is an unclean stop.
-
-        So is a stop before all of it was loaded: what was not loaded cannot have been closed. The marker is taken by
-        the first of those that load from here.
+        Raises:
+            StorageFailure: The write failed.
         """
-        if not self._begun:
+        properties = self.properties
+        if self._is_identity_persisted or properties is None:
+            return
+        self._guarded_write(lambda: write_meta_properties(self._fs, self.path, properties))
+        self._is_identity_persisted = True
+
+    def check_clean_shutdown(self) -> bool:
+        """Return whether the last shutdown was clean, without modifying the directory.
+
+        Raises:
+            OSError: The directory could not be read.
+        """
+        if not self._has_started_loading:
+            self.had_clean_shutdown = has_clean_shutdown(self._fs, self.path)
+        return self.had_clean_shutdown
+
+    def begin_loading(self, component: str) -> None:
+        """Record that a component starts loading; the first call removes the clean shutdown file.
+
+        From now on a crash counts as an unclean shutdown, as does a shutdown before the component is fully loaded.
+
+        Args:
+            component: Name of the component. None of its files may be open yet.
+
+        Raises:
+            StorageFailure: The file could not be removed.
+        """
+        if not self._has_started_loading:
             try:
-                self.was_clean = take_clean_shutdown(self._fs, self.path)
+                self.had_clean_shutdown = remove_clean_shutdown(self._fs, self.path)
             except OSError as error:
                 raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
-            self._begun = True
-        self._opened.add(what)
+            self._has_started_loading = True
+        self._opened_components.add(component)
 
-    def expect(self, what: str) -> None:
-        """Announce that more is to be loaded from this directory."""
-        self._unloaded.add(what)
+    def register_component(self, component: str) -> None:
+        """Declare that another component will be loaded from this directory."""
+        self._unloaded_components.add(component)
 
-    def note_loaded(self, what: str) -> None:
-        """Note that nothing of `what` is left to be loaded."""
-        self._unloaded.discard(what)
+    def mark_loaded(self, component: str) -> None:
+        """Record that a component is fully loaded."""
+        self._unloaded_components.discard(component)
 
     # --- checkpoints ---
 
     def read_checkpoint(self, name: str) -> dict[TopicPartition, int]:
-        """Return the offsets of a checkpoint file; an unreadable one counts as empty, with a warning."""
+        """Return the offsets in a checkpoint file. An unreadable file is logged and treated as empty."""
         path = os.path.join(self.path, name)
         try:
             return read_offsets(self._fs, path)
         except CorruptCheckpoint as error:
-            logger.warning("ignoring a damaged checkpoint path=%s reason=%s", path, error.reason)
+            logger.warning("ignoring corrupt checkpoint path=%s reason=%s", path, error.reason)
         except OSError as error:
             logger.warning("ignoring an unreadable checkpoint path=%s reason=%s", path, error)
         return {}
 
     def write_checkpoint(self, name: str, offsets: Mapping[TopicPartition, int]) -> None:
-        """Atomically replace a checkpoint file unless it holds the same already.
+        """Atomically replace a checkpoint file if its offsets changed. Blocking; may run in any thread.
 
-        Not before everything is loaded: what is not known yet would be missing.
+        Does nothing until all components are loaded, because the file would be incomplete.
 
-        Raises: StorageFailure; putting the directory offline is the caller's, on the thread that owns the logs.
-        Blocking: disk; any thread.
+        Raises:
+            StorageFailure: The write failed. The caller must take the directory offline on the owner thread.
         """
-        wanted = dict(offsets)
-        if self._written.get(name) == wanted or not self.is_online or self._unloaded:
+        snapshot = dict(offsets)
+        if self._last_checkpoints.get(name) == snapshot or not self.is_online or self._unloaded_components:
             return
         path = os.path.join(self.path, name)
-        self.ensure_present()  # in an empty mount point it would vouch for logs that are elsewhere
-        self._guarded_write(lambda: write_offsets(self._fs, path, wanted))
-        self._written[name] = wanted
+        self.ensure_present()  # never checkpoint into an empty mount point, whose logs are elsewhere
+        self._guarded_write(lambda: write_offsets(self._fs, path, snapshot))
+        self._last_checkpoints[name] = snapshot
 
-    def may_vouch_for(self, tp: TopicPartition) -> bool:
-        """Tell whether a file on the disk may say something of a partition, be it of a log that is gone."""
-        return RECOVERY_POINT_CHECKPOINT not in self._written or any(tp in rows for rows in self._written.values())
+    def may_have_checkpoint_entry(self, tp: TopicPartition) -> bool:
+        """Return whether a checkpoint file may contain an entry for the partition, possibly a stale one."""
+        return RECOVERY_POINT_CHECKPOINT not in self._last_checkpoints or any(
+            tp in rows for rows in self._last_checkpoints.values()
+        )
 
-    def mark_clean(self, broker_epoch: int) -> None:
-        """Leave the clean-shutdown marker: the last write, after every log and checkpoint. Blocking: disk.
+    def mark_clean_shutdown(self, broker_epoch: int) -> None:
+        """Write the clean shutdown file, after all logs are closed and checkpointed.
 
-        Not in a directory whose loading was given up: its logs may still need the recovery they did not get. What was
-        not even begun is as the stop before has left it, so a start that is refused gives the marker back.
+        The file is not written if loading was interrupted, because some logs may still need recovery. Components that
+        were never opened are unchanged since the previous shutdown, so an aborted startup restores the file.
+
+        Args:
+            broker_epoch: Epoch to record, or -1 if unknown.
+
+        Raises:
+            StorageFailure: The write failed.
         """
-        left = self._unloaded & self._opened if self.was_clean else self._unloaded
-        if self.is_online and self._begun and not left:
+        incomplete = (
+            self._unloaded_components & self._opened_components
+            if self.had_clean_shutdown
+            else self._unloaded_components
+        )
+        if self.is_online and self._has_started_loading and not incomplete:
             self._guarded_write(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
 
     def release(self) -> None:
-        """Give the lock back; the file stays, it means nothing by itself."""
+        """Release the lock and the directory handle. The lock file is harmless and is left in place."""
         if self._lock is not None:
             self._lock.release()
             self._lock = None
@@ -243,7 +301,7 @@ class LogDir:
             self._handle = None
 
     def remove_stale_tmp_files(self, names: tuple[str, ...]) -> None:
-        """Remove what an interrupted checkpoint write left."""
+        """Remove temporary files left by interrupted checkpoint writes."""
         for name in names:
             self._fs.unlink(os.path.join(self.path, name + TMP_SUFFIX))
 

@@ -1,12 +1,11 @@
-"""LogManager: finds, creates, loads, deletes and closes the logs of a broker across its directories.
+"""Loads, creates, deletes and closes a broker's logs across its log directories.
 
-Identity rules at start: one directory listed twice is refused, a locked one too, cluster and node id agree everywhere,
-directory ids are unique. A directory that cannot be used is offline and the others serve; none left is an error.
-Foreign folders and files are reported or ignored, never touched.
+Startup requires distinct, unlocked directories with matching cluster and node IDs and unique directory IDs. Unusable
+directories go offline, and at least one must remain. Unrecognized files and directories are never modified.
 
-Behind this façade `inventory` knows which logs lie where, `placement` where new ones go, `moving` and `futures` how a
-log gets to another directory, `settling` what becomes of the logs that a start finds, `checkpoints` what is written of
-them. Source: Kafka's LogManager; KIP-112, KIP-858.
+LogManager is a facade over `registry` (log locations and checkpoints), `loader` (opening and closing), `placement`
+(directory selection), `future_logs` (moves), `renames` (deletion) and `reconciliation` (startup checks). The "owner
+thread" is the thread that mutates the logs; in the broker, the event loop. See Kafka's LogManager, KIP-112 and KIP-858.
 """
 
 from __future__ import annotations
@@ -17,59 +16,72 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from config.views import LogConfig
-from protocol.uuids import ZERO_UUID
-from storage.dirs.checkpoints import DirCheckpoints
-from storage.dirs.closing import DirClosing
-from storage.dirs.errors import InconsistentDirs, NoUsableDir
-from storage.dirs.futures import FutureLog
-from storage.dirs.identities import ensure_listed_once, settle_identities
-from storage.dirs.inventory import Inventory
-from storage.dirs.loading import DirLoading, LogToLoad, is_log_folder
-from storage.dirs.log_dir import DATA_LOGS, LogDir
-from storage.dirs.moving import Moving, Retired
-from storage.dirs.opening import Opening
-from storage.dirs.placement import Placement
-from storage.dirs.renames import Renames
-from storage.dirs.settling import DirectoryOf, IsCurrent, Settling, ensure_unique
-from storage.env.clock import Clock, Rng, monotonic_ms
-from storage.env.fs import FileSystem
-from storage.errors import CorruptCheckpoint, StorageError, StorageFailure
-from storage.log.deletions import remove_log_files, unlink_files
-from storage.log.page_budget import PageCacheBudget
-from storage.log.partition_log import PartitionLog
-from storage.producers.state import DEFAULT_EXPIRATION_MS
-from storage.segment.names import partition_dir
-from storage.segment.open_files import OpenFiles
-from storage.stats import LoadProgress, StorageStats
-from storage.types import TopicPartition
+from odradek.config.views import LogConfig
+from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.dirs.errors import InconsistentDirs, NoUsableDir
+from odradek.storage.dirs.future_logs import FutureLogManager, RetiredLog
+from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader, LogFactory, LogToLoad, is_loadable_partition_dir
+from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
+from odradek.storage.dirs.placement import LogDirSelector
+from odradek.storage.dirs.reconciliation import (
+    DirectoryIdLookup,
+    IsCurrentReplica,
+    LogReconciler,
+    ensure_distinct_dirs,
+    ensure_no_duplicate_logs,
+    resolve_identities,
+)
+from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpointWriter
+from odradek.storage.dirs.renames import LogRenamer
+from odradek.storage.env.clock import Clock, Rng, monotonic_ms
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint, StorageError, StorageFailure
+from odradek.storage.log.deletion_queue import remove_log_files, unlink_files
+from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.producers.state import DEFAULT_EXPIRATION_MS
+from odradek.storage.segment.names import partition_dir_name
+from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.stats import LoadProgress, StorageStats
+from odradek.storage.types import TopicPartition
 
-ConfigFor = Callable[[TopicPartition], LogConfig]
-OnFailure = Callable[[LogDir, StorageFailure], object]
-"""Is told of a directory that has failed an operation, to put it offline."""
+LogConfigProvider = Callable[[TopicPartition], LogConfig]
+DirFailureCallback = Callable[[LogDir, StorageFailure], object]
+"""Called with a directory that failed an operation and must be taken offline."""
 
 logger = logging.getLogger(__name__)
 
 
 class LogManager:
-    """All logs of one broker."""
+    """Manages all logs of one broker.
+
+    Args:
+        fs: File system that holds the logs.
+        clock: Time source.
+        rng: Source of randomness, for example for directory IDs and unique names.
+        dirs: The paths in `log.dirs`.
+        producer_id_expiration_ms: Idle time after which producer state is removed.
+        stats: Statistics shared by all logs; None creates new ones.
+        page_cache: Page cache budget shared by all logs; None uses the default.
+        open_files: Open file cache shared by all logs; None uses the default.
+    """
 
     __slots__ = (
         "_checkpoints",
         "_clock",
         "_fs",
-        "_inventory",
-        "_moving",
-        "_opening",
+        "_future_log_manager",
+        "_log_factory",
         "_placement",
-        "_renames",
+        "_reconciler",
+        "_registry",
+        "_renamer",
         "_rng",
-        "_settling",
         "deleted_logs",
         "deletions",
         "dirs",
-        "futures",
-        "loading",
+        "future_logs",
+        "loaders",
         "logs",
         "open_files",
         "page_cache",
@@ -86,16 +98,16 @@ class LogManager:
         producer_id_expiration_ms: int = DEFAULT_EXPIRATION_MS,
         stats: StorageStats | None = None,
         page_cache: PageCacheBudget | None = None,
-        open_files: OpenFiles | None = None,
+        open_files: OpenSegmentCache | None = None,
     ) -> None:
         self._fs = fs
         self._clock = clock
         self._rng = rng
-        self.dirs = [LogDir(fs, normal_path(path)) for path in dirs]
+        self.dirs = [LogDir(fs, normalize_path(path)) for path in dirs]
         self.stats = stats or StorageStats()
-        self.page_cache = page_cache or PageCacheBudget()  # of all logs; on the side that owns the logs
-        self.open_files = OpenFiles() if open_files is None else open_files  # of all logs
-        self._opening = Opening(
+        self.page_cache = page_cache or PageCacheBudget()  # owner thread only
+        self.open_files = OpenSegmentCache() if open_files is None else open_files
+        self._log_factory = LogFactory(
             fs,
             clock,
             rng,
@@ -104,48 +116,58 @@ class LogManager:
             page_cache=self.page_cache,
             open_files=self.open_files,
         )
-        self.deletions = self._opening.deletions  # removed segments of all logs; on the side that owns the logs
-        self._inventory = Inventory(self.dirs)
-        self.logs: Mapping[TopicPartition, PartitionLog] = self._inventory.logs  # the current ones
-        self.futures: Mapping[TopicPartition, FutureLog] = self._inventory.futures
-        self._renames = Renames(fs, clock, rng, self._inventory)
-        self.deleted_logs = self._renames.deleted_logs
-        self._moving = Moving(fs, self._inventory, self._opening, self._renames)
-        self._placement = Placement(self._inventory)
-        self._settling = Settling(self._inventory, self._renames, self._moving)
-        self._checkpoints = DirCheckpoints(self._inventory)
-        self.loading: list[DirLoading] = []  # how the directories were loaded at this start; set by begin_loading
+        self.deletions = self._log_factory.deletions  # deleted segments of all logs; owner thread only
+        self._registry = LogRegistry(self.dirs)
+        self.logs: Mapping[TopicPartition, PartitionLog] = self._registry.logs  # current logs
+        self.future_logs: Mapping[TopicPartition, FutureLog] = self._registry.future_logs
+        self._renamer = LogRenamer(fs, clock, rng, self._registry)
+        self.deleted_logs = self._renamer.deleted_logs
+        self._future_log_manager = FutureLogManager(fs, self._registry, self._log_factory, self._renamer)
+        self._placement = LogDirSelector(self._registry)
+        self._reconciler = LogReconciler(self._registry, self._renamer, self._future_log_manager)
+        self._checkpoints = OffsetCheckpointWriter(self._registry)
+        self.loaders: list[LogDirLoader] = []  # set by begin_loading
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
-        """Replace the idle time after which producers are forgotten, in all logs and those to come."""
-        self._opening.producer_id_expiration_ms = expiration_ms
-        for log in [*self.logs.values(), *(future.log for future in self.futures.values())]:
+        """Update producer.id.expiration.ms for existing logs and logs created later."""
+        self._log_factory.producer_id_expiration_ms = expiration_ms
+        for log in [*self.logs.values(), *(future_log.log for future_log in self.future_logs.values())]:
             log.set_producer_id_expiration_ms(expiration_ms)
 
-    # --- start ---
+    # --- startup ---
 
-    def open_dirs(self, node_id: int, fresh_cluster_id: str | None = None) -> str:
-        """Create, lock and identify the directories; return the cluster id, a new one when every dir is fresh.
+    def open_dirs(self, node_id: int, new_cluster_id: str | None = None) -> str:
+        """Create, lock and validate the log directories. On failure all locks are released.
 
-        Raises: InconsistentDirs, DirLocked, NoUsableDir; locks taken so far are given back. Blocking: disk.
+        Args:
+            node_id: ID of this broker, which must match `meta.properties`.
+            new_cluster_id: Cluster ID to use if all directories are unformatted; None generates one.
+
+        Returns:
+            The cluster ID.
+
+        Raises:
+            InconsistentDirs: The directories conflict with each other or with `node_id`.
+            DirLocked: Another process has locked a directory.
+            NoUsableDir: No directory could be opened.
         """
         try:
-            ensure_listed_once(self._fs, self.dirs)
+            ensure_distinct_dirs(self._fs, self.dirs)
             failures = self._open_each()
             if len(failures) == len(self.dirs):
                 reasons = "; ".join(str(failure) for _, failure in failures)
                 raise NoUsableDir(f"log.dirs: {reasons}") from failures[0][1]
             for log_dir, failure in failures:
                 log_dir.fail(failure)
-            return settle_identities(
-                self._fs, self._rng, list(self.online_dirs()), node_id=node_id, fresh_cluster_id=fresh_cluster_id
+            return resolve_identities(
+                self._fs, self._rng, list(self.online_dirs()), node_id=node_id, new_cluster_id=new_cluster_id
             )
         except StorageError:
             self._release_locks()
             raise
 
     def _open_each(self) -> list[tuple[LogDir, StorageFailure]]:
-        """Open the directories; give those that cannot be used, with the reasons."""
+        """Open every directory and return those that failed, with their errors."""
         failures = []
         for log_dir in self.dirs:
             try:
@@ -157,143 +179,178 @@ class LogManager:
         return failures
 
     def online_dirs(self) -> Iterator[LogDir]:
-        """Iterate the directories that are trusted, in configured order."""
-        return self._inventory.online_dirs()
+        """Iterate over the online directories in configured order."""
+        return self._registry.online_dirs()
 
-    # --- loading: see storage.dirs.loading ---
+    # --- loading: see storage.dirs.loader ---
 
     def has_logs(self) -> bool:
-        """Tell whether there is a log to load. Raises: OSError. Blocking: disk."""
+        """Return whether any online directory contains a log. Blocks on disk I/O.
+
+        Raises:
+            OSError: A directory could not be listed.
+        """
         return any(
-            entry.is_dir and is_log_folder(entry.name)
+            entry.is_dir and is_loadable_partition_dir(entry.name)
             for log_dir in self.online_dirs()
             for entry in self._fs.list_dir(log_dir.path)
         )
 
-    def load_all(self, config_for: ConfigFor) -> None:
-        """Load every log of every online directory here and now; see finish_loading. Blocking: disk, cpu."""
-        for one in self.begin_loading(config_for):
-            one.prepare()
-        self.ensure_unique()
-        for one in self.loading:
-            one.begin()
-            one.work(one.add_worker())
+    def load_all(self, config_for: LogConfigProvider) -> None:
+        """Load all logs in the calling thread. An I/O error takes the affected directory offline.
+
+        Args:
+            config_for: Returns the log config of a partition.
+
+        Raises:
+            DuplicateLog: Two directories hold a log of the same partition.
+            CorruptRecord: A log is corrupt and cannot be recovered.
+        """
+        for loader in self.begin_loading(config_for):
+            loader.prepare()
+        self.ensure_no_duplicate_logs()
+        for loader in self.loaders:
+            loader.begin()
+            loader.run_worker(loader.add_worker())
         self.finish_loading()
 
-    def begin_loading(self, config_for: ConfigFor) -> list[DirLoading]:
-        """Return the work for each online directory: prepare all, ensure_unique, begin, work, finish_loading."""
+    def begin_loading(self, config_for: LogConfigProvider) -> list[LogDirLoader]:
+        """Create the loaders for parallel loading.
 
-        def open_log(one: LogToLoad, loading: DirLoading, progress: LoadProgress) -> PartitionLog:
-            return self._opening.load(one, config_for(one.tp), loading, progress)
+        Args:
+            config_for: Returns the log config of a partition.
 
-        self.loading = [DirLoading(self._fs, log_dir, open_log) for log_dir in self.online_dirs()]
-        return self.loading
-
-    def ensure_unique(self) -> None:
-        """Make sure that no two folders hold the log of one partition, but those of different topic ids.
-
-        Raises: DuplicateLog. Blocking: reads the id files of partitions that occur twice.
+        Returns:
+            One loader per online directory. See `load_all` for the required call order.
         """
-        ensure_unique(self._fs, self.loading)
+
+        def open_log(log_to_load: LogToLoad, loader: LogDirLoader, progress: LoadProgress) -> PartitionLog:
+            return self._log_factory.load(log_to_load, config_for(log_to_load.tp), loader, progress)
+
+        self.loaders = [LogDirLoader(self._fs, log_dir, open_log) for log_dir in self.online_dirs()]
+        return self.loaders
+
+    def ensure_no_duplicate_logs(self) -> None:
+        """Check the prepared loaders for duplicate logs. Reads `partition.metadata` of any duplicates.
+
+        Raises:
+            DuplicateLog: Two directories hold a used log of one partition, and their topic IDs do not differ.
+        """
+        ensure_no_duplicate_logs(self._fs, self.loaders)
 
     def finish_loading(self) -> None:
-        """Take over the loaded logs; what failed with an I/O error puts its directory offline.
+        """Register the loaded logs and take directories with I/O errors offline.
 
-        Recovery points above the end of a log are corrected here and now: what is appended up to them would count as
-        flushed after a crash. Blocking: disk, where there are any.
-        Raises: CorruptRecord for a log that cannot be made sense of.
+        Recovery points beyond a log end offset are rewritten immediately, which blocks on disk I/O. Otherwise records
+        appended below them would be considered flushed after a crash.
+
+        Raises:
+            CorruptRecord: A log is corrupt and cannot be recovered.
         """
-        for loading in self.loading:
-            for worker in loading.workers:
-                self.stats.add_loading(worker)
-            failure = loading.first_failure()
+        for loader in self.loaders:
+            for worker in loader.workers:
+                self.stats.record_load(worker)
+            failure = loader.first_failure()
             if isinstance(failure, StorageFailure):
-                self.fail_dir(loading.log_dir, failure)
+                self.fail_dir(loader.log_dir, failure)
             elif failure is not None:
                 raise failure
-            elif not loading.is_stopped:
-                self._take_over(loading)
-        self._go_on_deleting()
-        if any(loading.has_high_recovery_points for loading in self.loading):
-            self._inventory.without_failing(self.checkpoint_recovery_points)
+            elif not loader.is_stopped:
+                self._register_loaded_logs(loader)
+        self._resume_deletions()
+        if any(loader.has_stale_recovery_points for loader in self.loaders):
+            self._registry.write_to_online_dirs(self.checkpoint_recovery_points)
 
-    def _take_over(self, loading: DirLoading) -> None:
-        for one in loading.logs:
-            assert one.log is not None, one.path
-            if loading.recovery_points.get(one.tp, 0) > one.log.log_end_offset:
-                loading.has_high_recovery_points = True
-            if one.is_future:
-                self._take_future(FutureLog(self._fs, one.log, loading.log_dir))
+    def _register_loaded_logs(self, loader: LogDirLoader) -> None:
+        for log_to_load in loader.logs:
+            assert log_to_load.log is not None, log_to_load.path
+            if loader.recovery_points.get(log_to_load.tp, 0) > log_to_load.log.log_end_offset:
+                loader.has_stale_recovery_points = True
+            if log_to_load.is_future:
+                self._register_future_log(FutureLog(self._fs, log_to_load.log, loader.log_dir))
             else:
-                self._take_current(one.tp, one.log, loading)
-        loading.log_dir.note_loaded(DATA_LOGS)
-        loading.forget()
+                self._register_current_log(log_to_load.tp, log_to_load.log, loader)
+        loader.log_dir.mark_loaded(DATA_LOGS)
+        loader.release_logs()
 
-    def _go_on_deleting(self) -> None:
-        """Let go of what an earlier run has left to be deleted, unless a directory is away.
+    def _resume_deletions(self) -> None:
+        """Schedule deletions interrupted by the last shutdown, unless a directory is offline.
 
-        A crash in the middle of a swap leaves the log it retired under such a name, and the copy that was to replace it
-        may be what is away.
+        A crash during a move can leave the old log renamed to `-delete` while its replacement is in the offline
+        directory.
         """
-        left = [(loading.log_dir, path) for loading in self.loading for path in loading.deleted_paths]
-        if left and any(not log_dir.is_online for log_dir in self.dirs):
-            logger.warning("deleting nothing of earlier runs while a log directory is offline folders=%d", len(left))
+        pending = [(loader.log_dir, path) for loader in self.loaders for path in loader.deleted_paths]
+        if pending and any(not log_dir.is_online for log_dir in self.dirs):
+            logger.warning("postponing pending log deletions while a log directory is offline count=%d", len(pending))
             return
-        for log_dir, path in left:
+        for log_dir, path in pending:
             self.deleted_logs.schedule(monotonic_ms(self._clock), log_dir, path)
 
-    def _take_current(self, tp: TopicPartition, log: PartitionLog, loading: DirLoading) -> None:
+    def _register_current_log(self, tp: TopicPartition, log: PartitionLog, loader: LogDirLoader) -> None:
         if tp in self.logs:
-            self._inventory.rivals.append((tp, loading.log_dir, log))
+            self._registry.conflicting_logs.append((tp, loader.log_dir, log))
             return
-        self._inventory.add(tp, log, loading.log_dir)
-        # Above the end of a log that lost its tail it would soon cover records that were never cleaned.
-        if (offset := loading.cleaner_offsets.get(tp)) is not None and offset <= log.log_end_offset:
-            self._inventory.cleaner_offsets[tp] = offset
+        self._registry.add(tp, log, loader.log_dir)
+        # A checkpoint beyond the end of a truncated log would mark newly appended records as clean.
+        if (offset := loader.cleaner_offsets.get(tp)) is not None and offset <= log.log_end_offset:
+            self._registry.cleaner_offsets[tp] = offset
 
-    def _take_future(self, future: FutureLog) -> None:
-        if future.tp in self.futures:
-            self._inventory.rival_futures.append(future)
+    def _register_future_log(self, future_log: FutureLog) -> None:
+        if future_log.tp in self.future_logs:
+            self._registry.conflicting_future_logs.append(future_log)
         else:
-            self._inventory.futures[future.tp] = future
+            self._registry.future_logs[future_log.tp] = future_log
 
-    def settle_rivals(self, is_current: IsCurrent) -> None:
-        """Decide between logs of different topic ids, once the metadata is known. See Settling. Blocking: renames."""
-        self._settling.settle_rivals(is_current)
+    def resolve_topic_id_conflicts(self, is_current: IsCurrentReplica) -> None:
+        """Choose between logs of one partition with different topic IDs, and mark the others as stray.
 
-    def settle_futures(self, is_current: IsCurrent, directory_of: DirectoryOf) -> None:
-        """Decide what becomes of the copies that moves have left, after all that concerns current logs is settled.
-
-        See Settling. Blocking: renames.
+        Args:
+            is_current: Returns whether the metadata assigns a partition with that topic ID to this broker.
         """
-        self._settling.settle_futures(is_current, directory_of)
+        self._reconciler.resolve_topic_id_conflicts(is_current)
+
+    def reconcile_future_logs(self, is_current: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
+        """Keep, promote or mark as stray each future log found at startup. Blocks on renames.
+
+        Must be called after the current logs have been reconciled.
+
+        Args:
+            is_current: Returns whether the metadata assigns a partition with that topic ID to this broker.
+            get_directory_id: Returns the directory ID that the metadata assigns to a partition, or None.
+        """
+        self._reconciler.reconcile_future_logs(is_current, get_directory_id)
 
     # --- create and delete ---
 
-    def prefer(self, tp: TopicPartition, path: str) -> None:
-        """Remember a directory for a log that is to be created, in place of an earlier one."""
-        self._placement.prefer(tp, path)
+    def set_preferred_dir(self, tp: TopicPartition, path: str) -> None:
+        """Set the directory in which the partition's log will be created, replacing any earlier preference."""
+        self._placement.set_preferred_dir(tp, path)
 
     @property
-    def preferred(self) -> Mapping[TopicPartition, str]:
-        """The directories remembered for logs that are to be created."""
-        return self._placement.preferred
+    def preferred_dirs(self) -> Mapping[TopicPartition, str]:
+        """Preferred directory paths of logs that do not exist yet."""
+        return self._placement.preferred_dirs
 
     @property
     def cordoned(self) -> frozenset[str]:
-        """Paths of the directories that take no new logs; may be replaced at any time."""
+        """Paths of the directories that accept no new logs. May be replaced at any time."""
         return self._placement.cordoned
 
     @cordoned.setter
     def cordoned(self, paths: frozenset[str]) -> None:
         self._placement.cordoned = paths
 
-    def ensure_not_elsewhere(self, tp: TopicPartition, directory_id: bytes) -> None:
-        """Refuse to begin the log of an older partition anew while its records may lie where they are not served from.
+    def ensure_safe_to_recreate(self, tp: TopicPartition, directory_id: bytes) -> None:
+        """Verify that creating an empty log for an existing partition would not hide its data.
 
-        directory_id is where the metadata says that the log is. Raises: StorageFailure.
+        Args:
+            tp: The partition whose log is missing.
+            directory_id: The directory that the metadata assigns to it.
+
+        Raises:
+            StorageFailure: The data may be in a future log, an offline directory or an unconfigured directory.
         """
-        self._placement.ensure_not_elsewhere(tp, directory_id)
+        self._placement.ensure_safe_to_recreate(tp, directory_id)
 
     def create(
         self,
@@ -302,168 +359,237 @@ class LogManager:
         config: LogConfig,
         *,
         directory_id: bytes = ZERO_UUID,
-        on_failure: OnFailure | None = None,
+        on_failure: DirFailureCallback | None = None,
     ) -> PartitionLog:
-        """Create the log of a new partition where Placement says; what was preferred for it is forgotten then.
+        """Create a partition's log and clear its preferred directory. Blocking; may run in any thread.
 
-        directory_id is where the metadata wants it, if that is known. A directory that fails on the way goes offline;
-        beside the owner of the logs that is left to it by on_failure.
-        Raises: StorageFailure when no directory takes it. Blocking: disk; any thread.
+        Args:
+            tp: The partition, which must not have a log yet.
+            topic_id: The topic ID, or None if unknown.
+            config: The log config.
+            directory_id: The directory assigned by the metadata, or the zero UUID if there is none.
+            on_failure: Called for each directory that fails. The default takes it offline, which is only safe on the
+                owner thread.
+
+        Returns:
+            The new log.
+
+        Raises:
+            StorageFailure: The log could not be created in any eligible directory.
         """
         assert tp not in self.logs, tp
         on_failure = on_failure or self.fail_dir
         for log_dir in self._placement.candidates(tp, directory_id):
-            path = os.path.join(log_dir.path, partition_dir(tp))
-            is_ours = not self._fs.exists(path)
+            path = os.path.join(log_dir.path, partition_dir_name(tp))
+            is_new_path = not self._fs.exists(path)
             try:
-                log_dir.ensure_present()  # made anew, it would hide that everything in it is gone
-                log = self._opening.create(path, tp, config, topic_id)
+                log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
+                log = self._log_factory.create(path, tp, config, topic_id)
             except StorageFailure as failure:
-                if is_ours:
+                if is_new_path:
                     self._undo_creation(path)
                 on_failure(log_dir, failure)
                 continue
-            self._inventory.add(tp, log, log_dir)
-            self._placement.preferred.pop(tp, None)
+            self._registry.add(tp, log, log_dir)
+            self._placement.preferred_dirs.pop(tp, None)
             return log
-        raise StorageFailure(f"no log directory can take {tp}")
+        raise StorageFailure(f"no log directory available for {tp}")
 
     def _undo_creation(self, path: str) -> None:
-        """Remove what there is of a log that could not be made, as far as the disk still does that."""
+        """Remove a partially created log, ignoring errors."""
         with suppress(OSError):
             if self._fs.exists(path):
                 remove_log_files(self._fs, path)
 
-    def sizes(self) -> Iterator[tuple[str, int]]:
-        """Give each log's directory and the bytes of its segments, current and future ones; others may come and go."""
-        return self._inventory.sizes()
+    def log_sizes(self) -> Iterator[tuple[str, int]]:
+        """Yield (log directory, size in bytes) for each current and future log; tolerates concurrent changes."""
+        return self._registry.log_sizes()
 
-    def dir_of(self, tp: TopicPartition) -> LogDir | None:
-        """Return the directory that holds the current log of a partition."""
-        return self._inventory.dir_of.get(tp)
+    def dir_for_partition(self, tp: TopicPartition) -> LogDir | None:
+        """Return the directory that holds a partition's current log, or None."""
+        return self._registry.dir_by_partition.get(tp)
 
     def delete(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
-        """Stop serving a log: rename its directory now, unlink the files after the delay; its future log goes too.
+        """Close a partition's current and future logs, rename them to `-delete` and schedule their deletion.
 
-        The new name is durable after the next purge of `deleted_logs`; if the machine dies before, the next start finds
-        a log that is nobody's. Readers with pinned regions go on. Raises: StorageFailure. Blocking: renames.
+        The rename becomes durable with the next purge of `deleted_logs`; after an earlier power failure, startup finds
+        a stray log. Pinned file regions remain readable.
+
+        Args:
+            tp: The partition to delete.
+            delay_ms: Delay before the files are unlinked.
+
+        Raises:
+            StorageFailure: A rename failed.
         """
-        taken = self._inventory.take(tp)
+        removed = self._registry.pop(tp)
         try:
-            if taken is not None:
-                self._renames.delete(*taken, delay_ms)
+            if removed is not None:
+                self._renamer.delete(*removed, delay_ms)
         finally:
             self.drop_future(tp, delay_ms=delay_ms)
 
-    def set_stray(self, tp: TopicPartition) -> None:
-        """Keep the log of a partition that the metadata does not know aside; its files stay for an operator."""
-        taken = self._inventory.take(tp)
-        if taken is not None:
-            self._renames.set_stray(*taken)
+    def mark_stray(self, tp: TopicPartition) -> None:
+        """Close a log that is not in the metadata and rename it to `-stray`, keeping its files."""
+        removed = self._registry.pop(tp)
+        if removed is not None:
+            self._renamer.mark_stray(*removed)
 
-    # --- moves between directories: see storage.dirs.moving ---
+    # --- log directory moves: see storage.dirs.future_logs ---
 
     def create_future(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
-        """Begin a copy of the current log in another directory. See Moving. Blocking: disk; any thread."""
-        future = self._moving.create_future(tp, log_dir, config)
-        self._placement.preferred.pop(tp, None)
-        return future
+        """Create a future log for a partition. Blocking; may run in any thread.
+
+        Args:
+            tp: The partition to move.
+            log_dir: The destination directory.
+            config: The log config.
+
+        Raises:
+            LogClosed: The partition has no current log, or it is already in `log_dir`.
+            StorageFailure: An I/O error occurred.
+        """
+        future_log = self._future_log_manager.create_future(tp, log_dir, config)
+        self._placement.preferred_dirs.pop(tp, None)
+        return future_log
 
     def drop_future(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
-        """Give the copy up, if there is one. See Moving. Raises: StorageFailure. Blocking: one rename."""
-        self._moving.drop_future(tp, delay_ms=delay_ms)
+        """Rename the partition's future log, if any, to `-delete` and unlink it after `delay_ms`.
 
-    def retire(self, tp: TopicPartition) -> Retired:
-        """Take the partition's name from its current log. See Moving. Raises: StorageFailure. Blocking: one rename."""
-        return self._moving.retire(tp)
+        Raises:
+            StorageFailure: The rename failed.
+        """
+        self._future_log_manager.drop_future(tp, delay_ms=delay_ms)
 
-    def restore(self, tp: TopicPartition, retired: Retired) -> None:
-        """Take a `retire` back. See Moving. Raises: StorageFailure. Blocking: one rename."""
-        self._moving.restore(tp, retired)
+    def retire(self, tp: TopicPartition) -> RetiredLog:
+        """Rename the partition's current log to `-delete` while it continues to serve reads.
 
-    def promote(self, tp: TopicPartition, retired: Retired) -> PartitionLog:
-        """Let the copy be the current log; return it. See Moving. Raises: StorageFailure. Blocking: one rename."""
-        return self._moving.promote(tp, retired)
+        Returns:
+            A handle to pass to `promote` or `restore`.
+
+        Raises:
+            StorageFailure: The rename failed.
+        """
+        return self._future_log_manager.retire(tp)
+
+    def restore(self, tp: TopicPartition, retired: RetiredLog) -> None:
+        """Undo the call to `retire` that returned `retired`.
+
+        Raises:
+            StorageFailure: The rename failed.
+        """
+        self._future_log_manager.restore(tp, retired)
+
+    def promote(self, tp: TopicPartition, retired: RetiredLog) -> PartitionLog:
+        """Replace the retired log with the partition's future log.
+
+        Returns:
+            The new current log.
+
+        Raises:
+            StorageFailure: The future log's directory has failed.
+        """
+        return self._future_log_manager.promote(tp, retired)
 
     def take_due_deletions(self, now_ms: int) -> list[tuple[LogDir, Callable[[], None]]]:
-        """Take out the removed segments' files that are due: a call per online directory that unlinks its share.
+        """Dequeue the deleted segment files whose delay has expired. Call on the owner thread.
 
-        On the side that owns the logs; the calls may run in any thread and raise StorageFailure. Blocking: none.
+        Args:
+            now_ms: Monotonic time.
+
+        Returns:
+            For each affected online directory, a function that unlinks its files. It may run in any thread and raises
+            StorageFailure on error.
         """
-        shares: dict[str, tuple[LogDir, list[str]]] = {}
-        for path in self.deletions.take_due(now_ms):
-            log_dir = self.dir_at(path)
+        paths_by_dir: dict[str, tuple[LogDir, list[str]]] = {}
+        for path in self.deletions.pop_due(now_ms):
+            log_dir = self.dir_for_path(path)
             if log_dir is not None and log_dir.is_online:
-                shares.setdefault(log_dir.path, (log_dir, []))[1].append(path)
-        return [(log_dir, partial(unlink_files, self._fs, paths)) for log_dir, paths in shares.values()]
+                paths_by_dir.setdefault(log_dir.path, (log_dir, []))[1].append(path)
+        return [(log_dir, partial(unlink_files, self._fs, paths)) for log_dir, paths in paths_by_dir.values()]
 
-    # --- checkpoints: see storage.dirs.checkpoints ---
+    # --- checkpoints: see OffsetCheckpointWriter for threading and errors ---
 
     def checkpoint_recovery_points(self) -> None:
-        """Write how far each log is durable; everything below is on disk before this is called."""
-        self._checkpoints.recovery_points()
+        """Checkpoint the recovery points. All data below them is already flushed."""
+        self._checkpoints.write_recovery_points()
 
     def checkpoint_high_watermarks(self) -> None:
-        """Write the high watermarks."""
-        self._checkpoints.high_watermarks()
+        """Checkpoint the high watermarks."""
+        self._checkpoints.write_high_watermarks()
 
-    def checkpoint_log_starts(self) -> None:
-        """Write the log starts that the segment names do not tell."""
-        self._checkpoints.log_starts()
+    def checkpoint_log_start_offsets(self) -> None:
+        """Checkpoint the log start offsets that cannot be derived from segment file names."""
+        self._checkpoints.write_log_start_offsets()
 
     def checkpoint_cleaner_offsets(self) -> None:
-        """Write how far each log is clean; logs that are gone lose their line."""
-        self._checkpoints.cleaner_offsets()
+        """Checkpoint the cleaner offsets, dropping the entries of deleted logs."""
+        self._checkpoints.write_cleaner_offsets()
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
-        """Return the offset below which a log was cleaned, None when it never was."""
-        return self._inventory.cleaner_offsets.get(tp)
+        """Return a log's first dirty offset, or None if it was never cleaned."""
+        return self._registry.cleaner_offsets.get(tp)
 
     def set_cleaner_checkpoint(self, tp: TopicPartition, offset: int) -> None:
-        """Note how far a log is clean; checkpoint_cleaner_offsets makes it last."""
+        """Set a log's first dirty offset in memory; `checkpoint_cleaner_offsets` persists it."""
         if tp in self.logs:
-            self._inventory.cleaner_offsets[tp] = offset
+            self._registry.cleaner_offsets[tp] = offset
 
-    # --- failure and stop ---
+    # --- failure and shutdown ---
 
     def fail_dir(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
-        """Put a directory offline and let go of its logs; return the partitions whose current log went with it."""
-        return self._inventory.fail_dir(log_dir, failure)
+        """Take a directory offline because of `failure` and close its logs.
 
-    def dir_at(self, path: str | None) -> LogDir | None:
-        """Return the directory that a path, as carried by StorageFailure, lies in."""
-        return self._inventory.dir_at(path)
+        Returns:
+            The partitions whose current log was in the directory.
+        """
+        return self._registry.fail_dir(log_dir, failure)
+
+    def dir_for_path(self, path: str | None) -> LogDir | None:
+        """Return the log directory that contains `path`, typically from a StorageFailure, or None."""
+        return self._registry.dir_for_path(path)
 
     def close(self, *, clean: bool = True, broker_epoch: int = -1) -> None:
-        """Stop here and now; see finish_closing. With clean=False nothing is written. Blocking: disk."""
+        """Close all logs in the calling thread and release the directory locks.
+
+        Args:
+            clean: If False, nothing is written and the next startup runs recovery.
+            broker_epoch: Epoch for the clean shutdown file, or -1 if unknown.
+        """
         if not clean:
-            for log in [*self.logs.values(), *(future.log for future in self.futures.values())]:
-                log.fail()
+            for log in [*self.logs.values(), *(future_log.log for future_log in self.future_logs.values())]:
+                log.close_without_flush()
             self._release_locks()
             return
-        closing = self.begin_closing()
-        for one in closing:
-            one.work()
-        self.finish_closing(closing, broker_epoch=broker_epoch)
+        closers = self.begin_closing()
+        for closer in closers:
+            closer.run_worker()
+        self.finish_closing(closers, broker_epoch=broker_epoch)
 
-    def begin_closing(self) -> list[DirClosing]:
-        """Return the work for each online directory, to be done by any threads before finish_closing."""
-        self.open_files.release_none()
-        return [DirClosing(log_dir, self._inventory.all_in(log_dir)) for log_dir in self.online_dirs()]
+    def begin_closing(self) -> list[LogDirCloser]:
+        """Return one closer per online directory. Run them in any threads, then call `finish_closing`."""
+        self.open_files.disable_eviction()
+        return [LogDirCloser(log_dir, self._registry.all_logs_in(log_dir)) for log_dir in self.online_dirs()]
 
-    def finish_closing(self, closing: Iterable[DirClosing], *, broker_epoch: int = -1) -> None:
-        """Write what makes the marker true, in this order: recovery points, log starts, high watermarks, marker.
+    def finish_closing(self, closers: Iterable[LogDirCloser], *, broker_epoch: int = -1) -> None:
+        """Write the checkpoints, then the clean shutdown files, and release the locks. Blocks on disk I/O.
 
-        A directory with a log that cannot be closed gets no marker. Blocking: disk.
+        Args:
+            closers: The finished closers. A directory whose closer failed gets no clean shutdown file.
+            broker_epoch: Epoch for the clean shutdown file, or -1 if unknown.
         """
-        for one in closing:
-            if one.failure is not None:
-                self.fail_dir(one.log_dir, one.failure)
-        for write in (self.checkpoint_recovery_points, self.checkpoint_log_starts, self.checkpoint_high_watermarks):
-            self._inventory.without_failing(write)
+        for closer in closers:
+            if closer.failure is not None:
+                self.fail_dir(closer.log_dir, closer.failure)
+        for write in (
+            self.checkpoint_recovery_points,
+            self.checkpoint_log_start_offsets,
+            self.checkpoint_high_watermarks,
+        ):
+            self._registry.write_to_online_dirs(write)
         for log_dir in list(self.online_dirs()):
             try:
-                log_dir.mark_clean(broker_epoch)
+                log_dir.mark_clean_shutdown(broker_epoch)
             except StorageFailure as failure:
                 self.fail_dir(log_dir, failure)
         self._release_locks()
@@ -473,9 +599,9 @@ class LogManager:
             log_dir.release()
 
     def __repr__(self) -> str:
-        return f"LogManager({self.dirs}, logs={len(self.logs)}, futures={len(self.futures)})"
+        return f"LogManager({self.dirs}, logs={len(self.logs)}, futures={len(self.future_logs)})"
 
 
-def normal_path(path: str) -> str:
-    """Return the one spelling of a directory that is compared and shown: absolute, no trailing slash."""
+def normalize_path(path: str) -> str:
+    """Return the absolute path without a trailing slash, as used for comparison and display."""
     return os.path.abspath(path)

@@ -1,6 +1,7 @@
-"""Renames of logs' directories: aside as `-delete` or `-stray`, or to another name that a swap gives them.
+"""Renames partition directories (`-delete`, `-stray`, future log promotion) and deletes them after a delay.
 
-A new name is durable after a sync of the log directory; of logs set aside that is the next purge of DeletedLogs.
+A rename is durable once the log directory is fsynced. For deleted and stray logs, the next LogDeletionQueue.purge does
+that.
 """
 
 from __future__ import annotations
@@ -8,68 +9,137 @@ from __future__ import annotations
 import logging
 import os.path
 
-from storage.dirs.deleted_logs import DeletedLogs
-from storage.dirs.inventory import Inventory
-from storage.dirs.loading import as_failure
-from storage.dirs.log_dir import LogDir
-from storage.env.clock import Clock, Rng, monotonic_ms
-from storage.env.fs import FileSystem
-from storage.errors import StorageFailure
-from storage.log.partition_log import PartitionLog
-from storage.segment.names import DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX, suffixed_dir
-from storage.types import TopicPartition
+from odradek.storage.dirs.loader import to_storage_failure
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.registry import LogRegistry
+from odradek.storage.env.clock import Clock, Rng, monotonic_ms
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.deletion_queue import remove_log_files
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX, suffixed_dir_name
+from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
 
-class Renames:
-    """Gives directories of logs new names; one that fails puts its log directory offline."""
+class LogDeletionQueue:
+    """Logs that were renamed to `-delete` and are waiting for their deletion delay to expire.
 
-    __slots__ = ("_clock", "_fs", "_inventory", "_rng", "deleted_logs")
+    The rename is made durable before any file is unlinked. Deleted segments of live logs have a separate queue.
+    """
 
-    def __init__(self, fs: FileSystem, clock: Clock, rng: Rng, inventory: Inventory) -> None:
+    __slots__ = ("_fs", "_pending", "_unsynced_dirs")
+
+    def __init__(self, fs: FileSystem) -> None:
+        self._fs = fs
+        self._pending: list[tuple[int, LogDir, str]] = []  # (monotonic due time, log directory, path)
+        self._unsynced_dirs: set[LogDir] = set()  # directories with renames since their last fsync
+
+    def mark_unsynced(self, log_dir: LogDir) -> None:
+        """Record a rename in `log_dir`, so that the next purge fsyncs the directory."""
+        self._unsynced_dirs.add(log_dir)
+
+    def schedule(self, due_ms: int, log_dir: LogDir, path: str) -> None:
+        """Schedule the log at `path` for deletion at monotonic time `due_ms`."""
+        self._pending.append((due_ms, log_dir, path))
+
+    def next_purge_ms(self) -> int | None:
+        """Return the monotonic time of the next purge: 0 if an fsync is pending, None if there is no work."""
+        if self._unsynced_dirs:
+            return 0
+        return min((due for due, _, _ in self._pending), default=None)
+
+    def purge(self, now_ms: int) -> int:
+        """Fsync pending renames, then unlink the logs that are due.
+
+        Blocks on disk I/O. May run in any thread, but not concurrently.
+
+        Args:
+            now_ms: Monotonic time.
+
+        Returns:
+            The number of logs that were due.
+
+        Raises:
+            StorageFailure: An fsync or unlink failed. Unlink errors are raised after trying the other logs.
+        """
+        due = [item for item in list(self._pending) if item[0] <= now_ms]
+        self._sync_renamed()  # must come first, or a crash could restore a partially deleted log
+        first_failure: StorageFailure | None = None
+        for item in due:
+            _, log_dir, path = item
+            try:
+                if log_dir.is_online and self._fs.exists(path):
+                    remove_log_files(self._fs, path)
+            except OSError as error:  # retried by the next purge, unless the directory is offline by then
+                first_failure = first_failure or to_storage_failure("remove", error, path)
+            else:
+                self._pending.remove(item)
+        if first_failure is not None:
+            raise first_failure
+        return len(due)
+
+    def _sync_renamed(self) -> None:
+        """Make the renames of deleted and stray logs durable, with one fsync per directory."""
+        while self._unsynced_dirs:
+            log_dir = self._unsynced_dirs.pop()
+            if log_dir.is_online:
+                log_dir.sync()
+
+    def __len__(self) -> int:
+        """Return the number of logs awaiting deletion."""
+        return len(self._pending)
+
+
+class LogRenamer:
+    """Renames partition directories. A failed rename takes the log directory offline."""
+
+    __slots__ = ("_clock", "_fs", "_registry", "_rng", "deleted_logs")
+
+    def __init__(self, fs: FileSystem, clock: Clock, rng: Rng, registry: LogRegistry) -> None:
         self._fs = fs
         self._clock = clock
         self._rng = rng
-        self._inventory = inventory
-        self.deleted_logs = DeletedLogs(fs)
+        self._registry = registry
+        self.deleted_logs = LogDeletionQueue(fs)
 
-    def new_name(self, tp: TopicPartition, marker: str) -> str:
-        """Return a name with a suffix that no other directory has."""
-        return suffixed_dir(tp, self._rng.random_bytes(16).hex(), marker)
+    def unique_dir_name(self, tp: TopicPartition, suffix: str) -> str:
+        """Return a unique partition directory name with the given suffix."""
+        return suffixed_dir_name(tp, self._rng.random_bytes(16).hex(), suffix)
 
     def rename(self, log: PartitionLog, log_dir: LogDir, name: str) -> None:
-        """Rename a log's directory within its log directory; the log follows. Raises: StorageFailure. Blocking."""
+        """Rename a partition directory and update the log's path. Raises StorageFailure on I/O errors."""
         target = os.path.join(log_dir.path, name)
         try:
             self._fs.rename(log.path, target)
         except OSError as error:
-            failure = as_failure("rename", error, log.path)
-            self._inventory.fail_dir(log_dir, failure)
+            failure = to_storage_failure("rename", error, log.path)
+            self._registry.fail_dir(log_dir, failure)
             raise failure from error
         log.move_to_directory(target)
 
     def delete(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
-        """Close a log, rename its directory now and let its files go after the delay. Raises: StorageFailure."""
-        if self._set_aside(log, log_dir, DELETE_DIR_SUFFIX):
-            self.schedule(log, log_dir, delay_ms)
+        """Close a log, rename it to `-delete` and schedule its deletion. May raise StorageFailure."""
+        if self._close_and_rename(log, log_dir, DELETE_DIR_SUFFIX):
+            self.schedule_deletion(log, log_dir, delay_ms)
 
-    def schedule(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
-        """Let the files of a log go that has its `-delete` name already."""
+    def schedule_deletion(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
+        """Schedule the deletion of a log that is already renamed to `-delete`."""
         self.deleted_logs.schedule(monotonic_ms(self._clock) + delay_ms, log_dir, log.path)
 
-    def set_stray(self, log: PartitionLog, log_dir: LogDir) -> None:
-        """Close a log and keep it aside for an operator; where that fails, its directory has failed."""
-        logger.warning("setting a stray log aside partition=%s dir=%s", log.tp, log.path)
+    def mark_stray(self, log: PartitionLog, log_dir: LogDir) -> None:
+        """Close a log and rename it to `-stray`. A failure is logged and takes the directory offline."""
+        logger.warning("renaming stray log partition=%s dir=%s", log.tp, log.path)
         try:
-            self._set_aside(log, log_dir, STRAY_DIR_SUFFIX)
+            self._close_and_rename(log, log_dir, STRAY_DIR_SUFFIX)
         except StorageFailure as failure:
-            logger.error("cannot set a stray log aside partition=%s reason=%s", log.tp, failure)
+            logger.error("cannot rename stray log partition=%s reason=%s", log.tp, failure)
 
-    def _set_aside(self, log: PartitionLog, log_dir: LogDir, marker: str) -> bool:
-        log.fail()  # nothing of it needs to be flushed
+    def _close_and_rename(self, log: PartitionLog, log_dir: LogDir, suffix: str) -> bool:
+        log.close_without_flush()  # no flush is needed
         if not log_dir.is_online:
             return False
-        self.rename(log, log_dir, self.new_name(log.tp, marker))
-        self.deleted_logs.note_renamed(log_dir)
+        self.rename(log, log_dir, self.unique_dir_name(log.tp, suffix))
+        self.deleted_logs.mark_unsynced(log_dir)
         return True

@@ -1,1 +1,1 @@
-"""The world behind interfaces: files, clock, randomness."""
+"""Injectable interfaces to the environment: file system, clock and randomness."""

@@ -1,4 +1,4 @@
-"""Time and chance as injected collaborators: Clock and Rng protocols with their system versions."""
+"""The Clock and Rng protocols and their standard implementations."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Wall clock for what is stored and compared across restarts, monotonic clock for durations."""
+    """A wall clock for persisted timestamps and a monotonic clock for durations."""
 
     def now_ms(self) -> int:
         """Return the wall clock in milliseconds since the epoch."""
         ...
 
     def monotonic_ns(self) -> int:
-        """Return a clock that never goes back, in nanoseconds."""
+        """Return the monotonic time in nanoseconds."""
         ...
 
 
 def monotonic_ms(clock: Clock) -> int:
-    """Return the monotonic clock in milliseconds, for delays that a wall clock which is set must not move."""
+    """Return the monotonic time in milliseconds, for delays that must ignore wall clock changes."""
     return clock.monotonic_ns() // 1_000_000
 
 
 class Rng(Protocol):
-    """A stream of chance; the seeded one makes a run repeatable."""
+    """A random number generator. A seeded implementation makes runs reproducible."""
 
     def int32(self) -> int:
         """Return a uniform signed 32-bit integer."""
@@ -38,7 +38,7 @@ class Rng(Protocol):
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The operating system's clocks."""
 
     __slots__ = ()
 
@@ -47,11 +47,11 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     monotonic_ns = staticmethod(time.monotonic_ns)
-    """The monotonic clock in nanoseconds; the function itself, since the broker asks it twice a request."""
+    """The monotonic time in nanoseconds. Bound directly because the broker calls it twice per request."""
 
 
 class SystemRng:
-    """Entropy of the operating system."""
+    """A random number generator backed by os.urandom."""
 
     __slots__ = ()
 
@@ -65,7 +65,7 @@ class SystemRng:
 
 
 class SeededRng:
-    """A repeatable stream."""
+    """A deterministic random number generator; equal seeds produce equal sequences."""
 
     __slots__ = ("_random",)
 
@@ -77,5 +77,5 @@ class SeededRng:
         return self._random.getrandbits(32) - (1 << 31)
 
     def random_bytes(self, count: int) -> bytes:
-        """Return `count` bytes of the stream."""
+        """Return `count` pseudorandom bytes."""
         return self._random.randbytes(count)

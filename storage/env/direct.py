@@ -1,7 +1,7 @@
-"""Past the page cache: blocks reserved ahead of the data, and what O_DIRECT asks of memory and positions.
+"""Disk block preallocation and O_DIRECT alignment queries.
 
-`os` knows neither fallocate with flags nor statx: both are reached through ctypes. Where the C library lacks one, that
-is answered like a kernel without it. A broker without preallocated logs never loads this: see posix.
+The `os` module exposes neither fallocate with flags nor statx, so both are called through ctypes. A function missing
+from the C library is treated as unsupported by the kernel. This module is imported lazily, only for preallocated logs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import sys
 from contextlib import suppress
 
-from storage.env.aligned import WRITE_STEP_BYTES
+from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES
 
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 _STAT_BLOCK_BYTES = 512
@@ -33,10 +33,13 @@ if _statx is not None:
 
 
 def reserve_blocks(fd: int, size: int) -> None:
-    """Reserve disk blocks for [0, size) and leave the length alone. Raises: OSError. Blocking: disk.
+    """Allocate disk blocks for [0, size) without changing the file size. Blocks on disk I/O.
 
-    A refusal leaves nothing reserved: other files live on the same disk. ext4 would keep what it found on the way, and
-    takes all there is to find out, so that writes elsewhere fail meanwhile; hence the look at the space beforehand.
+    Free space is checked first, because a failing fallocate on ext4 consumes all free blocks and keeps them, which
+    makes other writes fail.
+
+    Raises:
+        OSError: The allocation failed or is unsupported. No blocks remain reserved.
     """
     if _fallocate is None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
@@ -52,18 +55,18 @@ def reserve_blocks(fd: int, size: int) -> None:
 
 
 def direct_block_bytes(fd: int) -> int | None:
-    """Return what positions and sizes of direct writes must be multiples of; None when the kernel does not say.
+    """Return the required alignment of O_DIRECT positions and sizes.
 
-    So is the answer for alignments that our buffers cannot give.
+    Returns None if the kernel does not report it or AlignedBufferPool cannot satisfy it.
     """
     if _statx is None:
         return None
-    answer = ctypes.create_string_buffer(_STATX_BYTES)
-    if _statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, answer):
+    statx_buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    if _statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, statx_buffer):
         return None
-    known = int.from_bytes(answer.raw[:4], sys.byteorder)
-    memory_bytes = int.from_bytes(answer.raw[_DIO_MEM_ALIGN], sys.byteorder)
-    block_bytes = int.from_bytes(answer.raw[_DIO_OFFSET_ALIGN], sys.byteorder)
-    if not known & _STATX_DIOALIGN or not memory_bytes or not block_bytes:
+    result_mask = int.from_bytes(statx_buffer.raw[:4], sys.byteorder)
+    memory_alignment = int.from_bytes(statx_buffer.raw[_DIO_MEM_ALIGN], sys.byteorder)
+    block_bytes = int.from_bytes(statx_buffer.raw[_DIO_OFFSET_ALIGN], sys.byteorder)
+    if not result_mask & _STATX_DIOALIGN or not memory_alignment or not block_bytes:
         return None
-    return block_bytes if mmap.PAGESIZE % memory_bytes == WRITE_STEP_BYTES % block_bytes == 0 else None
+    return block_bytes if mmap.PAGESIZE % memory_alignment == DIRECT_WRITE_CHUNK_BYTES % block_bytes == 0 else None

@@ -1,7 +1,7 @@
-"""What storage asks of a file system: the File and FileSystem protocols.
+"""The File and FileSystem protocols through which the storage layer performs I/O.
 
-Two implementations exist: `env.posix` for real disks and the crash-simulating twin of the test suite. Everything here
-may raise OSError; callers at the border of a log turn that into StorageFailure.
+`env.posix` implements them for real disks, and the test suite has a crash-simulating implementation. Any method may
+raise OSError, which a log's public methods convert to StorageFailure.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class DirEntry(NamedTuple):
-    """One name in a directory; `size_bytes` is 0 for a folder, `is_file` is false for a dangling link."""
+    """A directory entry. `size_bytes` is 0 for a directory; `is_file` is False for a dangling symlink."""
 
     name: str
     is_dir: bool
@@ -21,41 +21,41 @@ class DirEntry(NamedTuple):
     size_bytes: int
 
 
-class Space(NamedTuple):
-    """Room on a file system: its size, and what an ordinary user may still write."""
+class DiskSpace(NamedTuple):
+    """The total size of a file system and the space available to unprivileged users."""
 
     total_bytes: int
     usable_bytes: int
 
 
 class File(Protocol):
-    """An open file with positional access; closing waits until nobody holds a pin."""
+    """An open file with positional I/O. Closing is deferred while the file is pinned."""
 
     fd: int
     path: str
 
     def read_at(self, size: int, position: int) -> bytes:
-        """Return up to `size` bytes from `position`; fewer only at the end of the file. Blocking: disk."""
+        """Read `size` bytes at `position`, or fewer at end of file. May block on disk I/O."""
         ...
 
     def read_into(self, buffer: memoryview, position: int) -> int:
-        """Fill `buffer` from `position` and return how many bytes there were; fewer only at the end of the file."""
+        """Read into `buffer` at `position` and return the byte count, which is short only at end of file."""
         ...
 
     def write_at(self, data: Buffer, position: int) -> None:
-        """Write all of `data` at `position` or raise. Blocking: page cache."""
+        """Write all of `data` at `position` to the page cache, or raise OSError."""
         ...
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
-        """Write all `buffers` one after the other from `position` or raise."""
+        """Write all `buffers` consecutively starting at `position`, or raise OSError."""
         ...
 
     def truncate(self, size: int) -> None:
-        """Set the length of the file; growing leaves a hole of zeros."""
+        """Set the file size. Extending the file creates a zero-filled hole."""
         ...
 
     def reserve(self, size: int) -> None:
-        """Reserve disk blocks up to `size` without changing the length. Raises: OSError where it is refused."""
+        """Allocate disk blocks up to `size` without changing the file size, or raise OSError."""
         ...
 
     def size(self) -> int:
@@ -63,86 +63,93 @@ class File(Protocol):
         ...
 
     def sync(self) -> None:
-        """Fdatasync: return when data and length are on disk. Blocking: disk."""
+        """Block until the file's data and size are durable (fdatasync)."""
         ...
 
     def pin(self) -> None:
-        """Keep the descriptor open over a later close()."""
+        """Keep the descriptor open until a matching `unpin`, even if `close` is called."""
         ...
 
     def unpin(self) -> None:
-        """Give back one pin; the last one performs a close() asked for meanwhile."""
+        """Release one pin. Releasing the last pin performs a deferred close."""
         ...
 
     def close(self) -> None:
-        """Close now, or when the last pin ends. Idempotent."""
+        """Close the file now, or when the last pin is released. Idempotent."""
         ...
 
 
 class DirectFile(File, Protocol):
-    """A second handle of a file, past the page cache: positions and sizes of writes are multiples of `block_bytes`.
+    """An O_DIRECT file handle. Write positions and sizes must be multiples of `block_bytes`.
 
-    Nothing is asked of the buffers' addresses. What is read through another handle afterwards is what was written here.
+    Buffers need not be aligned. Completed writes are visible through other handles to the file.
     """
 
     block_bytes: int
 
 
-def read_growing(file: File, size: int, position: int, *, first_bytes: int) -> bytes:
-    """Return up to `size` bytes from `position`, fewer only at the end of the file.
+def read_incrementally(file: File, size: int, position: int, *, initial_bytes: int) -> bytes:
+    """Read in exponentially growing chunks, so that an untrusted size cannot cause a large allocation.
 
-    Not more than first_bytes is allocated at first, and later not more than what was there already: a size that
-    somebody merely claims costs no memory. Blocking: disk.
+    Args:
+        file: File to read. The call may block on disk I/O.
+        size: Number of bytes requested.
+        position: Byte position to start at.
+        initial_bytes: Size of the first chunk. Later chunks are no larger than the data already read.
+
+    Returns:
+        `size` bytes, or fewer at end of file.
     """
-    if size <= first_bytes:
+    if size <= initial_bytes:
         return file.read_at(size, position)
-    pieces: list[bytes] = []
-    got, piece_bytes = 0, first_bytes
-    while got < size:
-        pieces.append(file.read_at(min(piece_bytes, size - got), position + got))
-        if len(pieces[-1]) < piece_bytes:
+    chunks: list[bytes] = []
+    bytes_read, chunk_bytes = 0, initial_bytes
+    while bytes_read < size:
+        chunks.append(file.read_at(min(chunk_bytes, size - bytes_read), position + bytes_read))
+        if len(chunks[-1]) < chunk_bytes:
             break
-        got += piece_bytes
-        piece_bytes = got
-    return b"".join(pieces)
+        bytes_read += chunk_bytes
+        chunk_bytes = bytes_read
+    return b"".join(chunks)
 
 
 class DirLock(Protocol):
     """An exclusive lock held until release() or the end of the process."""
 
     def release(self) -> None:
-        """Give the lock back."""
+        """Release the lock."""
         ...
 
 
 class DirHandle(Protocol):
-    """An open directory. While it is held no other directory gets its identity."""
+    """An open directory. Its inode number cannot be reused while the handle is open."""
 
-    def is_at(self, path: str) -> bool:
-        """Tell whether a path leads to this directory: False when it leads nowhere or to another one. Blocking: disk.
+    def is_same_dir(self, path: str) -> bool:
+        """Return whether `path` exists and refers to this directory. Blocks on disk I/O.
 
-        Raises: OSError when that cannot be told.
+        Raises:
+            OSError: The path could not be checked.
         """
         ...
 
     def close(self) -> None:
-        """Let go of the directory. Idempotent."""
+        """Close the handle. Idempotent."""
         ...
 
 
 class FileSystem(Protocol):
-    """Names and directories. Paths are absolute strings."""
+    """Path-based file and directory operations. All paths are absolute."""
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> File:
         """Open an existing file, or create it when missing and `create` is set."""
         ...
 
     def open_direct(self, path: str) -> DirectFile | None:
-        """Open an existing file past the page cache; None where the file system does not tell how. Raises: OSError."""
+        """Open an existing file with O_DIRECT; return None if the file system does not support it."""
         ...
 
     def read_file(self, path: str) -> bytes:
-        """Return the whole content; FileNotFoundError when missing."""
+        """Return the contents of a file, or raise FileNotFoundError."""
         ...
 
     def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
@@ -154,15 +161,15 @@ class FileSystem(Protocol):
         ...
 
     def exists(self, path: str) -> bool:
-        """Tell whether the name exists (links followed)."""
+        """Return whether the path exists, following symlinks."""
         ...
 
     def is_dir(self, path: str) -> bool:
-        """Tell whether the name is a directory."""
+        """Return whether the path is a directory."""
         ...
 
     def file_size(self, path: str) -> int:
-        """Return the length of a file by name."""
+        """Return the size of a file in bytes."""
         ...
 
     def mtime_ms(self, path: str) -> int:
@@ -174,19 +181,19 @@ class FileSystem(Protocol):
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """Atomically rename, replacing a file of that name."""
+        """Atomically rename `source`, replacing any file at `target`."""
         ...
 
     def unlink(self, path: str) -> None:
-        """Remove a file; a missing name is not an error."""
+        """Remove a file if it exists."""
         ...
 
     def make_dirs(self, path: str) -> None:
-        """Create the directory and missing parents; existing ones are fine."""
+        """Create a directory and its parents if they do not exist."""
         ...
 
     def remove_dir(self, path: str) -> None:
-        """Remove an empty directory; a missing name is not an error."""
+        """Remove an empty directory if it exists."""
         ...
 
     def sync_dir(self, path: str) -> None:
@@ -194,21 +201,21 @@ class FileSystem(Protocol):
         ...
 
     def drop_cached(self, path: str, position: int, size: int) -> None:
-        """Let clean pages of a file go from the page cache; a missing file has none."""
+        """Evict the clean pages of a byte range from the page cache. A missing file is ignored."""
         ...
 
     def lock(self, path: str) -> DirLock:
-        """Take the exclusive lock file or raise BlockingIOError when another process holds it."""
+        """Acquire an exclusive file lock, or raise BlockingIOError if another process holds it."""
         ...
 
     def open_dir(self, path: str) -> DirHandle:
-        """Open an existing directory, to recognise it by later."""
+        """Open a directory so that its removal or replacement can be detected later."""
         ...
 
-    def space(self, path: str) -> Space:
-        """Return the room on the file system that a path lies on. Blocking: disk."""
+    def space(self, path: str) -> DiskSpace:
+        """Return the disk space of the file system that contains `path`. Blocks on disk I/O."""
         ...
 
-    def canonical(self, path: str) -> str:
-        """Return the path with links resolved, to tell two spellings of one directory apart."""
+    def realpath(self, path: str) -> str:
+        """Return the canonical path, with symlinks resolved."""
         ...

@@ -1,35 +1,63 @@
-"""The kernel's page cache: is a range in it, bring it in, say that it will be needed, let it go.
+"""Page cache control: residency probes, prefetching, eviction, and aligned buffers for bypassing it.
 
-`sendfile` and `pread` of a cold page keep their caller waiting for the disk. A read that may not wait (RWF_NOWAIT)
-tells cold from warm; where the kernel or file system cannot say, everything counts as warm.
+`sendfile` and `pread` block on uncached pages. A non-blocking read (RWF_NOWAIT) detects such pages. If the kernel or
+file system does not support it, all pages are assumed to be cached.
 """
 
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 
-PROBE_EVERY_BYTES = 512 * 1024
-"""The kernel reads ahead and reclaims in such pieces: what lies between two warm probes is hardly ever cold."""
-LOAD_STEP_BYTES = 128 * 1024
-HINT_PIECE_BYTES = 128 * 1024
-"""Of one hint the kernel honours about as much as it reads ahead by itself (read_ahead_kb), so there is one a piece."""
+DIRECT_WRITE_CHUNK_BYTES = 1 << 20  # large enough for full disk throughput, small enough to pool
+_MAX_FREE_BUFFERS = 4  # one per thread of an I/O executor
 
-_probe = (bytearray(1),)
+PROBE_INTERVAL_BYTES = 512 * 1024
+"""The kernel reads ahead and reclaims in chunks of this order, so pages between two cached probes
+are rarely uncached.
+"""
+LOAD_CHUNK_BYTES = 128 * 1024
+FADVISE_CHUNK_BYTES = 128 * 1024
+"""The kernel honors only about read_ahead_kb of each hint, so one hint is issued per chunk."""
+
+_probe_buffers = (bytearray(1),)
 _NOWAIT = getattr(os, "RWF_NOWAIT", 0)
 
 
-def is_resident(fd: int, position: int, size: int) -> bool:
-    """Tell whether [position, position + size) can be read without waiting for the disk, as far as probes show.
+class AlignedBufferPool:
+    """A thread-safe pool of page-aligned buffers for O_DIRECT writes."""
 
-    What cannot be read at all is not: whoever loads it learns why.
+    __slots__ = ("_free",)
+
+    def __init__(self) -> None:
+        self._free: list[memoryview] = []  # append and pop are atomic
+
+    def acquire(self) -> memoryview:
+        """Return a buffer of DIRECT_WRITE_CHUNK_BYTES for exclusive use."""
+        try:
+            return self._free.pop()
+        except IndexError:
+            return memoryview(mmap.mmap(-1, DIRECT_WRITE_CHUNK_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+
+    def release(self, buffer: memoryview) -> None:
+        """Return a buffer to the pool, or free it if the pool is full."""
+        if len(self._free) < _MAX_FREE_BUFFERS:
+            self._free.append(buffer)
+
+
+def is_resident(fd: int, position: int, size: int) -> bool:
+    """Probe whether [position, position + size) of a file is in the page cache.
+
+    Returns:
+        False if a probed page is uncached or fails with EIO. In the latter case `load` reports the error.
     """
     last = position + size - 1
     try:
         while position < last:
-            os.preadv(fd, _probe, position, _NOWAIT)
-            position += PROBE_EVERY_BYTES
-        os.preadv(fd, _probe, last, _NOWAIT)
+            os.preadv(fd, _probe_buffers, position, _NOWAIT)
+            position += PROBE_INTERVAL_BYTES
+        os.preadv(fd, _probe_buffers, last, _NOWAIT)
     except BlockingIOError:
         return False
     except OSError as error:
@@ -38,7 +66,7 @@ def is_resident(fd: int, position: int, size: int) -> bool:
 
 
 def read_resident(fd: int, position: int, size: int) -> bytes | None:
-    """Read a small range if that can be done without waiting for the disk; None otherwise, whatever the reason."""
+    """Read a small range without blocking; return None if it is not fully cached or the read fails."""
     data = bytearray(size)
     try:
         return bytes(data) if os.preadv(fd, (data,), position, _NOWAIT) == size else None
@@ -47,24 +75,28 @@ def read_resident(fd: int, position: int, size: int) -> bytes | None:
 
 
 def load(fd: int, position: int, size: int) -> None:
-    """Read the range into the page cache. Blocking: disk; for an I/O thread. Raises: OSError."""
+    """Read [position, position + size) into the page cache. Blocking; call from an executor.
+
+    Raises:
+        OSError: The read failed.
+    """
     end = position + size
     while position < end:
-        got = len(os.pread(fd, min(LOAD_STEP_BYTES, end - position), position))
-        if not got:
+        bytes_read = len(os.pread(fd, min(LOAD_CHUNK_BYTES, end - position), position))
+        if not bytes_read:
             return
-        position += got
+        position += bytes_read
 
 
 def read_ahead_end(position: int, size: int, max_bytes: int) -> int:
-    """Return up to where a read of [position, position + size) has the kernel prefetch: itself and as much again."""
+    """Return the end position to prefetch to: the end of the read plus min(size, max_bytes)."""
     return position + size + min(size, max_bytes)
 
 
-def will_need(fd: int, position: int, end: int) -> None:
-    """Let the kernel begin to read [position, end), as far as the file goes. Only a hint: nothing is raised.
+def advise_will_need(fd: int, position: int, end: int) -> None:
+    """Ask the kernel to prefetch [position, end), up to the end of the file. Errors are ignored.
 
-    Blocking: may wait for a place in the disk's queue; for an I/O thread.
+    May block on the disk's request queue; call from an executor.
     """
     advise = getattr(os, "posix_fadvise", None)
     if advise is None:
@@ -72,13 +104,13 @@ def will_need(fd: int, position: int, end: int) -> None:
     try:
         end = min(end, os.fstat(fd).st_size)
         while position < end:
-            size = min(HINT_PIECE_BYTES, end - position)
+            size = min(FADVISE_CHUNK_BYTES, end - position)
             advise(fd, position, size, os.POSIX_FADV_WILLNEED)
             position += size
     except OSError:
         return
 
 
-def drop(fd: int, position: int, size: int) -> None:
-    """Let the kernel forget the clean pages of the range; dirty ones stay. Raises: OSError."""
+def evict(fd: int, position: int, size: int) -> None:
+    """Evict the clean pages of a range from the page cache; dirty pages remain. May raise OSError."""
     os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)

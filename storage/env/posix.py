@@ -1,4 +1,4 @@
-"""The real file system: thin positional calls on descriptors, the only place in storage that calls `os` for files."""
+"""The POSIX FileSystem implementation, the only storage module that opens files through `os`."""
 
 from __future__ import annotations
 
@@ -9,36 +9,35 @@ import stat
 from collections.abc import Callable, Sequence
 from os import pread, preadv, pwrite, pwritev
 
-from storage.env.aligned import AlignedBuffers
-from storage.env.fs import Buffer, DirEntry, Space
-from storage.env.page_cache import drop
+from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
+from odradek.storage.env.page_cache import AlignedBufferPool, evict
 
 MAX_VECTORS = 1024  # IOV_MAX on Linux
-READ_ONLY = os.O_RDONLY | os.O_NONBLOCK  # else opening a pipe would wait for whoever writes into it
+READ_ONLY = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
 
 RunSync = Callable[[Callable[[int], None], int, str], None]
-"""Calls fdatasync or fsync with a descriptor; the path tells what it is of."""
+"""Called as (sync function, descriptor, path) to run an fsync or fdatasync, for example to time it."""
 
 
-def just_sync(sync: Callable[[int], None], fd: int, path: str) -> None:
-    """Sync, and nothing else."""
+def default_run_sync(sync: Callable[[int], None], fd: int, path: str) -> None:
+    """Call `sync` without instrumentation."""
     sync(fd)
 
 
 class PosixFile:
-    """One descriptor. Pins delay close() so that a region being sent keeps its file."""
+    """A file descriptor. Pins defer `close`, so that a file region stays valid while it is being sent."""
 
-    __slots__ = ("_closing", "_pins", "_run_sync", "fd", "path")
+    __slots__ = ("_is_close_requested", "_pin_count", "_run_sync", "fd", "path")
 
-    def __init__(self, fd: int, path: str, run_sync: RunSync = just_sync) -> None:
+    def __init__(self, fd: int, path: str, run_sync: RunSync = default_run_sync) -> None:
         self.path = path
         self._run_sync = run_sync
         self.fd = fd  # -1 once closed
-        self._pins = 0
-        self._closing = False
+        self._pin_count = 0
+        self._is_close_requested = False
 
     def read_at(self, size: int, position: int) -> bytes:
-        """Return up to `size` bytes from `position`; fewer only at the end of the file."""
+        """Read `size` bytes at `position`, or fewer at end of file."""
         data = pread(self.fd, size, position)
         if len(data) == size or not data:
             return data
@@ -52,30 +51,30 @@ class PosixFile:
         return b"".join(chunks)
 
     def read_into(self, buffer: memoryview, position: int) -> int:
-        """Fill `buffer` from `position`; fewer bytes only at the end of the file."""
-        got = preadv(self.fd, (buffer,), position)
-        if got == len(buffer) or not got:
-            return got
-        while got < len(buffer) and (more := preadv(self.fd, (buffer[got:],), position + got)):
-            got += more
-        return got
+        """Read into `buffer` at `position` and return the byte count, which is short only at end of file."""
+        bytes_read = preadv(self.fd, (buffer,), position)
+        if bytes_read == len(buffer) or not bytes_read:
+            return bytes_read
+        while bytes_read < len(buffer) and (count := preadv(self.fd, (buffer[bytes_read:],), position + bytes_read)):
+            bytes_read += count
+        return bytes_read
 
     def write_at(self, data: Buffer, position: int) -> None:
         """Write all of `data` at `position` or raise."""
         written = pwrite(self.fd, data, position)
         if written != len(data):
-            self._write_rest(data, written, position)
+            self._write_remaining(data, written, position)
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
-        """Write all `buffers` one after the other from `position` or raise."""
+        """Write all `buffers` consecutively starting at `position`, or raise OSError."""
         total = sum(map(len, buffers))
         if len(buffers) <= MAX_VECTORS and pwritev(self.fd, buffers, position) == total:
             return
         for buffer in buffers:
-            self._write_rest(buffer, 0, position)
+            self._write_remaining(buffer, 0, position)
             position += len(buffer)
 
-    def _write_rest(self, data: Buffer, written: int, position: int) -> None:
+    def _write_remaining(self, data: Buffer, written: int, position: int) -> None:
         with memoryview(data) as view:
             while written < len(view):
                 count = pwrite(self.fd, view[written:], position + written)
@@ -89,7 +88,7 @@ class PosixFile:
 
     def reserve(self, size: int) -> None:
         """Reserve disk blocks up to `size` without changing the length."""
-        from storage.env.direct import reserve_blocks  # ctypes, which only preallocated logs pay for
+        from odradek.storage.env.direct import reserve_blocks  # lazy: only preallocated logs need ctypes
 
         reserve_blocks(self.fd, size)
 
@@ -98,23 +97,23 @@ class PosixFile:
         return os.fstat(self.fd).st_size
 
     def sync(self) -> None:
-        """Return when data and length are on disk."""
+        """Block until the file's data and size are durable (fdatasync)."""
         self._run_sync(os.fdatasync, self.fd, self.path)
 
     def pin(self) -> None:
-        """Keep the descriptor open over a later close()."""
-        self._pins += 1
+        """Keep the descriptor open until a matching `unpin`, even if `close` is called."""
+        self._pin_count += 1
 
     def unpin(self) -> None:
-        """Give back one pin."""
-        self._pins -= 1
-        if self._closing and self._pins == 0:
+        """Release one pin. Releasing the last pin performs a deferred close."""
+        self._pin_count -= 1
+        if self._is_close_requested and self._pin_count == 0:
             self._close_now()
 
     def close(self) -> None:
-        """Close now, or when the last pin ends."""
-        self._closing = True
-        if self._pins == 0:
+        """Close the file now, or when the last pin is released."""
+        self._is_close_requested = True
+        if self._pin_count == 0:
             self._close_now()
 
     def _close_now(self) -> None:
@@ -126,55 +125,55 @@ class PosixFile:
         self._close_now()
 
     def __repr__(self) -> str:
-        return f"PosixFile({self.path!r}, fd={self.fd}, pins={self._pins})"
+        return f"PosixFile({self.path!r}, fd={self.fd}, pins={self._pin_count})"
 
 
 class PosixDirectFile(PosixFile):
-    """A descriptor with O_DIRECT: what it writes goes through aligned memory, in steps, to whole blocks of the file."""
+    """An O_DIRECT descriptor that copies data through an aligned buffer and writes whole blocks."""
 
-    __slots__ = ("_buffers", "block_bytes")
+    __slots__ = ("_buffer_pool", "block_bytes")
 
-    def __init__(self, fd: int, path: str, block_bytes: int, buffers: AlignedBuffers) -> None:
+    def __init__(self, fd: int, path: str, block_bytes: int, buffer_pool: AlignedBufferPool) -> None:
         super().__init__(fd, path)
         self.block_bytes = block_bytes
-        self._buffers = buffers
+        self._buffer_pool = buffer_pool
 
     def write_at(self, data: Buffer, position: int) -> None:
         """Write all of `data` at `position` or raise."""
         self.writev_at((data,), position)
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
-        """Write all `buffers` one after the other from `position` or raise."""
+        """Write all `buffers` consecutively starting at `position`, or raise OSError."""
         block_bytes = self.block_bytes
         assert position % block_bytes == sum(map(len, buffers)) % block_bytes == 0, (position, buffers)
-        memory = self._buffers.take()
+        aligned_buffer = self._buffer_pool.acquire()
         try:
             filled = 0
             for buffer in buffers:
-                at = 0
-                while at < len(buffer):
-                    count = min(len(buffer) - at, len(memory) - filled)
-                    memory[filled : filled + count] = buffer[at : at + count]
-                    at, filled = at + count, filled + count
-                    if filled == len(memory):
-                        self._write_blocks(memory, filled, position)
+                start = 0
+                while start < len(buffer):
+                    count = min(len(buffer) - start, len(aligned_buffer) - filled)
+                    aligned_buffer[filled : filled + count] = buffer[start : start + count]
+                    start, filled = start + count, filled + count
+                    if filled == len(aligned_buffer):
+                        self._write_blocks(aligned_buffer, filled, position)
                         position, filled = position + filled, 0
-            self._write_blocks(memory, filled, position)
+            self._write_blocks(aligned_buffer, filled, position)
         finally:
-            self._buffers.give_back(memory)
+            self._buffer_pool.release(aligned_buffer)
 
-    def _write_blocks(self, memory: memoryview, size: int, position: int) -> None:
-        """Write memory[:size]; after a short write go on from the last whole block, where both sides are aligned."""
+    def _write_blocks(self, aligned_buffer: memoryview, size: int, position: int) -> None:
+        """Write the first `size` bytes, resuming at a block boundary after a short write."""
         written = 0
         while written < size:
-            count = pwrite(self.fd, memory[written:size], position + written)
+            count = pwrite(self.fd, aligned_buffer[written:size], position + written)
             if count < self.block_bytes:
                 raise OSError(errno.EIO, "direct write made no progress", self.path)
             written += count - count % self.block_bytes
 
 
 class PosixLock:
-    """A flock on an open file; the kernel drops it with the process, so a left-over file means nothing."""
+    """An flock on an open file. The kernel releases it at process exit, so a leftover file is harmless."""
 
     __slots__ = ("_fd",)
 
@@ -182,30 +181,30 @@ class PosixLock:
         self._fd = fd
 
     def release(self) -> None:
-        """Give the lock back; the file stays."""
+        """Release the lock without removing the file."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
 
 
 class PosixDir:
-    """A descriptor of a directory: it keeps the inode, so that its number is not given to another directory."""
+    """A directory descriptor, which prevents the inode number from being reused."""
 
     __slots__ = ("_fd",)
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
-    def is_at(self, path: str) -> bool:
-        """Tell whether a path leads to this directory."""
+    def is_same_dir(self, path: str) -> bool:
+        """Return whether `path` exists and refers to this directory."""
         try:
-            found = os.stat(path)
+            stat_result = os.stat(path)
         except (FileNotFoundError, NotADirectoryError):
             return False
-        return os.path.samestat(found, os.fstat(self._fd))
+        return os.path.samestat(stat_result, os.fstat(self._fd))
 
     def close(self) -> None:
-        """Let go of the directory."""
+        """Close the descriptor."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -214,49 +213,53 @@ class PosixDir:
         self.close()
 
 
-def _open(path: str, flags: int) -> tuple[int, int]:
-    """Open what is to be a file; its descriptor and length. Raises: OSError, also for pipes, sockets and devices.
+def _open_regular_file(path: str, flags: int) -> tuple[int, int]:
+    """Open a regular file and return its descriptor and size.
 
-    Such a thing in the place of a file has no length, so it would pass for an empty one.
+    FIFOs, sockets and devices raise OSError, because they would otherwise look like empty files.
     """
     try:
         fd = os.open(path, flags | os.O_CLOEXEC, 0o644)
     except OSError as error:
-        if error.errno == errno.ENXIO:  # a socket, or a pipe that nobody reads
-            raise _no_file(path) from error
+        if error.errno == errno.ENXIO:  # a socket, or a FIFO without a reader
+            raise _not_regular_file_error(path) from error
         raise
-    found = os.fstat(fd)
-    if stat.S_ISREG(found.st_mode):
-        return fd, found.st_size
+    stat_result = os.fstat(fd)
+    if stat.S_ISREG(stat_result.st_mode):
+        return fd, stat_result.st_size
     os.close(fd)
-    if stat.S_ISDIR(found.st_mode):
+    if stat.S_ISDIR(stat_result.st_mode):
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-    raise _no_file(path)
+    raise _not_regular_file_error(path)
 
 
-def _no_file(path: str) -> OSError:
+def _not_regular_file_error(path: str) -> OSError:
     return OSError(errno.EINVAL, "Not a regular file", path)
 
 
 class PosixFileSystem:
-    """The machine's file system."""
+    """The operating system's file system.
 
-    __slots__ = ("_buffers", "_run_sync")
+    Args:
+        run_sync: Wrapper that runs every fsync and fdatasync.
+    """
 
-    def __init__(self, run_sync: RunSync = just_sync) -> None:
+    __slots__ = ("_buffer_pool", "_run_sync")
+
+    def __init__(self, run_sync: RunSync = default_run_sync) -> None:
         self._run_sync = run_sync
-        self._buffers = AlignedBuffers()  # shared by all direct files
+        self._buffer_pool = AlignedBufferPool()  # shared by all direct files
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> PosixFile:
         """Open an existing file, or create it when missing and `create` is set."""
         flags = os.O_RDWR if writable else READ_ONLY
         if create:
             flags |= os.O_CREAT
-        return PosixFile(_open(path, flags)[0], path, self._run_sync)
+        return PosixFile(_open_regular_file(path, flags)[0], path, self._run_sync)
 
     def open_direct(self, path: str) -> PosixDirectFile | None:
-        """Open an existing file past the page cache; None where the file system does not tell how."""
-        from storage.env.direct import direct_block_bytes  # ctypes, which only preallocated logs pay for
+        """Open an existing file with O_DIRECT; return None if the file system does not support it."""
+        from odradek.storage.env.direct import direct_block_bytes  # lazy: only preallocated logs need ctypes
 
         try:
             fd = os.open(path, os.O_RDWR | os.O_DIRECT | os.O_CLOEXEC)
@@ -268,22 +271,22 @@ class PosixFileSystem:
         if block_bytes is None:
             os.close(fd)
             return None
-        return PosixDirectFile(fd, path, block_bytes, self._buffers)
+        return PosixDirectFile(fd, path, block_bytes, self._buffer_pool)
 
     def read_file(self, path: str) -> bytes:
-        """Return the whole content."""
-        fd, size = _open(path, READ_ONLY)  # no file object: a start reads thousands of small files
+        """Return the contents of a file."""
+        fd, size = _open_regular_file(path, READ_ONLY)  # avoids a file object: startup reads thousands of small files
         try:
             data = pread(fd, size, 0)
-            while len(data) < size and (more := pread(fd, size - len(data), len(data))):
-                data += more
+            while len(data) < size and (chunk := pread(fd, size - len(data), len(data))):
+                data += chunk
             return data
         finally:
             os.close(fd)
 
     def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
         """Create or replace the content of `path`."""
-        fd, _ = _open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NONBLOCK)
+        fd, _ = _open_regular_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NONBLOCK)
         try:
             view = memoryview(data)
             while view:
@@ -294,7 +297,7 @@ class PosixFileSystem:
             os.close(fd)
 
     def list_dir(self, path: str) -> list[DirEntry]:
-        """Return the entries sorted by name; what cannot be looked at counts as neither file nor folder."""
+        """Return the entries sorted by name. An entry whose stat fails is neither a file nor a directory."""
         entries = []
         with os.scandir(path) as names:
             for entry in names:
@@ -310,15 +313,15 @@ class PosixFileSystem:
         return entries
 
     def exists(self, path: str) -> bool:
-        """Tell whether the name exists."""
+        """Return whether the path exists."""
         return os.path.exists(path)
 
     def is_dir(self, path: str) -> bool:
-        """Tell whether the name is a directory."""
+        """Return whether the path is a directory."""
         return os.path.isdir(path)
 
     def file_size(self, path: str) -> int:
-        """Return the length of a file by name."""
+        """Return the size of a file in bytes."""
         return os.stat(path).st_size
 
     def mtime_ms(self, path: str) -> int:
@@ -334,7 +337,7 @@ class PosixFileSystem:
         os.rename(source, target)
 
     def unlink(self, path: str) -> None:
-        """Remove a file; a missing name is not an error."""
+        """Remove a file if it exists."""
         try:
             os.unlink(path)
         except FileNotFoundError:
@@ -345,7 +348,7 @@ class PosixFileSystem:
         os.makedirs(path, exist_ok=True)
 
     def remove_dir(self, path: str) -> None:
-        """Remove an empty directory; a missing name is not an error."""
+        """Remove an empty directory if it exists."""
         try:
             os.rmdir(path)
         except FileNotFoundError:
@@ -360,18 +363,18 @@ class PosixFileSystem:
             os.close(fd)
 
     def drop_cached(self, path: str, position: int, size: int) -> None:
-        """Let clean pages of a file go from the page cache."""
+        """Evict the clean pages of a byte range from the page cache."""
         try:
-            fd, _ = _open(path, READ_ONLY)
+            fd, _ = _open_regular_file(path, READ_ONLY)
         except FileNotFoundError:
             return
         try:
-            drop(fd, position, size)
+            evict(fd, position, size)
         finally:
             os.close(fd)
 
     def lock(self, path: str) -> PosixLock:
-        """Take the exclusive lock file or raise BlockingIOError when another process holds it."""
+        """Acquire an exclusive file lock, or raise BlockingIOError if another process holds it."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -384,11 +387,11 @@ class PosixFileSystem:
         """Open an existing directory."""
         return PosixDir(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
-    def space(self, path: str) -> Space:
-        """Return the room on the file system that a path lies on."""
-        found = os.statvfs(path)
-        return Space(found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize)
+    def space(self, path: str) -> DiskSpace:
+        """Return the disk space of the file system that contains `path`."""
+        stat_result = os.statvfs(path)
+        return DiskSpace(stat_result.f_blocks * stat_result.f_frsize, stat_result.f_bavail * stat_result.f_frsize)
 
-    def canonical(self, path: str) -> str:
+    def realpath(self, path: str) -> str:
         """Return the path with links resolved."""
         return os.path.realpath(path)

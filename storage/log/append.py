@@ -1,31 +1,50 @@
-"""Appending to a log: the numbered steps and the roll decision.
+"""Appending to a log and rolling segments.
 
-The order of a leader's append, and why it stands so:
+A leader append runs these steps in order:
 
-1. validate: nothing may have changed when a batch is refused;
-2. size against segment.bytes: an oversized batch must not cause a roll;
-3. on a scheduled topic the time of a client's batch, which must not cause a roll either; a duplicate is answered
-   whatever its time is by now. Nothing can be appended between this and 7;
-4. roll if due, before the producer checks, as the reference does: a roll is harmless, but its snapshot must not contain
-   the batch that is about to be written;
-5. producer checks: duplicates answer with their first offsets, faults refuse; still nothing has changed;
-6. stamp base offset and leader epoch, both outside the CRC;
-7. write; on failure cut the file back, so that the next append starts on a batch boundary;
-8. only then, in memory: producer state, log end, what is due. They never run ahead of the file.
+1. Validate, so that a rejected batch changes nothing.
+2. Check the size against segment.bytes, so that an oversized batch does not cause a roll.
+3. On a scheduled topic, check the delivery time of a client batch, also before any roll. Duplicates are
+   acknowledged regardless of their timestamp. No other append can happen between this step and step 7.
+4. Roll if needed. As in Kafka this precedes the producer checks: a roll is harmless, but its producer snapshot
+   must not include the new batch.
+5. Check the producer state. A duplicate returns its original offsets. Nothing has been written yet.
+6. Assign the base offset and leader epoch, which the CRC does not cover.
+7. Write. On failure truncate the file, so that the next append starts on a batch boundary.
+8. Update the producer state, log end offset and delivery watermark, which must never be ahead of the file.
 
 Source: Kafka's UnifiedLog.append, LocalLog.roll.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final, NamedTuple
 
-from config.views import LogConfig
-from protocol.records.batch import CONTROL_BIT, LOG_APPEND_TIME_BIT, BatchHeader, iter_batches, patch_offset_and_epoch
-from protocol.records.control import EndTxnMarker
-from protocol.records.errors import CorruptBatch
-from storage.env.fs import Buffer
-from storage.errors import (
+from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import (
+    CONTROL_BIT,
+    CRC_START,
+    HEADER,
+    HEADER_SIZE,
+    LOG_APPEND_TIME_BIT,
+    LOG_OVERHEAD,
+    MAGIC_V2,
+    MIN_BATCH_LENGTH,
+    PARTIAL_HEADER,
+    PREFIX_SIZE,
+    TRANSACTIONAL_BIT,
+    BatchHeader,
+    header_from_fields,
+    iter_batches,
+    parse_prefix,
+    patch_offset_and_epoch,
+)
+from odradek.protocol.records.control import EndTxnMarker
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.storage.env.fs import Buffer
+from odradek.storage.errors import (
     CorruptIndex,
     CorruptRecord,
     InvalidRecord,
@@ -34,15 +53,17 @@ from storage.errors import (
     RecordListTooLarge,
     StorageFailure,
 )
-from storage.log.batch_set import NO_LIMIT, BatchSet
-from storage.log.state import LogState
-from storage.log.transactions import follow_batch, marker_of
-from storage.log.validator import ValidatedBatch, validate
-from storage.producers.entry import BatchMetadata
-from storage.producers.snapshot import take_snapshot
-from storage.segment.offset_index import MAX_RELATIVE_OFFSET
-from storage.segment.segment import Segment, ensure_room_in_indexes
-from storage.types import AppendOrigin
+from odradek.storage.log.producer_replay import apply_appended_batch, read_txn_marker
+from odradek.storage.log.state import LogState
+from odradek.storage.log.validator import ValidatedBatch, validate
+from odradek.storage.producers.snapshot import take_snapshot
+from odradek.storage.producers.state import BATCHES_TO_RETAIN, BatchMetadata
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
+from odradek.storage.segment.log_file import has_valid_crc, parse_any_header
+from odradek.storage.segment.segment import LogSegment, check_index_size
+from odradek.storage.types import AppendOrigin
+
+NO_LIMIT: Final = 1 << 62
 
 NO_TIMESTAMP: Final = -1
 _CLIENT: Final = AppendOrigin.CLIENT
@@ -51,8 +72,141 @@ _REPLICATION: Final = AppendOrigin.REPLICATION
 _new_tuple: Final = tuple.__new__
 
 
+class BatchSet:
+    """Offsets, epochs, timestamps and producer updates of consecutive batches about to be appended.
+
+    The per-batch loop is kept short so that small batches copy almost as fast as large ones. Only batches that affect
+    producer state are recorded: each producer's first batch, its control batches and its most recent batches. Neither
+    the log nor the buffer is modified.
+    """
+
+    __slots__ = (
+        "_recent_headers",
+        "batches",
+        "end_offset",
+        "epochs",
+        "first_offset",
+        "max_timestamp",
+        "producer_updates",
+        "size",
+    )
+
+    def __init__(self, end_offset: int) -> None:
+        self.batches: list[BatchLocation] = []  # (position, last offset, max timestamp)
+        self.size = 0
+        self.first_offset = end_offset
+        self.end_offset = end_offset  # exclusive
+        self.max_timestamp = -1
+        self.epochs: list[tuple[int, int]] = []  # (leader epoch, start offset)
+        self.producer_updates: list[tuple[BatchHeader, EndTxnMarker | None]] = []
+        # The most recent headers of each producer whose first batch is already recorded. The key is the producer ID,
+        # bitwise inverted for transactional batches.
+        self._recent_headers: dict[int, deque[tuple[int, ...]]] = {}
+
+    @property
+    def last_offset(self) -> int:
+        """The last offset of the last batch, inclusive."""
+        return self.end_offset - 1
+
+    def parse(self, data: memoryview, *, max_batches: int = NO_LIMIT) -> None:
+        """Parse up to `max_batches` complete batches, ignoring a trailing partial batch.
+
+        Raises:
+            CorruptRecord: A batch has an invalid size or CRC.
+            InvalidRecord: The offsets do not increase, or a control batch is malformed.
+        """
+        position = 0
+        try:
+            while len(self.batches) < max_batches:
+                position = self._parse_v2_batches(data, position, max_batches)
+                batch_end = self._parse_legacy_batch(data, position) if len(self.batches) < max_batches else position
+                if batch_end == position:
+                    break
+                position = batch_end
+        except CorruptBatch as error:
+            raise CorruptRecord(str(error)) from error
+        except InvalidBatch as invalid_batch:
+            raise InvalidRecord(f"malformed control batch: {invalid_batch}") from invalid_batch
+        self.size = position
+        for key in tuple(self._recent_headers):
+            self._drain_recent_headers(key)
+        if self.batches:
+            self.max_timestamp = max([batch[2] for batch in self.batches])
+            self.first_offset = self._first_offset(data)
+
+    def _first_offset(self, data: memoryview) -> int:
+        """Return a lower bound for the first offset. A legacy message stores only its last offset."""
+        header = parse_any_header(data, 0)
+        if header.magic >= MAGIC_V2:
+            return header.base_offset
+        return max(self.first_offset, self.last_offset - MAX_RELATIVE_OFFSET)
+
+    def _parse_legacy_batch(self, data: memoryview, position: int) -> int:
+        """Parse the batch that `_parse_v2_batches` stopped at. Return its end, or `position` if partial."""
+        if len(data) - position < PREFIX_SIZE:
+            return position
+        batch_end = position + parse_prefix(data, position).size_bytes
+        if batch_end > len(data):
+            return position
+        header = parse_any_header(data, position)
+        if not has_valid_crc(header, data[position:batch_end]):
+            raise CorruptRecord(f"batch at {header.base_offset} has a wrong CRC")
+        if header.base_offset < self.end_offset:
+            raise InvalidRecord(f"batch at {header.base_offset} is below the log end offset {self.end_offset}")
+        self.batches.append((position, header.last_offset, header.max_timestamp))
+        self.end_offset = header.next_offset
+        return batch_end
+
+    def _add_producer_update(self, key: int, header: BatchHeader, batch: memoryview) -> None:
+        """Record a batch after the earlier batches of the same producer."""
+        self._drain_recent_headers(key)
+        self._drain_recent_headers(~key)
+        self.producer_updates.append((header, read_txn_marker(header, batch)))
+        if not header.is_control:
+            self._recent_headers[key] = deque(maxlen=BATCHES_TO_RETAIN)
+
+    def _drain_recent_headers(self, key: int) -> None:
+        self.producer_updates += [(header_from_fields(fields), None) for fields in self._recent_headers.pop(key, ())]
+
+    def _parse_v2_batches(self, data: memoryview, position: int, max_batches: int) -> int:
+        """Parse until a partial batch, a legacy batch or `max_batches`, and return the position reached."""
+        unpack, unpack_header, recent_headers = PARTIAL_HEADER.unpack_from, HEADER.unpack_from, self._recent_headers
+        batches, add_batch = self.batches, self.batches.append
+        end_offset = self.end_offset
+        latest_epoch = self.epochs[-1][0] if self.epochs else None
+        size = len(data)
+        limit, remaining = size - HEADER_SIZE, max_batches - len(batches)
+        while position <= limit and remaining > 0:
+            base_offset, length, epoch, magic, crc, attributes, delta, timestamp, producer_id = unpack(data, position)
+            batch_end = position + length + LOG_OVERHEAD
+            if batch_end > size or magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
+                break
+            if crc32c(data[position + CRC_START : batch_end]) != crc:
+                raise CorruptRecord(f"batch at {base_offset} has a wrong CRC")
+            if base_offset < end_offset:
+                raise InvalidRecord(f"batch at {base_offset} is below the log end offset {end_offset}")
+            if epoch != latest_epoch:
+                self.epochs.append((epoch, base_offset))
+                latest_epoch = epoch
+            if producer_id >= 0:
+                key = producer_id if not attributes & TRANSACTIONAL_BIT else ~producer_id
+                headers = recent_headers.get(key)
+                if headers is not None and not attributes & CONTROL_BIT:
+                    headers.append(unpack_header(data, position))
+                else:
+                    self._add_producer_update(
+                        key, header_from_fields(unpack_header(data, position)), data[position:batch_end]
+                    )
+            end_offset = base_offset + delta + 1
+            add_batch((position, end_offset - 1, timestamp))
+            remaining -= 1
+            position = batch_end
+        self.end_offset = end_offset
+        return position
+
+
 class AppendResult(NamedTuple):
-    """Where a batch went; both offsets are inclusive, and those of the first time for a duplicate."""
+    """The inclusive offset range of an append. For a duplicate, the range of the original batch."""
 
     base_offset: int
     last_offset: int
@@ -61,24 +215,31 @@ class AppendResult(NamedTuple):
     is_duplicate: bool
 
 
-def is_roll_due(
-    segment: Segment, config: LogConfig, *, size: int, last_offset: int, timestamp: int, now_ms: int
+def should_roll(
+    segment: LogSegment, config: LogConfig, *, size: int, last_offset: int, timestamp: int, now_ms: int
 ) -> bool:
-    """Decide whether `size` more bytes, ending at last_offset with that max timestamp, belong into a new segment."""
-    used = segment.log.size
-    if used > config.segment_bytes - size or segment.is_index_full:
+    """Return whether a batch with this size, last offset and max timestamp needs a new segment."""
+    segment_size = segment.log.size
+    if segment_size > config.segment_bytes - size or segment.is_index_full:
         return True
     if not 0 <= last_offset - segment.base_offset <= MAX_RELATIVE_OFFSET:
         return True
-    return used > 0 and segment.waited_ms(now_ms, timestamp) > config.max_segment_ms - segment.jitter_ms
+    return (
+        segment_size > 0
+        and segment.time_waited_for_roll_ms(now_ms, timestamp) > config.max_segment_ms - segment.jitter_ms
+    )
 
 
-def roll(state: LogState, new_base_offset: int) -> Segment:
-    """Seal the active segment and start a new one; an empty active one of the same base is made anew.
+def roll(state: LogState, new_base_offset: int) -> LogSegment:
+    """Seal the active segment and create a new one. Blocks on file creation.
 
-    Raises: OSError; IndexTooSmall, and then nothing has changed. Blocking: creates files.
+    An empty active segment with the same base offset is recreated.
+
+    Raises:
+        IndexTooSmall: segment.index.bytes is too small. The log is unchanged.
+        OSError: A file operation failed.
     """
-    ensure_room_in_indexes(state.config)
+    check_index_size(state.config)
     active = state.segments.active
     is_replaced = active.base_offset == new_base_offset
     if is_replaced:
@@ -86,15 +247,15 @@ def roll(state: LogState, new_base_offset: int) -> Segment:
         state.segments.remove(active)
         active.unlink()
     else:
-        state.unsynced_files += active.file_paths()  # the recovery point may lie at its end already
+        state.unsynced_files += active.file_paths()  # the recovery point may already be at its end
         active.seal()
-        state.segments.note_use(active)
+        state.segments.mark_used(active)
         state.producers.map_end_offset = new_base_offset
-        take_snapshot(state.fs, state.path, state.producers, sync=False)  # a torn one is recognised and replaced
+        take_snapshot(state.fs, state.path, state.producers, sync=False)  # loading detects and replaces a partial write
     segment = state.new_segment(new_base_offset)
     segment.create_files()
     state.segments.add(segment)
-    state.has_new_names = True
+    state.is_dir_dirty = True
     state.stats.rolled_segments += 1
     if not is_replaced:
         state.on_rolled()
@@ -102,13 +263,13 @@ def roll(state: LogState, new_base_offset: int) -> Segment:
 
 
 class LogAppender:
-    """All appends of one log."""
+    """The append path of one log."""
 
     __slots__ = ("_config", "_max_segment_ms", "_state")
 
     def __init__(self, state: LogState) -> None:
         self._state = state
-        self._config: LogConfig | None = None  # the settings that the derived values below belong to
+        self._config: LogConfig | None = None  # the config that _max_segment_ms was derived from
         self._max_segment_ms = 0
 
     def append(
@@ -120,10 +281,7 @@ class LogAppender:
         request_version: int,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
-        """Append one batch as leader, wholly or not at all. Whether a flush is due afterwards, is_flush_due tells.
-
-        Raises: storage.errors; the log is then unchanged. Blocking: cpu, page cache; a roll creates files.
-        """
+        """Atomically append one batch as the leader, without flushing. See `PartitionLog.append`."""
         state = self._state
         if state.is_closed:
             raise LogClosed(str(state.tp))
@@ -144,35 +302,35 @@ class LogAppender:
         delivery = state.delivery
         if delivery is not None and origin is _CLIENT:
             try:
-                delivery.admit(max_timestamp, now_ms)
+                delivery.validate_timestamp(max_timestamp, now_ms)
             except InvalidTimestamp:
-                known = state.producers.check(header, origin, None) if header.producer_id >= 0 else None
-                if known is None:
+                duplicate = state.producers.check(header, origin, None) if header.producer_id >= 0 else None
+                if duplicate is None:
                     raise
-                return self._answer_duplicate(known)
+                return self._duplicate_result(duplicate)
         if config is not self._config:
-            self._adopt(config)
+            self._apply_config(config)
         segment = state.segments.active
-        used = segment.log.size
+        segment_size = segment.log.size
         first_timestamp = segment.rolling_timestamp
         if (
-            used > config.segment_bytes - size
+            segment_size > config.segment_bytes - size
             or first_timestamp < 0
             or max_timestamp - first_timestamp > self._max_segment_ms - segment.jitter_ms
             or segment.is_index_full
             or last_offset - segment.base_offset > MAX_RELATIVE_OFFSET
         ):
-            segment = self._roll_if_due(size, base_offset, last_offset, max_timestamp, now_ms)
-            used = segment.log.size
+            segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp, now_ms)
+            segment_size = segment.log.size
 
         has_producer = header.producer_id >= 0
         marker = None
         if has_producer:
             if header.attributes & CONTROL_BIT:
-                marker = marker_of(header, batch)
-            known = state.producers.check(header, origin, marker)
-            if known is not None:
-                return self._answer_duplicate(known)
+                marker = read_txn_marker(header, batch)
+            duplicate = state.producers.check(header, origin, marker)
+            if duplicate is not None:
+                return self._duplicate_result(duplicate)
 
         if type(batch) is bytes or (type(batch) is memoryview and batch.readonly):
             batch = bytearray(batch)
@@ -183,130 +341,141 @@ class LogAppender:
         try:
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
-            raise self._undo(segment, used, base_offset, error) from error
+            raise self._undo_append(segment, segment_size, base_offset, error) from error
         if has_producer:
-            stored = _new_tuple(BatchHeader, (base_offset, *header[1:]))
+            stored_header = _new_tuple(BatchHeader, (base_offset, *header[1:]))
             if marker is None:
-                state.producers.append(stored)  # nothing else ends a transaction, so there is nothing to index
+                state.producers.append(stored_header)  # only a marker can add a transaction index entry
             else:
-                self._follow(segment, stored, marker)
+                self._update_producer_state(segment, stored_header, marker)
         else:
             state.producers.map_end_offset = last_offset + 1
         offsets.log_end_offset = last_offset + 1
         if delivery is not None:
-            delivery.note_append(segment, used, base_offset, last_offset, max_timestamp, now_ms)
+            delivery.on_append(segment, segment_size, base_offset, last_offset, max_timestamp, now_ms)
         stats = state.stats
         stats.appended_batches += 1
         stats.appended_bytes += size
-        if used + size >= segment.writeback_at:
-            state.on_window_full()
+        if segment_size + size >= segment.writeback_threshold:
+            state.on_writeback_due()
         append_time = max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
         return _new_tuple(AppendResult, (base_offset, last_offset, append_time, offsets.log_start_offset, False))
 
-    def append_set(self, records: Buffer, *, leader_epoch: int, origin: AppendOrigin) -> AppendResult:
-        """Append several batches of the metadata log, or a leader's bytes with their offsets kept.
+    def append_batches(self, records: Buffer, *, leader_epoch: int, origin: AppendOrigin) -> AppendResult:
+        """Append multiple metadata log batches, or replicated batches with their offsets preserved.
 
-        A torn batch at the end of replicated bytes is ignored. Raises: CorruptRecord, InvalidRecord,
-        RecordListTooLarge, StorageFailure; the log is then unchanged.
+        A trailing partial batch in replicated data is ignored. On error the log is unchanged.
+
+        Raises:
+            CorruptRecord: A batch is corrupt.
+            InvalidRecord: There is no complete batch, or the offsets do not increase.
+            RecordListTooLarge: Metadata log batches exceed segment.bytes.
+            StorageFailure: The write failed.
         """
         if origin is _RAFT:
-            records = self._stamp(bytearray(records), leader_epoch)
-        found = self.append_whole_batches(memoryview(records), origin=origin)
-        if not found.batches:
-            raise InvalidRecord("there is no whole batch to append")
+            records = self._assign_offsets(bytearray(records), leader_epoch)
+        batch_set = self.append_complete_batches(memoryview(records), origin=origin)
+        if not batch_set.batches:
+            raise InvalidRecord("no complete batch to append")
         return AppendResult(
-            found.first_offset, found.last_offset, NO_TIMESTAMP, self._state.offsets.log_start_offset, False
+            batch_set.first_offset, batch_set.last_offset, NO_TIMESTAMP, self._state.offsets.log_start_offset, False
         )
 
-    def append_whole_batches(
+    def append_complete_batches(
         self, data: memoryview, *, origin: AppendOrigin = _REPLICATION, max_batches: int = NO_LIMIT
     ) -> BatchSet:
-        """Append the whole batches at the start of `data`, as many as may be at once; none is not an error.
+        """Append up to `max_batches` complete batches from the start of `data`.
 
-        Raises: as append_set.
+        Raises the same errors as `append_batches`, except that finding no complete batch is not an error.
         """
         state = self._state
         state.ensure_open()
-        found = BatchSet(state.offsets.log_end_offset)
-        found.take(data, max_batches=max_batches)
-        if not found.batches:
-            return found
-        if found.size > state.config.segment_bytes and origin is _RAFT:
-            raise RecordListTooLarge(found.size, state.config.segment_bytes)
+        batch_set = BatchSet(state.offsets.log_end_offset)
+        batch_set.parse(data, max_batches=max_batches)
+        if not batch_set.batches:
+            return batch_set
+        if batch_set.size > state.config.segment_bytes and origin is _RAFT:
+            raise RecordListTooLarge(batch_set.size, state.config.segment_bytes)
         if state.config is not self._config:
-            self._adopt(state.config)
-        first, last_offset = found.first_offset, found.last_offset
-        segment = self._roll_if_due(found.size, first, last_offset, found.max_timestamp, state.clock.now_ms())
-        used = segment.log.size
-        for epoch, base_offset in found.epochs:
+            self._apply_config(state.config)
+        first_offset, last_offset = batch_set.first_offset, batch_set.last_offset
+        segment = self._maybe_roll(
+            batch_set.size, first_offset, last_offset, batch_set.max_timestamp, state.clock.now_ms()
+        )
+        segment_size = segment.log.size
+        for epoch, base_offset in batch_set.epochs:
             state.epochs.assign(epoch, base_offset)
         try:
-            segment.append_set(data[: found.size], found.batches)
+            segment.append_batches(data[: batch_set.size], batch_set.batches)
         except (OSError, CorruptIndex) as error:
-            raise self._undo(segment, used, first, error) from error
-        for header, marker in found.followed:
-            self._follow(segment, header, marker)
-        state.producers.map_end_offset = found.end_offset
-        state.offsets.advance_end(found.end_offset)
+            raise self._undo_append(segment, segment_size, first_offset, error) from error
+        for header, marker in batch_set.producer_updates:
+            self._update_producer_state(segment, header, marker)
+        state.producers.map_end_offset = batch_set.end_offset
+        state.offsets.advance_log_end_offset(batch_set.end_offset)
         if state.delivery is not None:
-            state.delivery.forget_largest()
-        state.stats.appended_batches += len(found.batches)
-        state.stats.appended_bytes += found.size
-        if segment.log.size >= segment.writeback_at:
-            state.on_window_full()
-        return found
+            state.delivery.invalidate_largest_timestamp()
+        state.stats.appended_batches += len(batch_set.batches)
+        state.stats.appended_bytes += batch_set.size
+        if segment.log.size >= segment.writeback_threshold:
+            state.on_writeback_due()
+        return batch_set
 
-    def _stamp(self, data: bytearray, leader_epoch: int) -> bytearray:
-        """Give the batches of the metadata log their offsets."""
-        expected = self._state.offsets.log_end_offset
+    def _assign_offsets(self, data: bytearray, leader_epoch: int) -> bytearray:
+        """Assign offsets and the leader epoch to metadata log batches."""
+        next_offset = self._state.offsets.log_end_offset
         try:
             for position, header in iter_batches(data):
-                patch_offset_and_epoch(data, position, expected, leader_epoch)
-                expected += header.last_offset_delta + 1
+                patch_offset_and_epoch(data, position, next_offset, leader_epoch)
+                next_offset += header.last_offset_delta + 1
         except CorruptBatch as error:
             raise CorruptRecord(str(error)) from error
         return data
 
-    def _answer_duplicate(self, known: BatchMetadata) -> AppendResult:
+    def _duplicate_result(self, duplicate: BatchMetadata) -> AppendResult:
         state = self._state
         state.stats.duplicate_batches += 1
-        append_time = known.timestamp if state.config.is_log_append_time else NO_TIMESTAMP
+        append_time = duplicate.timestamp if state.config.is_log_append_time else NO_TIMESTAMP
         return AppendResult(
-            known.first_offset, known.last_offset, append_time, state.offsets.log_start_offset, is_duplicate=True
+            duplicate.first_offset,
+            duplicate.last_offset,
+            append_time,
+            state.offsets.log_start_offset,
+            is_duplicate=True,
         )
 
-    def _follow(self, segment: Segment, header: BatchHeader, marker: EndTxnMarker | None) -> None:
-        """Take up a written batch; only the transaction index can fail, and a rebuild makes that good."""
+    def _update_producer_state(self, segment: LogSegment, header: BatchHeader, marker: EndTxnMarker | None) -> None:
+        """Apply a written batch. Only the transaction index write can fail, and recovery rebuilds it."""
         try:
-            follow_batch(self._state.producers, segment, header, marker)
+            apply_appended_batch(self._state.producers, segment, header, marker)
         except OSError as error:
             self._state.offsets.log_end_offset = header.next_offset
             raise StorageFailure(f"cannot index a transaction: {error}", segment.txn_index.path) from error
 
-    def _adopt(self, config: LogConfig) -> None:
+    def _apply_config(self, config: LogConfig) -> None:
         active = self._state.segments.active
         try:
-            active.adopt(config)
+            active.apply_config(config)
         except OSError as error:
-            raise StorageFailure(f"cannot follow the settings: {error}", active.log.path) from error
+            raise StorageFailure(f"cannot apply the log config: {error}", active.log.path) from error
         self._config = config
         self._max_segment_ms = config.max_segment_ms
 
-    def _roll_if_due(self, size: int, first: int, last: int, timestamp: int, now_ms: int) -> Segment:
+    def _maybe_roll(self, size: int, first_offset: int, last_offset: int, timestamp: int, now_ms: int) -> LogSegment:
         state = self._state
         segment = state.segments.active
         config = state.config
-        if not is_roll_due(segment, config, size=size, last_offset=last, timestamp=timestamp, now_ms=now_ms):
+        if not should_roll(segment, config, size=size, last_offset=last_offset, timestamp=timestamp, now_ms=now_ms):
             return segment
         try:
-            return roll(state, max(first, state.offsets.log_end_offset))
+            return roll(state, max(first_offset, state.offsets.log_end_offset))
         except OSError as error:
             raise StorageFailure(f"cannot roll: {error}", state.path) from error
 
-    def _undo(self, segment: Segment, size: int, base_offset: int, error: Exception) -> StorageFailure:
+    def _undo_append(self, segment: LogSegment, size: int, base_offset: int, error: Exception) -> StorageFailure:
         failure = StorageFailure(f"cannot append: {error}", segment.log.path)
         try:
             segment.undo_append(size, base_offset)
-        except OSError as second:
-            failure.add_note(f"nor cut the file back: {second}")
+        except OSError as truncate_error:
+            failure.add_note(f"truncating the partial write also failed: {truncate_error}")
         return failure

@@ -1,22 +1,23 @@
-"""Writes of a preallocated log beside its owner: plan on the owner's side, write anywhere, note the result there.
+"""Deferred direct I/O writes for preallocated logs.
 
-A direct write waits for the disk, so a log that an event loop owns takes appends into memory and lets plans write them,
-one at a time and in order; appends that come meanwhile go together into the next one. Until a plan is noted its records
-lie above the high watermark: nobody reads or counts on what a kill of the process would lose.
-A sealed segment whose end is not written yet stays in the queue before its successor, and its last plan trims it. If
-the process dies in between, recovery finds its end cut and drops what follows.
+A direct write blocks on the disk, so a log owned by the event loop buffers appends in memory and writes them in another
+thread, one write at a time and in order. Appends that arrive during a write are combined into the next one. Records
+stay above the high watermark until their write completes, so data that a process crash would lose is never exposed.
+
+A sealed segment with unwritten data stays ahead of its successor in the queue, and its last write trims it. If the
+process dies before that, recovery finds the incomplete tail and drops the later segments.
 """
 
 from __future__ import annotations
 
-from storage.errors import StorageFailure
-from storage.log.state import LogState
-from storage.segment.direct_tail import DirectWrite
-from storage.segment.log_file import LogFile
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.state import LogState
+from odradek.storage.segment.direct_io import DirectWrite
+from odradek.storage.segment.log_file import LogFile
 
 
-class LogWrite:
-    """One write, and the offset below which everything is in the files once it has run."""
+class DirectWritePlan:
+    """One direct write. After it runs, all offsets below `target_offset` are written."""
 
     __slots__ = ("_write", "file", "target_offset")
 
@@ -26,61 +27,69 @@ class LogWrite:
         self.target_offset = target_offset
 
     def run(self) -> None:
-        """Write. Raises: StorageFailure. Blocking: disk; any thread."""
+        """Perform the write. Blocks on disk I/O; may run in any thread.
+
+        Raises:
+            StorageFailure: The write failed.
+        """
         try:
             self._write.run()
         except OSError as error:
             raise StorageFailure(f"cannot write: {error}", self.file.path) from error
 
-    def settle(self) -> None:
-        """Take note of a run that went well, on the owner's side."""
-        self.file.note_written(self._write)
+    def complete(self) -> None:
+        """Apply a successful write to the file's state. Owner thread only."""
+        self.file.on_write_completed(self._write)
 
     def release(self) -> None:
-        """Give back a plan whose run failed, on the owner's side."""
+        """Unpin the files after a failed write. Owner thread only."""
         self._write.release()
 
 
-def plan_write(state: LogState) -> LogWrite | None:
-    """Return the next write, None when nothing waits or one is running."""
+def plan_write(state: LogState) -> DirectWritePlan | None:
+    """Return the next write, or None if nothing is buffered or a write is in progress."""
     files = state.write_queue.files
     if not files:
         return None
     file = files[0]
-    write = file.tail.plan() if file.tail is not None else None
-    return None if write is None else LogWrite(file, write, _end_of(state, file))
+    write = file.direct_appender.plan() if file.direct_appender is not None else None
+    return None if write is None else DirectWritePlan(file, write, _file_end_offset(state, file))
 
 
-def _end_of(state: LogState, file: LogFile) -> int:
-    """Return the offset after the last batch of a file that waits, all of them counted."""
-    following = state.offsets.log_end_offset
+def _file_end_offset(state: LogState, file: LogFile) -> int:
+    """Return the offset after a file's last batch, including buffered batches."""
+    end_offset = state.offsets.log_end_offset
     for segment in reversed(list(state.segments)):
         if segment.log is file:
             break
-        following = segment.base_offset
-    return following
+        end_offset = segment.base_offset
+    return end_offset
 
 
-def note_written(state: LogState, plan: LogWrite) -> None:
-    """Move the end of what is written; the high watermark may follow."""
-    plan.settle()
+def complete_write(state: LogState, plan: DirectWritePlan) -> None:
+    """Advance the written end offset, which allows the high watermark to advance."""
+    plan.complete()
     state.write_queue.written_end_offset = min(plan.target_offset, state.offsets.log_end_offset)
 
 
-def note_truncated(state: LogState, offset: int) -> None:
-    """Forget that offsets from `offset` on were written: others will take their place."""
+def truncate_written_end_offset(state: LogState, offset: int) -> None:
+    """Lower the written end offset after a truncation to `offset`."""
     queue = state.write_queue
     queue.written_end_offset = min(queue.written_end_offset, offset)
 
 
-def written_end(state: LogState) -> int:
-    """Return the offset below which everything is in the files."""
+def get_written_end_offset(state: LogState) -> int:
+    """Return the offset below which all batches have been written to the segment files."""
     queue = state.write_queue
     return queue.written_end_offset if queue.files else state.offsets.log_end_offset
 
 
-def write_now(state: LogState) -> None:
-    """Write what waits, here and now. Raises: StorageFailure, also while a write is running. Blocking: disk."""
+def drain_writes(state: LogState) -> None:
+    """Write all buffered appends synchronously.
+
+    Raises:
+        StorageFailure: A write failed, or another write is in progress.
+    """
     while state.write_queue.files:
         plan = plan_write(state)
         if plan is None:
@@ -90,11 +99,11 @@ def write_now(state: LogState) -> None:
         except StorageFailure:
             plan.release()
             raise
-        note_written(state, plan)
+        complete_write(state, plan)
 
 
-class DirectWrites:
-    """What those ask of a log who write it past the page cache beside its owner."""
+class LogDirectWriter:
+    """The interface for running a log's direct writes outside the owner thread."""
 
     __slots__ = ("_queue", "_state")
 
@@ -102,34 +111,34 @@ class DirectWrites:
         self._state = state
         self._queue = state.write_queue
 
-    def defer(self) -> None:
-        """From now on appends past the page cache wait in memory, above the high watermark, for the owner's plans."""
+    def enable_deferred_writes(self) -> None:
+        """Buffer direct I/O appends from now on. The caller must write them using `plan`."""
         self._queue.is_deferred = True
 
     @property
     def has_unwritten(self) -> bool:
-        """Tell whether appends wait for a write."""
+        """Whether any appends are buffered."""
         return bool(self._queue.files)
 
     @property
     def unwritten_bytes(self) -> int:
-        """Bytes that wait in memory for a write."""
-        tails = (file.tail for file in self._queue.files)
-        return sum(tail.cache.end - tail.written for tail in tails if tail is not None)
+        """The number of buffered bytes."""
+        tails = (file.direct_appender for file in self._queue.files)
+        return sum(tail.cache.end - tail.written_bytes for tail in tails if tail is not None)
 
     @property
     def written_end_offset(self) -> int:
-        """Exclusive bound of what the files hold."""
-        return written_end(self._state)
+        """The offset below which all batches have been written to the segment files."""
+        return get_written_end_offset(self._state)
 
-    def plan(self) -> LogWrite | None:
-        """Return the next write, for any thread; None when nothing waits, or while one runs."""
+    def plan(self) -> DirectWritePlan | None:
+        """Return the next write, or None if nothing is buffered, one is in progress or the log is closed."""
         return None if self._state.is_closed else plan_write(self._state)
 
-    def written(self, plan: LogWrite) -> None:
-        """Note a write that ran well: what it covers may be read from now on."""
-        note_written(self._state, plan)
+    def on_write_completed(self, plan: DirectWritePlan) -> None:
+        """Complete a successful write, allowing its records to become visible."""
+        complete_write(self._state, plan)
 
-    def failed(self, plan: LogWrite) -> None:
-        """Give back a write that failed; the log cannot go on."""
+    def on_write_failed(self, plan: DirectWritePlan) -> None:
+        """Release a failed write. The log is unusable afterwards."""
         plan.release()

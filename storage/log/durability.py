@@ -1,84 +1,344 @@
-"""What those ask of a log who bring it to the disk beside its owner: flushes and write-backs, planned and noted here.
+"""Log flushes and writeback.
 
-A plan runs in any thread; everything else happens on the owner's side.
+Both are planned on the owner thread, run in any thread and completed on the owner thread. A plan is immutable and pins
+its files, so the log stays usable while it runs.
+
+A flush makes batches, indexes, the leader epoch checkpoint and directory entries durable. Only then does
+`complete_flush` advance the recovery point.
+
+A writeback fsyncs the active `.log` after each window of appended bytes, so that dirty pages do not build up. It does
+not cover indexes or directory entries and so does not move the recovery point. It is not used with direct I/O or for
+logs that flush on every append.
+
+A failed fsync is never retried. The kernel may have dropped the dirty pages, so the log directory goes offline.
 """
 
 from __future__ import annotations
 
+import os.path
 from collections.abc import Callable
 
-from storage.log.flush import (
-    FlushPlan,
-    has_unflushed,
-    is_flush_due,
-    ms_until_flush,
-    note_flush_failed,
-    note_flushed,
-    plan_flush,
-)
-from storage.log.state import LogState
-from storage.log.writeback import WritebackPlan, note_written_back, plan_writeback
+from odradek.config.views import LONG_MAX, LogConfig
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.direct_writes import drain_writes, get_written_end_offset
+from odradek.storage.log.leader_epoch_cache import EpochCheckpointWrite
+from odradek.storage.log.state import LogState
+from odradek.storage.segment.segment import LogSegment
+
+NEVER = LONG_MAX
 
 
-class Durability:
-    """The way of one log to the disk."""
+def is_flush_due(config: LogConfig, unflushed_count: int) -> bool:
+    """Return whether an append that leaves `unflushed_count` offsets unflushed must wait for a flush."""
+    return config.flush_on_append or unflushed_count >= config.flush_messages
+
+
+def ms_until_flush(state: LogState, now_ms: int) -> int | None:
+    """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required.
+
+    The result is capped at flush.ms in case the wall clock was set back.
+    """
+    interval_ms = state.config.flush_ms
+    if interval_ms >= NEVER or state.offsets.recovery_point >= state.offsets.log_end_offset:
+        return None
+    return min(max(state.last_flush_ms + interval_ms - now_ms, 0), interval_ms)
+
+
+class FlushPlan:
+    """The files to fsync so that everything below `target_offset` is durable.
+
+    The active segment's files are pinned. Sealed segments are opened by path one at a time to bound descriptor use, and
+    are skipped if they have been deleted.
+    """
+
+    __slots__ = ("_directories", "_files", "_fs", "_sealed_paths", "epoch_checkpoint", "segment_sizes", "target_offset")
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        files: list[File],
+        sealed_paths: list[str],
+        directories: tuple[str, ...],
+        target_offset: int,
+        segment_sizes: list[tuple[LogSegment, int]],
+        epoch_checkpoint: EpochCheckpointWrite | None,
+    ) -> None:
+        for file in files:
+            file.pin()
+        self._fs = fs
+        self._files = files
+        self._sealed_paths = sealed_paths
+        self._directories = directories  # empty if no directory entries changed
+        self.target_offset = target_offset
+        self.segment_sizes = segment_sizes  # each segment and the `.log` size being flushed
+        self.epoch_checkpoint = epoch_checkpoint  # None if the checkpoint is up to date
+
+    def run(self) -> None:
+        """Fsync the files, write the epoch checkpoint and fsync the directories, from any thread.
+
+        Raises:
+            StorageFailure: A write or fsync failed.
+        """
+        path: str | None = None
+        try:
+            for path in self._sealed_paths:
+                self._sync_sealed(path)
+            for file in self._files:
+                path = file.path
+                file.sync()
+            if self.epoch_checkpoint is not None:
+                (path, *_) = self._directories
+                self.epoch_checkpoint.run()
+            for path in self._directories:
+                self._fs.sync_dir(path)
+        except OSError as error:
+            raise StorageFailure(f"cannot flush: {error}", path) from error
+
+    def _sync_sealed(self, path: str) -> None:
+        try:
+            file = self._fs.open(path)
+        except FileNotFoundError:
+            return
+        try:
+            file.sync()
+        finally:
+            file.close()
+
+    @property
+    def syncs_directory(self) -> bool:
+        """Whether the plan fsyncs the partition directory."""
+        return bool(self._directories)
+
+    @property
+    def syncs_parent_directory(self) -> bool:
+        """Whether the plan also fsyncs the parent of the partition directory."""
+        return len(self._directories) > 1
+
+    @property
+    def has_sealed_segments(self) -> bool:
+        """Whether the plan flushes any sealed segments."""
+        return len(self.segment_sizes) > bool(self._files)
+
+    def release(self) -> None:
+        """Unpin the files. Idempotent; owner thread only."""
+        files, self._files = self._files, []
+        for file in files:
+            file.unpin()
+
+
+def needs_flush(state: LogState) -> bool:
+    """Return whether any data, leader epochs or directory entries need a flush."""
+    offsets = state.offsets
+    return (
+        offsets.recovery_point < offsets.log_end_offset
+        or state.is_dir_dirty
+        or state.epochs.needs_flush(offsets.log_end_offset)
+    )
+
+
+def plan_flush(state: LogState, up_to_offset: int | None = None) -> FlushPlan | None:
+    """Plan a flush, or return None if nothing is dirty. See `LogDurability.plan_flush`."""
+    start, target = state.offsets.recovery_point, get_written_end_offset(state)
+    if up_to_offset is not None and up_to_offset <= state.segments.active.base_offset < target:
+        target = state.segments.active.base_offset
+    has_unsaved_epochs = state.epochs.needs_flush(target)
+    if start >= target and not state.is_dir_dirty and not has_unsaved_epochs:
+        return None
+    files: list[File] = []
+    sealed_paths = list(state.unsynced_files)
+    segment_sizes = []
+    try:
+        for segment in state.segments.overlapping(start, target):
+            segment_sizes.append((segment, segment.log.size))
+            if segment.is_active:
+                files = segment.files_to_flush()
+            else:
+                sealed_paths += segment.file_paths()
+    except OSError as error:
+        raise StorageFailure(f"cannot open files to flush: {error}", state.path) from error
+    sealed_paths = list(dict.fromkeys(sealed_paths))
+    epoch_checkpoint = None
+    if has_unsaved_epochs:
+        epoch_checkpoint, state.is_dir_dirty = state.epochs.plan_save(), True
+    plan = FlushPlan(state.fs, files, sealed_paths, _dirty_directories(state), target, segment_sizes, epoch_checkpoint)
+    state.unsynced_files.clear()
+    # Files created from now on belong to the next plan.
+    state.is_dir_dirty = state.is_parent_dir_dirty = False
+    return plan
+
+
+def _dirty_directories(state: LogState) -> tuple[str, ...]:
+    """Return the directories to fsync: the partition directory and, the first time, its parent."""
+    if not state.is_dir_dirty:
+        return ()
+    return (state.path, os.path.dirname(state.path)) if state.is_parent_dir_dirty else (state.path,)
+
+
+def complete_flush(state: LogState, plan: FlushPlan) -> None:
+    """Advance the recovery point after a successful flush, allowing for a concurrent truncation."""
+    plan.release()
+    if plan.epoch_checkpoint is not None:
+        state.epochs.on_saved(plan.epoch_checkpoint)
+    state.offsets.advance_recovery_point(min(plan.target_offset, state.offsets.log_end_offset))
+    state.last_flush_ms = state.clock.now_ms()
+    state.stats.flushes += 1
+    for segment, size in plan.segment_sizes:
+        state.track_synced_pages(segment, size)
+
+
+def abort_flush(state: LogState, plan: FlushPlan) -> None:
+    """Release a failed flush and restore the dirty flags."""
+    plan.release()
+    if plan.epoch_checkpoint is not None:
+        state.epochs.on_save_failed(plan.epoch_checkpoint)
+    state.is_dir_dirty = state.is_dir_dirty or plan.syncs_directory
+    state.is_parent_dir_dirty = state.is_parent_dir_dirty or plan.syncs_parent_directory
+
+
+def flush_now(state: LogState) -> None:
+    """Plan, run and complete a flush synchronously. Raises StorageFailure on an I/O error."""
+    drain_writes(state)
+    plan = plan_flush(state)
+    if plan is None:
+        return
+    start_ns = state.clock.monotonic_ns()
+    try:
+        plan.run()
+    except StorageFailure:
+        abort_flush(state, plan)
+        raise
+    complete_flush(state, plan)
+    state.stats.flush_ns += state.clock.monotonic_ns() - start_ns
+
+
+class WritebackPlan:
+    """An fsync of one pinned `.log` file, covering the bytes below position `end`."""
+
+    __slots__ = ("_file", "end", "segment")
+
+    def __init__(self, segment: LogSegment) -> None:
+        self.segment = segment
+        self.end = segment.log.size
+        self._file = segment.log.open()
+        self._file.pin()
+
+    def run(self) -> None:
+        """Fsync the file. Blocks on disk I/O; may run in any thread.
+
+        Raises:
+            StorageFailure: The fsync failed.
+        """
+        try:
+            self._file.sync()
+        except OSError as error:
+            raise StorageFailure(f"cannot write back: {error}", self._file.path) from error
+
+    def release(self) -> None:
+        """Unpin the file. Call exactly once, on the owner thread."""
+        self._file.unpin()
+
+
+def plan_writeback(state: LogState) -> WritebackPlan | None:
+    """Plan the fsync of a full writeback window and start the next one. Return None if not full.
+
+    Raises:
+        StorageFailure: The file cannot be opened.
+    """
+    segment = state.segments.active
+    if segment.log.size < segment.writeback_threshold:
+        return None
+    if segment.log.is_direct:
+        segment.start_writeback_window()
+        return None
+    try:
+        plan = WritebackPlan(segment)
+    except OSError as error:
+        raise StorageFailure(f"cannot open a file to write back: {error}", segment.log.path) from error
+    segment.start_writeback_window()
+    return plan
+
+
+def complete_writeback(state: LogState, plan: WritebackPlan) -> None:
+    """Release a successful writeback and add its pages to the page cache budget."""
+    plan.release()
+    state.track_synced_pages(plan.segment, plan.end)
+
+
+class LogDurability:
+    """The interface for running a log's flushes and writebacks outside the owner thread."""
 
     __slots__ = ("_state",)
 
     def __init__(self, state: LogState) -> None:
         self._state = state
 
-    def watch(self, *, on_rolled: Callable[[], None], on_window_full: Callable[[], None]) -> None:
-        """Say whom an append tells that it sealed a segment, which now waits for a flush, or has filled a window.
+    def set_callbacks(self, *, on_rolled: Callable[[], None], on_writeback_due: Callable[[], None]) -> None:
+        """Register the callbacks that appends invoke.
 
-        An append tells of a full window again and again until `writeback_plan` has begun the next one.
+        Args:
+            on_rolled: Called when a segment was sealed and needs a flush.
+            on_writeback_due: Called on every append while the writeback window is full, until `plan_writeback` starts
+                the next window.
         """
         self._state.on_rolled = on_rolled
-        self._state.on_window_full = on_window_full
+        self._state.on_writeback_due = on_writeback_due
 
     @property
     def has_unflushed_data(self) -> bool:
-        """Tell whether a flush would have something to do."""
-        return has_unflushed(self._state)
+        """Whether any data, leader epochs or directory entries need a flush."""
+        return needs_flush(self._state)
 
     @property
     def sealed_end_offset(self) -> int:
-        """Everything below lies in sealed segments."""
+        """The offset below which all records are in sealed segments."""
         return self._state.segments.active.base_offset
 
     def is_flush_due(self, flushed_offset: int) -> bool:
-        """Decide whether the newest append has to be durable before it is answered; below the argument all are."""
+        """Return whether the latest append must be flushed before it is acknowledged.
+
+        Args:
+            flushed_offset: Offset below which all records count as flushed.
+        """
         return is_flush_due(self._state.config, self._state.offsets.log_end_offset - flushed_offset)
 
     def ms_until_flush(self, now_ms: int) -> int | None:
-        """Return after what time flush.ms asks for a flush, 0 for now; None when it does not."""
+        """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required."""
         return ms_until_flush(self._state, now_ms)
 
-    def flush_plan(self, below: int | None = None) -> FlushPlan | None:
-        """Return what must be synced to make everything appended so far durable, None when nothing is dirty.
+    def plan_flush(self, up_to_offset: int | None = None) -> FlushPlan | None:
+        """Plan a flush.
 
-        With `below`, sealed segments are enough where they hold everything below it.
+        Args:
+            up_to_offset: Exclusive offset that must become durable, or None for everything. The active segment is
+                skipped if sealed segments cover this offset.
+
+        Returns:
+            A plan to run and then pass to `on_flush_completed` or `on_flush_failed`, or None if nothing is dirty.
+
+        Raises:
+            StorageFailure: A file cannot be opened.
         """
-        return plan_flush(self._state, below)
+        return plan_flush(self._state, up_to_offset)
 
-    def flushed(self, plan: FlushPlan) -> None:
-        """Note a plan that ran well: the recovery point moves. A log that was closed meanwhile only takes back pins."""
+    def on_flush_completed(self, plan: FlushPlan) -> None:
+        """Release a successful flush and advance the recovery point, unless the log has been closed."""
         if self._state.is_closed:
             plan.release()
         else:
-            note_flushed(self._state, plan)
+            complete_flush(self._state, plan)
 
-    def flush_failed(self, plan: FlushPlan) -> None:
-        """Give back a plan whose run failed."""
-        note_flush_failed(self._state, plan)
+    def on_flush_failed(self, plan: FlushPlan) -> None:
+        """Release a failed flush without advancing the recovery point."""
+        abort_flush(self._state, plan)
 
-    def writeback_plan(self) -> WritebackPlan | None:
-        """Return the sync that a full window asks for and begin the next window; None when it is not full."""
+    def plan_writeback(self) -> WritebackPlan | None:
+        """Plan the fsync of a full writeback window and start the next one. Return None if not full."""
         return plan_writeback(self._state)
 
-    def written_back(self, plan: WritebackPlan) -> None:
-        """Note a write-back that ran well; nothing but its pin is left of it when the log was closed meanwhile."""
+    def on_writeback_completed(self, plan: WritebackPlan) -> None:
+        """Release a successful writeback and update the page cache budget, unless the log has been closed."""
         if self._state.is_closed:
             plan.release()
         else:
-            note_written_back(self._state, plan)
+            complete_writeback(self._state, plan)

@@ -1,20 +1,24 @@
-"""Opening a log: recovery in numbered passes, so that any crash point leads back to a log that obeys its invariants.
+"""Loading and recovering a log.
 
-1. clear left-overs: pending deletions, half-written cleaner output;
-2. finish interrupted swaps: complete cleaner output takes the place of what it was made from;
-3. find the segments, drop orphan indexes, recover a segment that lost its offset index or has a bad transaction index;
-4. after an unclean stop, recover every segment from the recovery point on; the first cut ends the log;
-5. after a clean stop trust the files, or walk only the active segment when asked to;
-6. no segment, or an end below the known start: begin anew at the start;
-7. settle log start and leader epochs;
-8. rebuild the producer state at the end, without producers that wrote nothing for too long;
-9. settle recovery point and high watermark;
-10. a segment with an offset that its indexes cannot express is split, whenever it is met, and all begins anew.
+These passes restore the log's invariants after a crash at any point:
 
-Damage below the recovery point is not searched for: it was on disk, and readers check what they get. What these passes
-write is repeated by the next start if they are interrupted; nothing they rely on is overwritten in place.
+1. Remove temporary files: pending deletions and incomplete cleaner output.
+2. Complete interrupted swaps, replacing the source segments with the cleaned ones.
+3. Find the segments and remove orphaned indexes. A segment with a missing offset index or a corrupt transaction
+   index is recovered.
+4. After an unclean shutdown, recover all segments from the recovery point. The log ends at the first truncation.
+5. After a clean shutdown, trust the files, or validate only the active segment if so configured.
+6. If there is no segment, or the log ends below its start offset, create an empty segment at the start offset.
+7. Determine the log start offset and truncate the leader epoch cache.
+8. Rebuild the producer state at the log end offset, without expired producers.
+9. Determine the recovery point and high watermark.
+10. If any pass finds a segment with an offset overflow, split it and start again.
 
-Foreign files and folders are never touched. Source: Kafka's LogLoader.
+Data below the recovery point is not checked, since it was flushed and consumers verify what they read. The passes never
+overwrite their inputs in place, so the next startup can repeat them after an interruption. Unrecognized files and
+directories are left alone.
+
+Source: Kafka's LogLoader.
 """
 
 from __future__ import annotations
@@ -25,90 +29,216 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from protocol.records.batch import BatchHeader
-from protocol.records.errors import CorruptBatch
-from storage.checkpoints.leader_epochs import SAVE_SUFFIX
-from storage.checkpoints.lines import TMP_SUFFIX
-from storage.compaction.swap import complete_swaps, remove_leftovers
-from storage.env.fs import DirEntry
-from storage.errors import CorruptIndex, CorruptRecord
-from storage.log.offsets import LogOffsets
-from storage.log.producer_rebuild import rebuild_producers, write_empty_snapshots
-from storage.log.split import split
-from storage.log.state import LogState
-from storage.log.transactions import aborted_txn, replay_batch
-from storage.log.truncation import truncate_fully
-from storage.producers.snapshot import remove_stray_snapshots, snapshots_among, take_snapshot
-from storage.segment.names import (
+from odradek.protocol.records.batch import BatchHeader
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SUFFIX
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
+from odradek.storage.compaction.swap import complete_swaps, remove_temp_files
+from odradek.storage.env.fs import DirEntry, File
+from odradek.storage.errors import CorruptCheckpoint, CorruptIndex, CorruptRecord, InconsistentTopicId
+from odradek.storage.log.producer_replay import (
+    rebuild_producer_state,
+    replay_batch,
+    to_aborted_txn,
+    write_empty_snapshots,
+)
+from odradek.storage.log.state import LogOffsets, LogState
+from odradek.storage.log.truncation import truncate_fully
+from odradek.storage.producers.snapshot import filter_snapshot_offsets, remove_stray_snapshots, take_snapshot
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
+from odradek.storage.segment.names import (
+    CLEANED_SUFFIX,
     INDEX_SUFFIX,
     INDEX_SUFFIXES,
     LEADER_EPOCH_CHECKPOINT,
     LOG_SUFFIX,
-    MARKERS,
+    PARTITION_METADATA,
+    SWAP_SUFFIX,
+    TEMPORARY_SUFFIXES,
     TIME_INDEX_SUFFIX,
     TXN_INDEX_SUFFIX,
     SegmentFileName,
     parse_segment_file,
-    segment_file,
+    segment_file_name,
 )
-from storage.segment.offset_index import MAX_RELATIVE_OFFSET
-from storage.segment.recovery import recover, seal_again
-from storage.segment.scan import OffsetOverflow
-from storage.segment.segment import Segment
-from storage.segment.txn_index import AbortedTxn
-from storage.stats import LoadProgress
+from odradek.storage.segment.recovery import recover_segment, reseal
+from odradek.storage.segment.scan import OffsetOverflow
+from odradek.storage.segment.segment import LogSegment
+from odradek.storage.segment.txn_index import AbortedTxn, encode_aborted_txns
+from odradek.storage.stats import LoadProgress
 
-MAX_EPOCH = (1 << 31) - 1
-"""Above this no batch tells of a new leader epoch."""
+COPY_BUFFER_BYTES = 1 << 20
 
 logger = logging.getLogger(__name__)
 
+MAX_EPOCH = (1 << 31) - 1
+"""The largest possible leader epoch."""
+
+
+def split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None:
+    """Split a segment before the first batch whose relative offset does not fit the indexes.
+
+    Old brokers could write such segments. The split uses the log cleaner's swap protocol, so a crash leaves either the
+    old segment or the new ones:
+
+    1. Write and fsync both parts as `.cleaned` files.
+    2. Rename them to `.swap`, upper part first, because a `.cleaned` file at or below a `.swap` file identifies an
+       incomplete split.
+    3. The caller restarts loading, which completes the swap.
+
+    Blocks while copying and may raise OSError. Source: Kafka's UnifiedLog.splitOverflowedSegment; KAFKA-6264.
+    """
+    segment = state.segments.floor(overflow.base_offset)
+    assert segment is not None and segment.base_offset == overflow.base_offset, (segment, overflow)
+    position, offset = _find_overflow(segment)
+    if offset is None:
+        logger.warning("truncating corrupt segment path=%s valid_bytes=%d", segment.log.path, position)
+        segment.log.truncate(position)
+        return
+    logger.warning("splitting segment path=%s reason=%s at=%d", segment.log.path, overflow, offset)
+    lower, upper = _split_txn_index(segment, offset)
+    source = segment.log.open()
+    _write_split_segment(state, source, segment.base_offset, 0, position, lower)
+    _write_split_segment(state, source, offset, position, source.size(), upper)
+    state.fs.sync_dir(state.path)
+    for base_offset in (offset, segment.base_offset):
+        for extension in (TXN_INDEX_SUFFIX, LOG_SUFFIX):
+            name = os.path.join(state.path, segment_file_name(base_offset, extension))
+            if state.fs.exists(name + CLEANED_SUFFIX):
+                state.fs.rename(name + CLEANED_SUFFIX, name + SWAP_SUFFIX)
+    state.fs.sync_dir(state.path)
+
+
+def _find_overflow(segment: LogSegment) -> tuple[int, int | None]:
+    """Return (position, base offset) of the first overflowing batch, or (valid bytes, None) if corrupt."""
+    end = 0
+    try:
+        for position, header in segment.log.headers():
+            if header.last_offset - segment.base_offset > MAX_RELATIVE_OFFSET:
+                return position, header.base_offset
+            end = position + header.size_bytes
+    except CorruptBatch as error:
+        logger.warning("found corrupt batch path=%s reason=%s", segment.log.path, error)
+    return end, None
+
+
+def _split_txn_index(segment: LogSegment, offset: int) -> tuple[bytes, bytes]:
+    """Return the transaction index contents for the lower and upper part.
+
+    A corrupt index is copied to both so that both get recovered. Omitting it would imply no aborted transactions.
+    """
+    try:
+        segment.txn_index.sanity_check()
+    except CorruptIndex:
+        content = segment.txn_index.read_bytes()
+        return content, content
+    transactions = segment.txn_index.entries()
+    return (
+        encode_aborted_txns(txn for txn in transactions if txn.last_offset < offset),
+        encode_aborted_txns(txn for txn in transactions if txn.last_offset >= offset),
+    )
+
+
+def _write_split_segment(
+    state: LogState, source: File, base_offset: int, start: int, end: int, txn_index: bytes
+) -> None:
+    """Copy bytes [start, end) to a new segment. Fsyncs the files but not the directory."""
+    path = os.path.join(state.path, segment_file_name(base_offset, LOG_SUFFIX, CLEANED_SUFFIX))
+    state.fs.unlink(path)
+    target = state.fs.open(path, create=True)
+    try:
+        buffer = memoryview(bytearray(min(COPY_BUFFER_BYTES, end - start)))
+        position = start
+        while position < end and (bytes_read := source.read_into(buffer[: end - position], position)):
+            target.write_at(buffer[:bytes_read], position - start)
+            position += bytes_read
+        target.sync()
+    finally:
+        target.close()
+    state.fs.set_mtime_ms(path, state.fs.mtime_ms(source.path))
+    if txn_index:
+        state.fs.write_file(
+            os.path.join(state.path, segment_file_name(base_offset, TXN_INDEX_SUFFIX, CLEANED_SUFFIX)), txn_index
+        )
+
+
+def initialize_topic_id(state: LogState, topic_id: bytes | None) -> bytes | None:
+    """Return the topic ID from partition.metadata, writing `topic_id` if none is stored.
+
+    Raises:
+        InconsistentTopicId: The stored ID differs from `topic_id`.
+        OSError: A file operation failed.
+    """
+    try:
+        stored_id = read_partition_metadata(state.fs, state.path)
+    except CorruptCheckpoint as error:
+        logger.warning("ignoring corrupt partition metadata path=%s reason=%s", error.path, error.reason)
+        stored_id = None
+    if stored_id is None and topic_id is not None:
+        write_topic_id(state, topic_id)
+    elif stored_id is not None and topic_id is not None and stored_id != topic_id:
+        raise InconsistentTopicId(state.path, topic_id, stored_id)
+    return stored_id or topic_id
+
+
+def write_topic_id(state: LogState, topic_id: bytes) -> None:
+    """Write partition.metadata, leaving the fsync to the next flush. May raise OSError."""
+    write_partition_metadata(state.fs, state.path, topic_id)
+    state.unsynced_files.append(os.path.join(state.path, PARTITION_METADATA))
+    state.is_dir_dirty = True
+
 
 class LoadParameters(NamedTuple):
-    """What the directory's checkpoints say about a log."""
+    """A log's checkpointed offsets, and whether the last shutdown was clean."""
 
     recovery_point: int = 0
     log_start_offset: int = 0
     high_watermark: int = 0
-    is_clean: bool = False
+    had_clean_shutdown: bool = False
 
 
-def load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
-    """Bring a log from its files into memory. Raises: OSError, CorruptRecord. Blocking: disk, cpu."""
+def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
+    """Load a log from disk into `state`. Blocks; may raise OSError or CorruptRecord."""
     while True:
         try:
             return _load(state, parameters, progress)
-        except OffsetOverflow as overflow:  # pass 10; every round leaves one overflow less
-            split(state, overflow)
-            state.forget()
+        except OffsetOverflow as overflow:  # pass 10; each iteration removes one overflow
+            split_overflowed_segment(state, overflow)
+            state.reset()
 
 
 def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
     entries = _list_or_create(state)
-    if any(entry.name.endswith(MARKERS) for entry in entries):
-        remove_leftovers(state.fs, state.path)  # pass 1
+    if any(entry.name.endswith(TEMPORARY_SUFFIXES) for entry in entries):
+        remove_temp_files(state.fs, state.path)  # pass 1
         complete_swaps(state)  # pass 2
         entries = state.fs.list_dir(state.path)
     state.epochs.load()
     files = {entry.name: entry for entry in entries if entry.is_file}
     if len(files) < len(entries):
-        _report_what_is_no_file(state, entries)
-    parsed = {name: file for name in files if (file := parse_segment_file(name)) is not None}
-    unusable = _find_segments(state, files, parsed)  # pass 3
-    is_rebuilt = _recover(state, parameters, unusable, progress)  # passes 4 and 5
-    log_end_offset = _ensure_a_segment(state, parameters)  # pass 6
+        _warn_non_regular_files(state, entries)
+    parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
+    needs_recovery = _find_segments(state, files, parsed_names)  # pass 3
+    is_rebuilt = _recover(state, parameters, needs_recovery, progress)  # passes 4 and 5
+    log_end_offset = _ensure_active_segment(state, parameters)  # pass 6
     log_start_offset = max(parameters.log_start_offset, state.segments.first().base_offset)  # pass 7
     state.epochs.truncate_from_end(log_end_offset)
     state.epochs.truncate_from_start(log_start_offset)
-    known = None if is_rebuilt or unusable else snapshots_among(parsed.values())
-    _settle_producers(state, parameters, known, log_start_offset, log_end_offset, is_rebuilt=is_rebuilt)  # pass 8
-    recovery_point = log_end_offset if parameters.is_clean else min(parameters.recovery_point, log_end_offset)  # pass 9
+    snapshot_offsets = None if is_rebuilt or needs_recovery else filter_snapshot_offsets(parsed_names.values())
+    _load_producer_state(
+        state, parameters, snapshot_offsets, log_start_offset, log_end_offset, is_rebuilt=is_rebuilt
+    )  # pass 8
+    recovery_point = (
+        log_end_offset if parameters.had_clean_shutdown else min(parameters.recovery_point, log_end_offset)
+    )  # pass 9
     state.offsets = LogOffsets(log_start_offset, log_end_offset, recovery_point, parameters.high_watermark)
-    if not parameters.is_clean and recovery_point <= max(state.segments.active.base_offset, log_end_offset - 1):
-        # Given by whoever was killed: the next flush must not trust that they will last.
-        state.has_new_names = state.has_unsynced_directory = True
-    state.producers.on_high_watermark(state.offsets.high_watermark)
-    state.offsets.set_last_stable(state.producers.first_unstable_offset)
+    if not parameters.had_clean_shutdown and recovery_point <= max(
+        state.segments.active.base_offset, log_end_offset - 1
+    ):
+        # The crashed process may not have fsynced its directory entries, so the next flush must.
+        state.is_dir_dirty = state.is_parent_dir_dirty = True
+    state.producers.on_high_watermark_updated(state.offsets.high_watermark)
+    state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     for segment in state.segments:
         segment.release_files()
 
@@ -118,61 +248,61 @@ def _list_or_create(state: LogState) -> list[DirEntry]:
         return state.fs.list_dir(state.path)
     except FileNotFoundError:
         state.fs.make_dirs(state.path)
-        state.has_unsynced_directory = True
+        state.is_parent_dir_dirty = True
         return []
 
 
-def _report_what_is_no_file(state: LogState, entries: Sequence[DirEntry]) -> None:
-    """Say what has a name of ours and is passed over: a pipe, a folder, a link to what is not there."""
+def _warn_non_regular_files(state: LogState, entries: Sequence[DirEntry]) -> None:
+    """Warn about pipes, directories and dangling links that are named like segment files."""
     for entry in entries:
         if not entry.is_file and parse_segment_file(entry.name) is not None:
-            logger.warning("passing over what is no regular file path=%s", os.path.join(state.path, entry.name))
+            logger.warning("skipping non-regular file path=%s", os.path.join(state.path, entry.name))
 
 
 # --- pass 3 ---
 
 
 def _find_segments(
-    state: LogState, entries: Mapping[str, DirEntry], parsed: Mapping[str, SegmentFileName]
-) -> list[Segment]:
-    """Fill the map from the directory listing; return the segments whose transaction index cannot be trusted.
+    state: LogState, entries: Mapping[str, DirEntry], parsed_names: Mapping[str, SegmentFileName]
+) -> list[LogSegment]:
+    """Add the listed segments to the log and return those with an untrusted transaction index.
 
-    Where the offset index is gone, somebody removed files: an absent transaction index need not mean an empty one then.
+    A missing offset index means that files were removed, so a missing transaction index cannot be assumed empty.
     """
-    for name, file in parsed.items():
-        if file.marker:
+    for name, file in parsed_names.items():
+        if file.suffix:
             continue
-        if file.kind == LOG_SUFFIX:
-            state.segments.add(_segment_from(state, file.base_offset, entries))
-        elif file.kind in INDEX_SUFFIXES and segment_file(file.base_offset, LOG_SUFFIX) not in entries:
-            logger.warning("removing an index without its log path=%s", os.path.join(state.path, name))
+        if file.extension == LOG_SUFFIX:
+            state.segments.add(_load_segment(state, file.base_offset, entries))
+        elif file.extension in INDEX_SUFFIXES and segment_file_name(file.base_offset, LOG_SUFFIX) not in entries:
+            logger.warning("removing orphaned index path=%s", os.path.join(state.path, name))
             state.fs.unlink(os.path.join(state.path, name))
-    for suffix in (TMP_SUFFIX, SAVE_SUFFIX):
+    for suffix in (TMP_SUFFIX, FLUSH_TMP_SUFFIX):
         if LEADER_EPOCH_CHECKPOINT + suffix in entries:
             state.fs.unlink(os.path.join(state.path, LEADER_EPOCH_CHECKPOINT + suffix))
     return [
         segment
         for segment in state.segments
-        if (segment.log.size and segment_file(segment.base_offset, INDEX_SUFFIX) not in entries)
+        if (segment.log.size and segment_file_name(segment.base_offset, INDEX_SUFFIX) not in entries)
         or not _has_usable_txn_index(segment)
     ]
 
 
-def _segment_from(state: LogState, base_offset: int, entries: Mapping[str, DirEntry]) -> Segment:
-    def size_of(kind: str) -> int:
-        entry = entries.get(segment_file(base_offset, kind))
+def _load_segment(state: LogState, base_offset: int, entries: Mapping[str, DirEntry]) -> LogSegment:
+    def file_size(extension: str) -> int:
+        entry = entries.get(segment_file_name(base_offset, extension))
         return entry.size_bytes if entry is not None else 0
 
-    segment = state.new_segment(base_offset, size_of(LOG_SUFFIX))
-    segment.set_index_sizes(size_of(INDEX_SUFFIX), size_of(TIME_INDEX_SUFFIX), size_of(TXN_INDEX_SUFFIX))
+    segment = state.new_segment(base_offset, file_size(LOG_SUFFIX))
+    segment.set_index_sizes(file_size(INDEX_SUFFIX), file_size(TIME_INDEX_SUFFIX), file_size(TXN_INDEX_SUFFIX))
     return segment
 
 
-def _has_usable_txn_index(segment: Segment) -> bool:
+def _has_usable_txn_index(segment: LogSegment) -> bool:
     try:
-        segment.txn_index.check()
+        segment.txn_index.sanity_check()
     except CorruptIndex as error:
-        logger.warning("recovering a segment path=%s reason=%s", error.path, error.reason)
+        logger.warning("recovering segment path=%s reason=%s", error.path, error.reason)
         return False
     return True
 
@@ -180,123 +310,128 @@ def _has_usable_txn_index(segment: Segment) -> bool:
 # --- passes 4 and 5 ---
 
 
-def _recover(state: LogState, parameters: LoadParameters, unusable: list[Segment], progress: LoadProgress) -> bool:
-    """Recover what must not be trusted; tell whether the producer state now stands at the log end."""
+def _recover(
+    state: LogState, parameters: LoadParameters, needs_recovery: list[LogSegment], progress: LoadProgress
+) -> bool:
+    """Recover untrusted segments and return whether the producer state was rebuilt to the log end."""
     segments = list(state.segments)
-    suspect = _suspects(state, parameters)
-    progress.segments_left = len(suspect)
-    for segment in segments[: len(segments) - len(suspect)]:
-        if segment in unusable:
-            _rebuild_at(state, parameters, segment.base_offset)
-            _recover_in_turn(state, segment, progress)
-            state.unsynced_files += segment.file_paths()  # flushes begin at the recovery point, which is above
-        if not parameters.is_clean or segment.has_odd_index_sizes():
-            segment.ensure_indexes()
-        following = state.segments.after(segment)
-        if not parameters.is_clean and following is not None and following in suspect[:1]:
-            seal_again(segment, following.base_offset)
-            state.unsynced_files += segment.file_paths()  # flushes begin behind it
-        _ensure_in_range(state, segment)
+    unflushed = _unflushed_segments(state, parameters)
+    progress.remaining_segments = len(unflushed)
+    for segment in segments[: len(segments) - len(unflushed)]:
+        if segment in needs_recovery:
+            _rebuild_producer_state_at(state, parameters, segment.base_offset)
+            _recover_and_replay(state, segment, progress)
+            state.unsynced_files += segment.file_paths()  # a flush would skip files below the recovery point
+        if not parameters.had_clean_shutdown or segment.has_invalid_index_sizes():
+            segment.ensure_indexes_loaded()
+        next_segment = state.segments.next_segment(segment)
+        if not parameters.had_clean_shutdown and next_segment is not None and next_segment in unflushed[:1]:
+            reseal(segment, next_segment.base_offset)
+            state.unsynced_files += segment.file_paths()  # a flush would start after this segment
+        _check_offset_overflow(state, segment)
         segment.release_files()
-    if not segments or (parameters.is_clean and segments[-1] not in unusable):
+    if not segments or (parameters.had_clean_shutdown and segments[-1] not in needs_recovery):
         if segments and state.config.validate_on_open:
             _validate_active(segments[-1], progress)
         return False
-    _rebuild_at(state, parameters, suspect[0].base_offset)
-    for segment in suspect:
-        # Later segments go first: once the damage is cut nothing would tell that they lie behind a hole.
-        cut = _recover_in_turn(state, segment, progress, before_cut=partial(_remove_after, state, segment))
-        progress.segments_left -= 1
-        if cut:
-            progress.segments_left = 0
+    _rebuild_producer_state_at(state, parameters, unflushed[0].base_offset)
+    for segment in unflushed:
+        # Delete later segments first. After the truncation, nothing would show that they follow a gap.
+        truncated_bytes = _recover_and_replay(
+            state, segment, progress, before_truncate=partial(_delete_segments_after, state, segment)
+        )
+        progress.remaining_segments -= 1
+        if truncated_bytes:
+            progress.remaining_segments = 0
             break
-    _drop_empty_end(state)
+    _remove_empty_segment_after_gap(state)
     return True
 
 
-def _suspects(state: LogState, parameters: LoadParameters) -> list[Segment]:
+def _unflushed_segments(state: LogState, parameters: LoadParameters) -> list[LogSegment]:
     """Return the segments at the end of the log that may hold unfinished writes."""
     segments = list(state.segments)
-    return segments[-1:] if parameters.is_clean else state.segments.starting_with(parameters.recovery_point)
+    return segments[-1:] if parameters.had_clean_shutdown else state.segments.from_offset(parameters.recovery_point)
 
 
-def _ensure_in_range(state: LogState, segment: Segment) -> None:
-    """Look at the end of a trusted segment if the next one begins so far above that it may hold what it must not.
-
-    Raises: OffsetOverflow.
-    """
-    following = state.segments.after(segment)
-    if following is None or following.base_offset - segment.base_offset <= MAX_RELATIVE_OFFSET + 1:
+def _check_offset_overflow(state: LogState, segment: LogSegment) -> None:
+    """Raise OffsetOverflow if a trusted segment overflows. Reads it only if the next base allows that."""
+    next_segment = state.segments.next_segment(segment)
+    if next_segment is None or next_segment.base_offset - segment.base_offset <= MAX_RELATIVE_OFFSET + 1:
         return
     try:
         end_offset = segment.next_offset()
     except CorruptBatch as error:
-        logger.warning("found a damaged batch path=%s reason=%s", segment.log.path, error)
+        logger.warning("found corrupt batch path=%s reason=%s", segment.log.path, error)
         return
-    segment.ensure_in_range(end_offset - 1)
+    segment.ensure_offset_in_range(end_offset - 1)
 
 
-def _validate_active(segment: Segment, progress: LoadProgress) -> None:
-    """Walk the active segment after a clean stop; producer state and transaction index are trusted up to a cut."""
-    found = recover(segment, lambda header, batch: None, progress, known_epoch=MAX_EPOCH)
-    if found.cut_bytes:
-        segment.txn_index.truncate_to(found.next_offset)
+def _validate_active(segment: LogSegment, progress: LoadProgress) -> None:
+    """Validate the active segment after a clean shutdown, trusting producer state up to any truncation."""
+    result = recover_segment(segment, lambda header, batch: None, progress, latest_epoch=MAX_EPOCH)
+    if result.truncated_bytes:
+        segment.txn_index.truncate_to(result.next_offset)
 
 
-def _rebuild_at(state: LogState, parameters: LoadParameters, offset: int) -> None:
+def _rebuild_producer_state_at(state: LogState, parameters: LoadParameters, offset: int) -> None:
     start = max(parameters.log_start_offset, state.segments.first().base_offset)
-    rebuild_producers(state, log_start_offset=min(start, offset), end_offset=offset)
+    rebuild_producer_state(state, log_start_offset=min(start, offset), end_offset=offset)
 
 
-def _recover_in_turn(
-    state: LogState, segment: Segment, progress: LoadProgress, *, before_cut: Callable[[], None] | None = None
+def _recover_and_replay(
+    state: LogState, segment: LogSegment, progress: LoadProgress, *, before_truncate: Callable[[], None] | None = None
 ) -> int:
-    """Recover a segment with the producer state standing at its base; return how many bytes were cut."""
+    """Recover a segment, given the producer state at its base offset. Return the bytes truncated."""
     producers, epochs = state.producers, state.epochs
     producers.map_end_offset = segment.base_offset
     take_snapshot(state.fs, state.path, producers, sync=False)
     aborted: list[AbortedTxn] = []
 
-    def follow(header: BatchHeader, batch: memoryview) -> None:
+    def on_batch(header: BatchHeader, batch: memoryview) -> None:
         if header[2] > epochs.latest_epoch:
             epochs.assign_recovered(header[2], header[0])
         completed = replay_batch(producers, header, batch)
         if completed is not None and completed.is_aborted:
-            aborted.append(aborted_txn(completed))
+            aborted.append(to_aborted_txn(completed))
 
-    found = recover(segment, follow, progress, known_epoch=epochs.latest_epoch, before_cut=before_cut)
-    producers.map_end_offset = found.next_offset
+    result = recover_segment(
+        segment, on_batch, progress, latest_epoch=epochs.latest_epoch, before_truncate=before_truncate
+    )
+    producers.map_end_offset = result.next_offset
     if segment.txn_index.replace(aborted):
-        state.has_new_names = True
-    return found.cut_bytes
+        state.is_dir_dirty = True
+    return result.truncated_bytes
 
 
-def _drop_empty_end(state: LogState) -> None:
-    """Remove an empty active segment that begins above the end of the one before it.
+def _remove_empty_segment_after_gap(state: LogState) -> None:
+    """Remove an empty active segment that starts above the end of the previous segment.
 
-    That one lost its last batches as a whole, which leaves nothing to cut, while the name of the segment rolled after
-    them has survived: kept, it would tear a hole into the offsets.
+    This happens when a crash loses whole batches, leaving nothing to truncate, while the segment rolled after them
+    survives. Keeping it would leave an offset gap.
     """
-    *_, before, last = [None, None, *state.segments]
-    if before is not None and last is not None and not last.log.size and last.base_offset != before.next_offset():
-        _remove_after(state, before)
+    *_, previous, last = [None, None, *state.segments]
+    if previous is not None and last is not None and not last.log.size and last.base_offset != previous.next_offset():
+        _delete_segments_after(state, previous)
 
 
-def _remove_after(state: LogState, segment: Segment) -> None:
-    """Remove the later segments for good."""
-    later = [one for one in state.segments if one.base_offset > segment.base_offset]
-    for one in later:
-        logger.warning("removing a segment behind a damaged one path=%s", one.log.path)
-        state.segments.remove(one)
-        one.unlink()
-    if later:
+def _delete_segments_after(state: LogState, segment: LogSegment) -> None:
+    """Durably delete all segments after `segment`."""
+    later_segments = [
+        later_segment for later_segment in state.segments if later_segment.base_offset > segment.base_offset
+    ]
+    for later_segment in later_segments:
+        logger.warning("removing segment after corrupt segment path=%s", later_segment.log.path)
+        state.segments.remove(later_segment)
+        later_segment.unlink()
+    if later_segments:
         state.fs.sync_dir(state.path)
 
 
 # --- passes 6 to 8 ---
 
 
-def _ensure_a_segment(state: LogState, parameters: LoadParameters) -> int:
+def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
     """Make sure there is an active segment; return the log end offset."""
     start = parameters.log_start_offset
     if len(state.segments):
@@ -304,30 +439,34 @@ def _ensure_a_segment(state: LogState, parameters: LoadParameters) -> int:
             log_end_offset = state.segments.active.next_offset()
         except CorruptBatch as error:
             raise CorruptRecord(f"cannot find the end of {state.segments.active.log.path}: {error}") from error
-        state.segments.active.ensure_in_range(log_end_offset - 1)
+        state.segments.active.ensure_offset_in_range(log_end_offset - 1)
         if log_end_offset >= start:
             state.segments.active.activate()
             return log_end_offset
-        logger.warning("the log ends below its start path=%s end=%d start=%d", state.path, log_end_offset, start)
+        logger.warning(
+            "log end offset is below log start offset path=%s end=%d start=%d", state.path, log_end_offset, start
+        )
     truncate_fully(state, start)
     return start
 
 
-def _settle_producers(
+def _load_producer_state(
     state: LogState,
     parameters: LoadParameters,
-    known: Sequence[int] | None,
+    snapshot_offsets: Sequence[int] | None,
     log_start_offset: int,
     log_end_offset: int,
     *,
     is_rebuilt: bool,
 ) -> None:
-    known = remove_stray_snapshots(state.fs, state.path, state.segments.base_offsets(), known)
+    snapshot_offsets = remove_stray_snapshots(state.fs, state.path, state.segments.base_offsets(), snapshot_offsets)
     if is_rebuilt and state.producers.map_end_offset <= log_end_offset:
         state.producers.map_end_offset = log_end_offset
-        state.producers.remove_expired(state.clock.now_ms())  # as one that is loaded from a snapshot forgets them
-    elif parameters.is_clean and not known:
+        state.producers.remove_expired(state.clock.now_ms())  # as loading a snapshot would
+    elif parameters.had_clean_shutdown and not snapshot_offsets:
         state.producers.reset(log_start_offset)
         write_empty_snapshots(state, log_end_offset)
     else:
-        rebuild_producers(state, log_start_offset=log_start_offset, end_offset=log_end_offset, known=known)
+        rebuild_producer_state(
+            state, log_start_offset=log_start_offset, end_offset=log_end_offset, snapshot_offsets=snapshot_offsets
+        )

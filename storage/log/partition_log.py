@@ -1,6 +1,6 @@
-"""PartitionLog: the façade of one partition's log. It owns the parts and delegates everything to them.
+"""The public interface of one partition's log.
 
-Not shared between threads; the only piece that may run elsewhere is a FlushPlan. I/O errors leave as StorageFailure.
+A log is not thread-safe; only the plans it returns may run in other threads. I/O errors are raised as StorageFailure.
 """
 
 from __future__ import annotations
@@ -9,52 +9,52 @@ import os.path
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from config.views import LogConfig
-from protocol.records.batch import LOG_OVERHEAD
-from protocol.records.errors import CorruptBatch
-from storage.compaction.cleaning import LogCleaning
-from storage.env.clock import Clock, Rng, monotonic_ms
-from storage.env.fs import Buffer, FileSystem
-from storage.errors import (
-    CorruptIndex,
-    CorruptRecord,
-    OffsetOutOfRange,
-    StorageFailure,
+from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import LOG_OVERHEAD
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.compaction.log_compaction import LogCompaction
+from odradek.storage.delivery.watermark import (
+    DeliveryTracker,
+    apply_delivery_mode,
+    get_released_end_offset,
+    inherit_delivery_state,
 )
-from storage.log.append import AppendResult, LogAppender, roll
-from storage.log.append_times import AppendTimes
-from storage.log.copying import LogCopy
-from storage.log.deletions import Deletions, remove_log_files
-from storage.log.delivery import Delivery, follow_mode, released_end, take_over
-from storage.log.direct_writes import DirectWrites, write_now
-from storage.log.durability import Durability
-from storage.log.flush import flush_now
-from storage.log.guard import guarded
-from storage.log.loader import LoadParameters, load
-from storage.log.log_transactions import LogTransactions
-from storage.log.offsets import LogOffsets
-from storage.log.page_budget import PageCacheBudget
-from storage.log.reader import FetchSlice, LogReader
-from storage.log.removal import Removal, note_removed, retain
-from storage.log.state import LogState
-from storage.log.time_search import TimeSearch, TimestampOffset, plan_first, plan_largest
-from storage.log.topic_ids import settle_topic_id, write_topic_id
-from storage.log.truncation import advance_log_start, truncate_fully, truncate_to
-from storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch
-from storage.producers.entry import ProducerEntry
-from storage.producers.snapshot import take_snapshot
-from storage.producers.state import DEFAULT_EXPIRATION_MS, ProducerStateManager
-from storage.segment.names import MAX_OFFSET
-from storage.segment.open_files import OpenFiles
-from storage.stats import LoadProgress, StorageStats
-from storage.types import AppendOrigin, TopicPartition
+from odradek.storage.env.clock import Clock, Rng, monotonic_ms
+from odradek.storage.env.fs import Buffer, FileSystem
+from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange, StorageFailure
+from odradek.storage.log.append import AppendResult, LogAppender, roll
+from odradek.storage.log.copier import LogCopier
+from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
+from odradek.storage.log.direct_writes import LogDirectWriter, drain_writes
+from odradek.storage.log.durability import LogDurability, flush_now
+from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load_log, write_topic_id
+from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.log.reader import FetchSlice, LogReader
+from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
+from odradek.storage.log.state import LogOffsets, LogState, with_storage_errors
+from odradek.storage.log.timestamp_search import (
+    AppendTimeLookup,
+    TimestampAndOffset,
+    TimestampSearch,
+    plan_max_timestamp_search,
+    plan_timestamp_search,
+)
+from odradek.storage.log.transactions import LogTransactions
+from odradek.storage.log.truncation import advance_log_start, truncate_fully, truncate_to
+from odradek.storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch
+from odradek.storage.producers.snapshot import take_snapshot
+from odradek.storage.producers.state import DEFAULT_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
+from odradek.storage.segment.names import MAX_OFFSET
+from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.stats import LoadProgress, StorageStats
+from odradek.storage.types import AppendOrigin, TopicPartition
 
 _RAFT: Final = AppendOrigin.RAFT
 _REPLICATION: Final = AppendOrigin.REPLICATION
 
 
 class PartitionLog:
-    """Append, read, look up, truncate, flush and close one log."""
+    """The log of one partition, comparable to Kafka's UnifiedLog. Create it with `open`."""
 
     __slots__ = (
         "_appender",
@@ -76,9 +76,9 @@ class PartitionLog:
         self._write_queue = state.write_queue
         self._appender = LogAppender(state)
         self._reader = LogReader(state)
-        self.durability = Durability(state)
-        self.direct_writes = DirectWrites(state)
-        self.cleaning = LogCleaning(state)
+        self.durability = LogDurability(state)
+        self.direct_writes = LogDirectWriter(state)
+        self.cleaning = LogCompaction(state)
         self.transactions = LogTransactions(state, self._reader)
 
     @classmethod
@@ -98,18 +98,39 @@ class PartitionLog:
         clean: bool = False,
         producer_id_expiration_ms: int = DEFAULT_EXPIRATION_MS,
         stats: StorageStats | None = None,
-        deletions: Deletions | None = None,
+        deletions: FileDeletionQueue | None = None,
         page_cache: PageCacheBudget | None = None,
-        open_files: OpenFiles | None = None,
+        open_files: OpenSegmentCache | None = None,
         progress: LoadProgress | None = None,
     ) -> PartitionLog:
-        """Load the log in directory `path`, creating it when there is none.
+        """Load and recover a log, creating it if necessary. Blocks; recovery reads whole segments.
 
-        `deletions` is where files of removed segments wait to be unlinked, `page_cache` the budget that synced pages
-        are counted in; by default the log has both for itself. `open_files` bounds what all logs together hold open.
-        `progress` is told how far loading has come; whoever gives one adds it to the stats.
+        Args:
+            fs: File system.
+            clock: Time source.
+            rng: Source of segment roll jitter.
+            path: The partition directory.
+            tp: Topic and partition.
+            config: Log config.
+            topic_id: Expected topic ID, or None to accept the stored one.
+            recovery_point: Checkpointed offset below which the log is known to be flushed.
+            log_start_offset: Checkpointed log start offset.
+            high_watermark: Checkpointed high watermark.
+            clean: Whether the last shutdown was clean, so that recovery can be skipped.
+            producer_id_expiration_ms: Idle time after which a producer's state is removed.
+            stats: Shared counters, or None for private ones.
+            deletions: Shared queue of files to unlink, or None for a private one.
+            page_cache: Shared page cache budget, or None for a private one.
+            open_files: Shared limit on open segments, or None for no limit.
+            progress: Receives recovery progress. If given, the caller must add it to `stats`.
 
-        Raises: StorageFailure, CorruptRecord, InconsistentTopicId. Blocking: disk, cpu; recovery reads whole segments.
+        Returns:
+            The open log.
+
+        Raises:
+            StorageFailure: A file operation failed.
+            CorruptRecord: The log has corruption that recovery cannot repair.
+            InconsistentTopicId: The directory belongs to a different topic ID.
         """
         producers = ProducerStateManager(tp, expiration_ms=producer_id_expiration_ms)
         state = LogState(
@@ -121,65 +142,69 @@ class PartitionLog:
             config,
             stats or StorageStats(),
             producers,
-            Deletions() if deletions is None else deletions,
+            FileDeletionQueue() if deletions is None else deletions,
             PageCacheBudget() if page_cache is None else page_cache,
         )
         parameters = LoadParameters(recovery_point, log_start_offset, high_watermark, clean)
-        own_progress = LoadProgress()
+        local_progress = LoadProgress()
         try:
-            load(state, parameters, progress or own_progress)
-            state.topic_id = settle_topic_id(state, topic_id)
+            load_log(state, parameters, progress or local_progress)
+            state.topic_id = initialize_topic_id(state, topic_id)
         except OSError as error:
             raise StorageFailure(f"cannot load {path}: {error}", path) from error
-        state.stats.add_loading(own_progress)
+        state.stats.record_load(local_progress)
         if open_files is not None:
-            state.count_files(open_files)
-        follow_mode(state)
+            state.track_open_files(open_files)
+        apply_delivery_mode(state)
         if state.delivery is not None:
-            state.delivery.learn_order()
+            state.delivery.preload_largest_timestamp()
         return cls(state)
 
-    # --- what it is ---
+    # --- properties ---
 
     @property
     def topic_id(self) -> bytes | None:
-        """Id of the topic's incarnation, None for logs of brokers that had none."""
+        """The topic ID, or None for a log written before topic IDs existed."""
         return self._state.topic_id
 
     def assign_topic_id(self, topic_id: bytes) -> None:
-        """Give a log an id that has none, or whose file did not survive. Raises: StorageFailure. Blocking: disk."""
-        guarded(self._state, "write the topic id in", lambda: write_topic_id(self._state, topic_id))
+        """Store the topic ID of a log that has none or lost its partition.metadata. Blocks on disk I/O.
+
+        Raises:
+            StorageFailure: The write failed.
+        """
+        with_storage_errors(self._state, "write the topic id in", lambda: write_topic_id(self._state, topic_id))
         self._state.topic_id = topic_id
 
     @property
     def path(self) -> str:
-        """Directory of the log."""
+        """The partition directory."""
         return self._state.path
 
     @property
     def config(self) -> LogConfig:
-        """Settings in force; assigning replaces them from the next append on."""
+        """The current config. A new value takes effect with the next append."""
         return self._state.config
 
     @config.setter
     def config(self, config: LogConfig) -> None:
         if config != self._state.config:
             self._state.config = config
-        follow_mode(self._state)
+        apply_delivery_mode(self._state)
 
     @property
-    def delivery(self) -> Delivery | None:
-        """What is released to consumers while the topic is scheduled; None while it is immediate."""
+    def delivery(self) -> DeliveryTracker | None:
+        """The delivery watermark tracker, or None unless the topic uses scheduled delivery."""
         return self._state.delivery
 
     @property
     def released_end_offset(self) -> int:
-        """Exclusive bound of what is replicated and released: what may be deleted."""
-        return released_end(self._state)
+        """The lower of the high watermark and the delivery watermark. Records below it may be deleted."""
+        return get_released_end_offset(self._state)
 
     @property
     def offsets(self) -> LogOffsets:
-        """All offsets at once, for who reads several; only the log moves them."""
+        """A live view of all offsets. Callers must not modify it."""
         return self._offsets
 
     @property
@@ -194,56 +219,56 @@ class PartitionLog:
 
     @property
     def high_watermark(self) -> int:
-        """Exclusive bound of what is replicated."""
+        """The offset below which all records are replicated."""
         return self._offsets.high_watermark
 
     @property
     def last_stable_offset(self) -> int:
-        """Exclusive bound of what is decided."""
+        """The offset below which all transactions are decided."""
         return self._offsets.last_stable_offset
 
     @property
     def recovery_point(self) -> int:
-        """Everything below is on disk."""
+        """The offset below which all records are flushed."""
         return self._offsets.recovery_point
 
     @property
     def recovery_point_to_checkpoint(self) -> int:
-        """What the next start may rely on: of a copy not what is unproven, although it is on disk. Any thread."""
-        point, unproven_from = self._offsets.recovery_point, self._state.unproven_from
-        return point if unproven_from is None else min(point, unproven_from)
+        """The recovery point, excluding the unverified part of a future log. Thread-safe."""
+        recovery_point, unverified_offset = self._offsets.recovery_point, self._state.first_unverified_offset
+        return recovery_point if unverified_offset is None else min(recovery_point, unverified_offset)
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all `.log` files."""
+        """The total size of the `.log` files."""
         return self._state.segments.size_bytes()
 
     @property
     def segment_count(self) -> int:
-        """Segments, the active one included."""
+        """The number of segments, including the active one."""
         return len(self._state.segments)
 
     @property
     def first_segment_base_offset(self) -> int:
-        """Base offset of the oldest segment that a restart may find."""
+        """The base offset of the oldest segment, including detached ones that are not yet renamed."""
         state = self._state
         first = state.segments.first().base_offset
-        return min(first, *state.unfinished_removals) if state.unfinished_removals else first
+        return min(first, *state.pending_deletion_offsets) if state.pending_deletion_offsets else first
 
     @property
     def log_start_to_checkpoint(self) -> int | None:
-        """The log start where a restart would not find it in the segment names. Any thread."""
+        """The log start offset, or None if segment file names already imply it. Thread-safe."""
         start = self._offsets.log_start_offset
         return start if start > self.first_segment_base_offset else None
 
     @property
     def latest_epoch(self) -> int:
-        """Newest leader epoch known, -1 for none."""
+        """The latest leader epoch, or -1 if there is none."""
         return self._state.epochs.latest_epoch
 
     @property
     def is_closed(self) -> bool:
-        """Tell whether the log was closed, deleted or given up."""
+        """Whether the log is closed, deleted or offline."""
         return self._state.is_closed
 
     # --- append and read ---
@@ -257,74 +282,137 @@ class PartitionLog:
         request_version: int = LATEST_REQUEST_VERSION,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
-        """Append what one writer sent, wholly or not at all; a writable buffer is stamped in place.
+        """Append records atomically. On error the log is unchanged.
 
-        `validated` is what `validate` said of these records when it was run elsewhere, beforehand.
+        Blocks on CPU and page cache writes, and on file creation if the segment rolls.
 
-        Raises: storage.errors; the log is then unchanged. Blocking: cpu, page cache; a roll creates files.
+        Args:
+            records: One batch, or several for RAFT and REPLICATION. A writable buffer is modified in place.
+            leader_epoch: Epoch to write into the batches. Ignored for REPLICATION.
+            origin: Source of the records, which determines validation.
+            request_version: Produce request version, which limits the allowed codecs.
+            validated: Result of an earlier `validate` of these records, or None to validate here.
+
+        Returns:
+            The assigned offsets, or the original offsets of a duplicate.
+
+        Raises:
+            AppendRejected: The records failed validation or a producer state check.
+            IndexTooSmall: A roll is needed but segment.index.bytes is too small.
+            LogClosed: The log is closed.
+            StorageFailure: The write failed.
         """
         if origin is _REPLICATION or (origin is _RAFT and _first_batch_size(records) != len(records)):
-            return self._appender.append_set(records, leader_epoch=leader_epoch, origin=origin)
+            return self._appender.append_batches(records, leader_epoch=leader_epoch, origin=origin)
         return self._appender.append(
             records, leader_epoch=leader_epoch, origin=origin, request_version=request_version, validated=validated
         )
 
     def advance_high_watermark(self, offset: int) -> bool:
-        """Move the high watermark forward, at most to the log end; tell whether it moved."""
+        """Advance the high watermark, at most to the end of written data, and return whether it moved."""
         offsets = self._offsets
         if self._write_queue.files:
             offset = min(offset, self._write_queue.written_end_offset)
         producers = self._state.producers
-        if not producers.has_undecided:
+        if not producers.has_unstable_transactions:
             return offsets.advance_stable_high_watermark(offset)
         if not offsets.advance_high_watermark(offset):
             return False
-        producers.on_high_watermark(offsets.high_watermark)
-        offsets.set_last_stable(producers.first_unstable_offset)
+        producers.on_high_watermark_updated(offsets.high_watermark)
+        offsets.update_last_stable_offset(producers.first_unstable_offset)
         return True
 
-    def read(self, start_offset: int, *, max_bytes: int, bound: int, min_one_batch: bool) -> FetchSlice:
-        """Locate whole batches from start_offset below `bound`; see LogReader.read. Whoever takes it releases it."""
+    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchSlice:
+        """Locate complete batches in one segment without reading them.
+
+        May block on index pages and batch headers.
+
+        Args:
+            start_offset: First offset to return. The first batch may begin before it. An offset removed by compaction
+                resolves to the next batch, possibly in a later segment.
+            max_bytes: Size limit of the result.
+            max_offset: Exclusive upper bound, such as the high watermark.
+            min_one_batch: Whether to return the first batch even if it exceeds `max_bytes`.
+
+        Returns:
+            A possibly empty slice. The caller must release its region.
+
+        Raises:
+            OffsetOutOfRange: start_offset is outside [log_start_offset, log_end_offset].
+            LogClosed: The log is closed.
+            StorageFailure: A read failed.
+            CorruptRecord: A batch header or index is corrupt.
+        """
         try:
-            return self._reader.read(start_offset, max_bytes=max_bytes, bound=bound, min_one_batch=min_one_batch)
+            return self._reader.read(
+                start_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch
+            )
         except OSError as error:
             raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
-        except (CorruptBatch, CorruptIndex) as damage:
-            raise CorruptRecord(f"cannot read {self.path}: {damage}") from damage
+        except (CorruptBatch, CorruptIndex) as corruption:
+            raise CorruptRecord(f"cannot read {self.path}: {corruption}") from corruption
 
-    def offset_for_timestamp(self, timestamp: int, *, bound: int) -> TimestampOffset | None:
-        """Return the first record at or after a time, below `bound`, here and now. Blocking: disk, cpu."""
-        search = self.time_search(timestamp, bound=bound)
+    def offset_for_timestamp(self, timestamp: int, *, max_offset: int) -> TimestampAndOffset | None:
+        """Run `plan_timestamp_search` synchronously and return the record found, or None."""
+        search = self.plan_timestamp_search(timestamp, max_offset=max_offset)
         return search.run() if search is not None else None
 
-    def offset_of_max_timestamp(self, bound: int) -> TimestampOffset | None:
-        """Return the first record with the largest timestamp, below `bound`, here and now. Blocking: disk, cpu."""
-        search = self.largest_timestamp_search(bound)
+    def offset_of_max_timestamp(self, max_offset: int) -> TimestampAndOffset | None:
+        """Run `plan_max_timestamp_search` synchronously and return the record found, or None."""
+        search = self.plan_max_timestamp_search(max_offset)
         return search.run() if search is not None else None
 
-    def time_search(self, timestamp: int, *, bound: int) -> TimeSearch | None:
-        """Plan offset_for_timestamp for another thread; None when there is surely nothing. Raises: LogClosed."""
-        self._state.ensure_open()
-        return plan_first(self._state, timestamp, bound)
+    def plan_timestamp_search(self, timestamp: int, *, max_offset: int) -> TimestampSearch | None:
+        """Plan a search for the first record at or after a timestamp.
 
-    def largest_timestamp_search(self, bound: int) -> TimeSearch | None:
-        """Plan offset_of_max_timestamp for another thread; None when there is surely nothing. Raises: LogClosed."""
-        self._state.ensure_open()
-        return plan_largest(self._state, bound)
+        Args:
+            timestamp: Target time in epoch milliseconds.
+            max_offset: Exclusive upper bound of the result.
 
-    def append_times(self, offsets: Iterable[int]) -> AppendTimes:
-        """Plan to find when records were appended, for another thread. Raises: LogClosed, StorageFailure."""
-        self._state.ensure_open()
-        return guarded(self._state, "look into", lambda: AppendTimes(self._state, offsets))
+        Returns:
+            A search that may run in any thread, or None if no record can match.
 
-    def holds(self, search: TimeSearch | AppendTimes) -> bool:
-        """Tell whether what a search came to counts: the log was not closed, cut or cleaned under it."""
-        return not self._state.is_closed and search.still_holds(self._state)
+        Raises:
+            LogClosed: The log is closed.
+        """
+        self._state.ensure_open()
+        return plan_timestamp_search(self._state, timestamp, max_offset)
+
+    def plan_max_timestamp_search(self, max_offset: int) -> TimestampSearch | None:
+        """Plan a search for the first record with the largest timestamp.
+
+        Args:
+            max_offset: The search finds nothing if that record is not below this offset.
+
+        Returns:
+            A search that may run in any thread, or None if the log is empty.
+
+        Raises:
+            LogClosed: The log is closed.
+        """
+        self._state.ensure_open()
+        return plan_max_timestamp_search(self._state, max_offset)
+
+    def plan_append_time_lookup(self, offsets: Iterable[int]) -> AppendTimeLookup:
+        """Plan a lookup of the append times of `offsets` that may run in any thread.
+
+        Raises:
+            LogClosed: The log is closed.
+            StorageFailure: The active segment's index cannot be read.
+        """
+        self._state.ensure_open()
+        return with_storage_errors(
+            self._state, "read append times from", lambda: AppendTimeLookup(self._state, offsets)
+        )
+
+    def is_search_valid(self, search: TimestampSearch | AppendTimeLookup) -> bool:
+        """Return False if the log was closed, truncated or compacted since `search` was planned."""
+        return not self._state.is_closed and search.is_valid(self._state)
 
     # --- leader epochs ---
 
     def assign_epoch(self, epoch: int) -> None:
-        """Note that a leader epoch begins at the log end; the file follows with its first batch."""
+        """Start a leader epoch at the log end offset. It is checkpointed when its first batch is flushed."""
         self._state.epochs.assign(epoch, self._offsets.log_end_offset)
 
     def epoch_for_offset(self, offset: int) -> int:
@@ -341,132 +429,161 @@ class PartitionLog:
 
     # --- producers ---
 
-    def active_producers(self) -> Iterator[ProducerEntry]:
-        """Iterate the producers known here, for DescribeProducers."""
+    def active_producers(self) -> Iterator[ProducerStateEntry]:
+        """Iterate over the producer state entries, for DescribeProducers."""
         return iter(list(self._state.producers.producers.values()))
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
-        """Replace the idle time after which producers are forgotten."""
+        """Set the idle time after which a producer's state is removed."""
         self._state.producers.expiration_ms = expiration_ms
 
     def expire_producers(self, now_ms: int) -> int:
-        """Forget producers that were idle too long; return how many."""
+        """Remove the producers that have expired at `now_ms` (epoch ms) and return their number."""
         return self._state.producers.remove_expired(now_ms)
 
-    # --- moving the ends ---
+    # --- retention and truncation ---
 
     def increment_log_start_offset(self, offset: int) -> bool:
-        """Move the log start forward; tell whether it moved. Raises: OffsetOutOfRange above the high watermark."""
+        """Advance the log start offset and return whether it moved.
+
+        Raises:
+            OffsetOutOfRange: offset is above the high watermark.
+        """
         if offset > self._offsets.high_watermark:
             raise OffsetOutOfRange(offset, self._offsets.log_start_offset, self._offsets.high_watermark)
         return advance_log_start(self._state, offset)
 
-    def retain(self, now_ms: int) -> Removal | None:
-        """Let the oldest segments go that have no reason to stay; None when all have one, or the log is closed.
+    def delete_old_segments(self, now_ms: int) -> SegmentDeletion | None:
+        """Detach the oldest segments that breach retention.ms, retention.bytes or the log start offset.
 
-        A removal may not be all: whoever gets one renames its files (in any thread), calls `removed`, and asks again.
-        Raises: StorageFailure, CorruptRecord. Blocking: ends of index files; a roll when everything goes.
+        Blocks on index reads, and on a roll if every segment is deletable.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
+
+        Returns:
+            The pending deletion, or None if nothing is deletable or the log is closed. The caller must run its `rename`
+            (in any thread), call `complete_deletion` and repeat, since each call is bounded.
+
+        Raises:
+            StorageFailure: A file operation failed.
+            CorruptRecord: A segment is corrupt.
         """
         if self._state.is_closed:
             return None
-        return guarded(self._state, "apply retention to", lambda: retain(self._state, now_ms))
+        return with_storage_errors(self._state, "apply retention to", lambda: apply_retention(self._state, now_ms))
 
     @property
-    def deletions(self) -> Deletions:
-        """Where files of removed segments wait to be unlinked."""
+    def deletions(self) -> FileDeletionQueue:
+        """The queue of deleted segment files waiting to be unlinked."""
         return self._state.deletions
 
-    def removed(self, removal: Removal) -> None:
-        """Note that the renames of a removal are done; its files are unlinked after file.delete.delay.ms."""
-        note_removed(self._state, removal)
+    def complete_deletion(self, deletion: SegmentDeletion) -> None:
+        """Schedule the renamed files of `deletion` for unlinking after file.delete.delay.ms."""
+        complete_deletion(self._state, deletion)
 
     def truncate_to(self, offset: int) -> bool:
-        """Cut the log back to `offset`; tell whether batches were removed. Blocking: disk."""
-        self._reader.forget_positions()
-        return guarded(self._state, "truncate", lambda: truncate_to(self._state, offset))
+        """Truncate the log to end at `offset` and return whether it shrank. Blocks on disk I/O."""
+        self._reader.clear_position_cache()
+        return with_storage_errors(self._state, "truncate", lambda: truncate_to(self._state, offset))
 
     def truncate_fully_and_start_at(self, offset: int, log_start_offset: int | None = None) -> None:
-        """Remove everything and begin at `offset`. Blocking: disk."""
-        self._reader.forget_positions()
-        guarded(self._state, "truncate", lambda: truncate_fully(self._state, offset, log_start_offset))
+        """Delete all data and restart the log at an offset. Blocks on disk I/O.
+
+        Args:
+            offset: The new log end offset.
+            log_start_offset: The new log start offset, or None to use `offset`.
+        """
+        self._reader.clear_position_cache()
+        with_storage_errors(self._state, "truncate", lambda: truncate_fully(self._state, offset, log_start_offset))
 
     def roll(self) -> None:
-        """Seal the active segment and start a new one at the log end; nothing happens to an empty one."""
+        """Roll a new segment at the log end offset, unless the active segment is empty."""
         if self._state.segments.active.log.size:
-            guarded(self._state, "roll", lambda: roll(self._state, self._offsets.log_end_offset))
+            with_storage_errors(self._state, "roll", lambda: roll(self._state, self._offsets.log_end_offset))
 
-    # --- end of life ---
+    # --- log directory moves and shutdown ---
 
-    def share(
-        self, *, stats: StorageStats, deletions: Deletions, page_cache: PageCacheBudget, open_files: OpenFiles
+    def attach_shared_resources(
+        self,
+        *,
+        stats: StorageStats,
+        deletions: FileDeletionQueue,
+        page_cache: PageCacheBudget,
+        open_files: OpenSegmentCache,
     ) -> None:
-        """Count with other logs from now on, instead of alone; files of segments removed so far may go at once."""
+        """Replace private accounting with the broker-wide objects. Queued deletions become due immediately."""
         state = self._state
-        paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.take_due(MAX_OFFSET)]
+        paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(MAX_OFFSET)]
         deletions.schedule(monotonic_ms(state.clock), paths)
         state.stats, state.deletions, state.page_cache = stats, deletions, page_cache
-        state.unproven_from = None
+        state.first_unverified_offset = None
         for segment in state.segments:
-            segment.release_files()  # opened again when they are used, and counted then
-        state.count_files(open_files)
+            segment.release_files()  # reopened and tracked on next use
+        state.track_open_files(open_files)
 
-    def trust_below(self, offset: int) -> None:
-        """Say of a copy that was loaded up to where no batch can be missing; the rest will be copied again."""
+    def mark_unverified_from(self, offset: int) -> None:
+        """Mark a loaded future log as possibly having gaps from `offset`, so that part is copied again."""
         if offset < self._offsets.log_end_offset:
-            self._state.unproven_from = offset
+            self._state.first_unverified_offset = offset
 
-    def copy_into(self, target: PartitionLog) -> LogCopy:
-        """Begin to copy into a log in another directory, or go on with that; one copy at a time is made."""
-        return LogCopy(self._state, target, target._state)
+    def create_copier(self, target: PartitionLog) -> LogCopier:
+        """Start or resume copying to the future log `target`. Only one copier may be active at a time."""
+        return LogCopier(self._state, target, target._state)
 
-    def take_over_delivery(self, before: PartitionLog) -> None:
-        """Go on with what was released of a log whose copy this is, which has the same records."""
-        take_over(self._state, before._state)
+    def inherit_delivery_state(self, previous: PartitionLog) -> None:
+        """Inherit the delivery watermark of the `previous` log, which has the same records."""
+        inherit_delivery_state(self._state, previous._state)
 
     def flush(self) -> None:
-        """Make everything durable here and now. Raises: StorageFailure. Blocking: disk."""
+        """Flush the log synchronously.
+
+        Raises:
+            StorageFailure: A write or fsync failed.
+        """
         flush_now(self._state)
 
     def close(self) -> None:
-        """Flush, trim the active segment and leave a producer snapshot at the log end; idempotent.
+        """Flush, trim the active segment and write a producer snapshot. Idempotent; blocks on disk I/O.
 
-        Raises: StorageFailure, and then the directory must not be marked as cleanly shut down. Blocking: disk.
+        Raises:
+            StorageFailure: I/O failed. The caller must not write the clean shutdown marker.
         """
         if self._state.is_closed:
             return
         self._state.is_closed = True
         try:
-            guarded(self._state, "close", self._close)
+            with_storage_errors(self._state, "close", self._close)
         finally:
             self._release_files()
 
     def _close(self) -> None:
         state = self._state
-        write_now(state)
+        drain_writes(state)
         active = state.segments.active
         active.write_final_time_entry()
-        if state.epochs.is_worth_saving(state.offsets.log_end_offset):
+        if state.epochs.needs_save_on_close(state.offsets.log_end_offset):
             state.epochs.plan_save().run()
-            state.has_new_names = True
+            state.is_dir_dirty = True
         flush_now(state)
         active.seal()
         state.producers.map_end_offset = state.offsets.log_end_offset
         if take_snapshot(state.fs, state.path, state.producers):
             state.fs.sync_dir(state.path)
 
-    def fail(self) -> None:
-        """Let go of the files of a log whose directory is no longer trusted; nothing is written."""
+    def close_without_flush(self) -> None:
+        """Close the files without writing anything, after a log directory failure."""
         self._state.is_closed = True
         self._release_files()
 
     def delete(self) -> None:
-        """Remove the files of the log and its directory if nothing foreign is in it. Readers with pins go on."""
+        """Delete the log's files and, if then empty, its directory. Pinned regions stay readable."""
         self._state.is_closed = True
         self._release_files()
-        guarded(self._state, "remove", lambda: remove_log_files(self._state.fs, self._state.path))
+        with_storage_errors(self._state, "remove", lambda: remove_log_files(self._state.fs, self._state.path))
 
     def move_to_directory(self, path: str) -> None:
-        """Follow a rename of the directory; open files stay open."""
+        """Update paths after the partition directory was renamed to `path`. Open files stay open."""
         state = self._state
         state.path = path
         state.unsynced_files = [os.path.join(path, os.path.basename(file)) for file in state.unsynced_files]
@@ -477,7 +594,7 @@ class PartitionLog:
     def _release_files(self) -> None:
         for segment in self._state.segments:
             segment.release_files()
-            self._state.page_cache.forget(segment.log)
+            self._state.page_cache.remove_file(segment.log)
 
     def __repr__(self) -> str:
         offsets = self._offsets

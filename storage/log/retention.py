@@ -1,133 +1,316 @@
-"""Which of the oldest segments of a log may go, and why. Decisions only: nothing here is changed or deleted.
+"""Log retention: selecting old segments and deleting them.
 
-Three passes in this order, each going on where the one before stopped, from the oldest segment to the first that must
-stay:
+`find_deletable_segments` is a pure decision. Deletion then runs in this order:
 
-1. log start: the segment lies wholly below the log start, so another one follows; the only pass of a log whose policy
-   has no `delete`;
-2. size: without the segment the log would still have retention.bytes, the active segment counted;
-3. time: the segment's newest record is older than retention.ms, strictly. Its modification time counts when no record
-   has a timestamp. One late or future record so pins its segment, and with it every later one.
+1. Detach the segments on the owner thread, so that no new read finds a file about to be renamed. Pinned regions
+   stay readable.
+2. Fsync the directory if it has unsynced entries. If a power failure kept the deletions but lost the newly rolled
+   segment, the log would restart at offset 0.
+3. Rename the files to `.deleted`, oldest segment first and `.log` before indexes. An interruption then leaves no
+   gap, only orphaned indexes that loading removes.
+4. Fsync the directory. Only now may the checkpoint drop a log start offset that was within a deleted segment, and
+   only now may the file names be reused.
+5. Schedule the unlink on the owner thread.
 
-Never beyond what is replicated and, on a scheduled topic, released; and an empty active segment stays. When everything
-may go, a new active segment must be rolled first: then an expired active segment goes like any other, though nothing is
-appended.
-Source: Kafka's UnifiedLog.deleteOldSegments, deletableSegments.
+Steps 2 to 4 may run in any thread.
+
+Source: Kafka's LocalLog.removeAndDeleteSegments, UnifiedLog.deleteOldSegments.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import os.path
+from collections.abc import Collection, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
-from config.views import LogConfig
+from odradek.config.views import LogConfig
+from odradek.storage.delivery.watermark import get_released_end_offset
+from odradek.storage.env.clock import monotonic_ms
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.append import roll
+from odradek.storage.log.state import LogState
+from odradek.storage.log.truncation import advance_log_start
+from odradek.storage.segment.names import DELETED_SUFFIX, SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX, segment_file_name
+from odradek.storage.segment.segment import LogSegment
 
 MAX_SEGMENTS_PER_DECISION = 32
-"""Looking at a segment that has been idle reads the ends of its index files, some 50 µs; more go with the next look."""
+"""Bounds one check, since loading the indexes of an idle segment takes about 50 µs."""
 
 FUTURE_TOLERANCE_MS = 3_600_000
-"""Newest records further ahead of the clock than this are worth a line: by default they would have been refused."""
+"""Timestamps further in the future than this cause a warning. The default config rejects them."""
+
+logger = logging.getLogger(__name__)
 
 
-class Reason(Enum):
-    """Why a segment may go; the value is the metric's label."""
+class SegmentDeletionReason(Enum):
+    """The reason for deleting a segment. The value is used as a metric label."""
 
     LOG_START = "log_start"
     SIZE = "size"
     TIME = "time"
 
 
-class Candidate(Protocol):
-    """What is asked of a segment."""
+class RetentionCandidate(Protocol):
+    """The segment properties that retention needs."""
 
     @property
     def base_offset(self) -> int:
-        """First offset it may hold."""
+        """The lowest offset the segment may contain."""
 
     @property
     def size(self) -> int:
-        """Bytes of batches."""
+        """The size of the batches in bytes."""
 
     def retention_timestamp(self) -> int:
-        """Time of the newest record, else of the last modification. May read the disk, so it is asked late."""
+        """Return the largest timestamp, or else the modification time. May block, so it is called last."""
 
 
-class Ends(NamedTuple):
-    """The offsets that bound a decision."""
+class RetentionBounds(NamedTuple):
+    """The offsets that limit which segments may be deleted."""
 
     log_start_offset: int
-    released_end: int
-    """Of what is replicated, and has come due where delivery is scheduled."""
+    released_end_offset: int
+    """The high watermark, or the delivery watermark if that is lower."""
     log_end_offset: int
 
 
-class Decision(NamedTuple):
-    """The oldest segments that may go, a reason for each, and whether a new active segment comes first."""
+class RetentionDecision(NamedTuple):
+    """One reason per deletable segment, oldest first, and whether the log must roll first."""
 
-    reasons: tuple[Reason, ...]
+    reasons: tuple[SegmentDeletionReason, ...]
     needs_roll: bool
     future_timestamp: int | None
-    """Newest timestamp of the segment that ended the time pass, where it lies oddly far ahead of the clock."""
+    """The largest timestamp of the first unexpired segment, if it is unusually far in the future."""
 
 
-def deletable(segments: Sequence[Candidate], ends: Ends, config: LogConfig, now_ms: int) -> Decision:
-    """Decide about at most MAX_SEGMENTS_PER_DECISION of a log's segments, all of them given with the oldest first.
+def find_deletable_segments(
+    segments: Sequence[RetentionCandidate], bounds: RetentionBounds, config: LogConfig, now_ms: int
+) -> RetentionDecision:
+    """Select up to MAX_SEGMENTS_PER_DECISION segments to delete, given all segments oldest first.
 
-    Whoever gets so many asks again. Raises: what retention_timestamp raises.
+    Three checks run in order, each continuing where the previous one stopped:
+
+    1. Log start offset: the next segment starts at or below it. This is the only check if cleanup.policy does not
+       include `delete`.
+    2. Size: the remaining segments, including the active one, would still total at least retention.bytes.
+    3. Time: the largest timestamp (or else the modification time) is strictly older than retention.ms. A single
+       recent or future record therefore retains its segment and all later ones.
+
+    Segments that extend past `released_end_offset` and an empty active segment are never selected. If all segments are
+    selected, the caller must roll first. Errors from `retention_timestamp` propagate.
+
+    Source: Kafka's UnifiedLog.deletableSegments.
     """
-    walk = _Walk(segments, ends)
-    walk.take_below_log_start()
+    selector = _SegmentSelector(segments, bounds)
+    selector.select_below_log_start()
     future_timestamp = None
     if config.is_delete:
         if config.retention_bytes >= 0:
-            walk.take_by_size(config.retention_bytes)
+            selector.select_by_size(config.retention_bytes)
         if config.retention_ms >= 0:
-            future_timestamp = walk.take_by_time(now_ms, config.retention_ms)
-    return Decision(tuple(walk.reasons), len(walk.reasons) == len(segments), future_timestamp)
+            future_timestamp = selector.select_by_time(now_ms, config.retention_ms)
+    return RetentionDecision(tuple(selector.reasons), len(selector.reasons) == len(segments), future_timestamp)
 
 
-class _Walk:
-    """One way from the oldest segment forward; a pass goes on where the one before stopped."""
+class _SegmentSelector:
+    """Selects segments oldest first. Each check continues where the previous one stopped."""
 
-    __slots__ = ("_ends", "_limit", "_segments", "reasons")
+    __slots__ = ("_bounds", "_limit", "_segments", "reasons")
 
-    def __init__(self, segments: Sequence[Candidate], ends: Ends) -> None:
+    def __init__(self, segments: Sequence[RetentionCandidate], bounds: RetentionBounds) -> None:
         self._segments = segments
-        self._ends = ends
+        self._bounds = bounds
         self._limit = min(len(segments), MAX_SEGMENTS_PER_DECISION)
-        self.reasons: list[Reason] = []
+        self.reasons: list[SegmentDeletionReason] = []
 
-    def take_below_log_start(self) -> None:
-        while self._next() is not None:
-            following = self._segments[len(self.reasons) + 1 : len(self.reasons) + 2]
-            if not following or following[0].base_offset > self._ends.log_start_offset:
+    def select_below_log_start(self) -> None:
+        while self._next_candidate() is not None:
+            next_segments = self._segments[len(self.reasons) + 1 : len(self.reasons) + 2]
+            if not next_segments or next_segments[0].base_offset > self._bounds.log_start_offset:
                 return
-            self.reasons.append(Reason.LOG_START)
+            self.reasons.append(SegmentDeletionReason.LOG_START)
 
-    def take_by_size(self, retention_bytes: int) -> None:
+    def select_by_size(self, retention_bytes: int) -> None:
         excess_bytes = sum(segment.size for segment in self._segments[len(self.reasons) :]) - retention_bytes
-        while (segment := self._next()) is not None and excess_bytes >= segment.size:
+        while (segment := self._next_candidate()) is not None and excess_bytes >= segment.size:
             excess_bytes -= segment.size
-            self.reasons.append(Reason.SIZE)
+            self.reasons.append(SegmentDeletionReason.SIZE)
 
-    def take_by_time(self, now_ms: int, retention_ms: int) -> int | None:
-        """Take the expired ones; return the newest timestamp of the one that stays if it lies in the odd future."""
-        while (segment := self._next()) is not None:
+    def select_by_time(self, now_ms: int, retention_ms: int) -> int | None:
+        """Select expired segments. Return the next segment's timestamp if it is far in the future."""
+        while (segment := self._next_candidate()) is not None:
             timestamp = segment.retention_timestamp()
             if now_ms - timestamp <= retention_ms:
                 return timestamp if timestamp - now_ms > FUTURE_TOLERANCE_MS else None
-            self.reasons.append(Reason.TIME)
+            self.reasons.append(SegmentDeletionReason.TIME)
         return None
 
-    def _next(self) -> Candidate | None:
-        """Return the oldest segment that is left if it may be looked at."""
-        at = len(self.reasons)
-        if at >= self._limit:
+    def _next_candidate(self) -> RetentionCandidate | None:
+        """Return the oldest unselected segment, or None if it is not eligible."""
+        index = len(self.reasons)
+        if index >= self._limit:
             return None
-        segment = self._segments[at]
-        is_last = at + 1 == len(self._segments)
-        upper_bound = self._ends.log_end_offset if is_last else self._segments[at + 1].base_offset
-        if upper_bound > self._ends.released_end or (is_last and not segment.size):
+        segment = self._segments[index]
+        is_last = index + 1 == len(self._segments)
+        upper_bound = self._bounds.log_end_offset if is_last else self._segments[index + 1].base_offset
+        if upper_bound > self._bounds.released_end_offset or (is_last and not segment.size):
             return None
         return segment
+
+
+class SegmentDeletion:
+    """The files of detached segments, to be renamed to `.deleted`."""
+
+    __slots__ = (
+        "_directory",
+        "_file_names",
+        "_fs",
+        "_sync_before_rename",
+        "first_base_offset",
+        "renamed_paths",
+        "segment_count",
+        "size_bytes",
+    )
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        directory: str,
+        segments: Sequence[LogSegment],
+        *,
+        retained_snapshots: Collection[int],
+        sync_before_rename: bool,
+    ) -> None:
+        self._fs = fs
+        self._directory = directory
+        self._file_names = _segment_file_names(segments, retained_snapshots)
+        self._sync_before_rename = sync_before_rename
+        self.first_base_offset = segments[0].base_offset
+        self.segment_count = len(segments)
+        self.size_bytes = sum(segment.log.size for segment in segments)
+        self.renamed_paths: list[str] = []  # filled by rename()
+
+    def rename(self) -> None:
+        """Rename the files to `.deleted`. Blocks on disk I/O; may run in any thread.
+
+        Missing files are skipped, since the directory may have been renamed.
+
+        Raises:
+            StorageFailure: A rename or fsync failed.
+        """
+        try:
+            if self._sync_before_rename:
+                self._fs.sync_dir(self._directory)
+            for name in self._file_names:
+                self._rename(os.path.join(self._directory, name))
+            self._fs.sync_dir(self._directory)
+        except FileNotFoundError:
+            return  # the whole directory was deleted or moved concurrently
+        except OSError as error:
+            raise StorageFailure(f"cannot remove segments in {self._directory}: {error}", self._directory) from error
+
+    def _rename(self, path: str) -> None:
+        target = path + DELETED_SUFFIX
+        try:
+            self._fs.rename(path, target)
+        except FileNotFoundError:
+            return
+        self.renamed_paths.append(target)
+
+
+def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
+    """Detach a bounded number of deletable segments. See `PartitionLog.delete_old_segments`.
+
+    The log start offset advances first, so that no read targets a detached segment. May raise OSError or CorruptBatch.
+    """
+    offsets, segments = state.offsets, state.segments
+    bounds = RetentionBounds(offsets.log_start_offset, get_released_end_offset(state), offsets.log_end_offset)
+    decision = find_deletable_segments(segments.ascending(), bounds, state.config, now_ms)
+    _maybe_warn_future_timestamp(state, decision, now_ms)
+    count = len(decision.reasons)
+    if not count:
+        return None
+    deletable_segments = segments.ascending()[:count]
+    if decision.needs_roll:
+        roll(state, offsets.log_end_offset)
+    advance_log_start(state, segments.ascending()[count].base_offset)
+    for segment, reason in zip(deletable_segments, decision.reasons, strict=True):
+        state.stats.record_segment_deletion(reason.value, segment.size)
+    logger.info(
+        "segments expired partition=%s count=%d reasons=%s log_start=%d",
+        state.tp,
+        count,
+        ",".join(dict.fromkeys(reason.value for reason in decision.reasons)),
+        offsets.log_start_offset,
+    )
+    return detach_segments(state, deletable_segments)
+
+
+def _maybe_warn_future_timestamp(state: LogState, decision: RetentionDecision, now_ms: int) -> None:
+    """Warn once per segment that a future timestamp keeps it and all later segments from expiring."""
+    if decision.future_timestamp is None:
+        return
+    base_offset = state.segments.ascending()[len(decision.reasons)].base_offset
+    if state.warned_segment_base_offset != base_offset:
+        state.warned_segment_base_offset = base_offset
+        logger.warning(
+            "future timestamp blocks retention partition=%s segment=%d timestamp=%d now=%d",
+            state.tp,
+            base_offset,
+            decision.future_timestamp,
+            now_ms,
+        )
+
+
+def detach_segments(
+    state: LogState, segments: Sequence[LogSegment], *, retained_snapshots: Collection[int] = ()
+) -> SegmentDeletion:
+    """Remove segments from the log, close their files and clear cached positions. Owner thread only.
+
+    Args:
+        state: The log. At least one segment must remain.
+        segments: The segments to remove, oldest first.
+        retained_snapshots: Base offsets whose producer snapshots must not be deleted with the segment.
+
+    Returns:
+        The pending deletion. The caller must run its `rename` and then call `complete_deletion`.
+    """
+    assert 0 < len(segments) < len(state.segments), (len(segments), len(state.segments))
+    deletion = SegmentDeletion(
+        state.fs, state.path, segments, retained_snapshots=retained_snapshots, sync_before_rename=state.is_dir_dirty
+    )
+    state.pending_deletion_offsets.append(deletion.first_base_offset)  # first, as the checkpoint thread reads it
+    for segment in segments:
+        state.segments.remove(segment)
+        segment.release_files()
+    state.position_cache.clear()
+    if state.delivery is not None:
+        state.delivery.invalidate_largest_timestamp()
+    return deletion
+
+
+def detach_segments_below_log_start(state: LogState) -> SegmentDeletion | None:
+    """Detach the segments entirely below the log start offset. Used for future logs."""
+    segments, start = state.segments.ascending(), state.offsets.log_start_offset
+    count = 0
+    while count + 1 < len(segments) and segments[count + 1].base_offset <= start:
+        count += 1
+    return detach_segments(state, segments[:count]) if count else None
+
+
+def complete_deletion(state: LogState, deletion: SegmentDeletion) -> None:
+    """Schedule the renamed files for unlinking after file.delete.delay.ms. Owner thread only."""
+    state.pending_deletion_offsets.remove(deletion.first_base_offset)
+    state.deletions.schedule(monotonic_ms(state.clock) + state.config.file_delete_delay_ms, deletion.renamed_paths)
+
+
+def _segment_file_names(segments: Sequence[LogSegment], retained_snapshots: Collection[int]) -> list[str]:
+    names = []
+    for segment in segments:
+        names += [segment_file_name(segment.base_offset, extension) for extension in SEGMENT_SUFFIXES]
+        if segment.base_offset not in retained_snapshots:
+            names.append(segment_file_name(segment.base_offset, SNAPSHOT_SUFFIX))
+    return names

@@ -1,70 +1,153 @@
-"""What the parts of one log share: its files, its clock, its settings and its mutable structures.
+"""The state shared by the components of one log.
 
-One object per log. `config` may be replaced at any time; `path` follows renames of the directory. Everything else is
-fixed after loading, and what changes inside has exactly one writer, named beside it.
+`config` may be replaced at any time, and `path` changes when the directory is renamed. The comment on each other
+mutable field names its writer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from config.views import LogConfig
-from storage.env.clock import Clock, Rng
-from storage.env.fs import FileSystem
-from storage.epochs.cache import LeaderEpochCache
-from storage.errors import LogClosed
-from storage.log.deletions import Deletions
-from storage.log.offsets import LogOffsets
-from storage.log.page_budget import PageCacheBudget
-from storage.producers.state import ProducerStateManager
-from storage.segment.log_file import WriteQueue
-from storage.segment.open_files import OpenFiles
-from storage.segment.segment import Segment
-from storage.segment.segments import Segments
-from storage.stats import StorageStats
-from storage.types import TopicPartition
+from odradek.config.views import LogConfig
+from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptIndex, CorruptRecord, LogClosed, StorageFailure
+from odradek.storage.log.deletion_queue import FileDeletionQueue
+from odradek.storage.log.leader_epoch_cache import LeaderEpochCache
+from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.producers.state import ProducerStateManager
+from odradek.storage.segment.log_file import WriteQueue
+from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.segment.segment import LogSegment, LogSegments
+from odradek.storage.stats import StorageStats
+from odradek.storage.types import TopicPartition
 
 if TYPE_CHECKING:
-    from storage.log.delivery import Delivery
+    from odradek.storage.delivery.watermark import DeliveryTracker
 
 _INT32_MIN: Final = -(1 << 31)
 
 
+_T = TypeVar("_T")
+
+
+class LogOffsets:
+    """The offsets of one log. The methods maintain these invariants.
+
+    log_start_offset <= last_stable_offset <= high_watermark <= log_end_offset, and recovery_point <= log_end_offset.
+    """
+
+    __slots__ = ("high_watermark", "last_stable_offset", "log_end_offset", "log_start_offset", "recovery_point")
+
+    def __init__(self, log_start_offset: int, log_end_offset: int, recovery_point: int, high_watermark: int) -> None:
+        assert 0 <= log_start_offset <= log_end_offset, (log_start_offset, log_end_offset)
+        self.log_start_offset = log_start_offset
+        self.log_end_offset = log_end_offset
+        self.recovery_point = min(recovery_point, log_end_offset)
+        self.high_watermark = max(min(high_watermark, log_end_offset), log_start_offset)
+        self.last_stable_offset = self.high_watermark
+
+    def advance_log_end_offset(self, log_end_offset: int) -> None:
+        """Advance the log end offset after an append."""
+        assert log_end_offset >= self.log_end_offset, (log_end_offset, self.log_end_offset)
+        self.log_end_offset = log_end_offset
+
+    def advance_high_watermark(self, offset: int) -> bool:
+        """Advance the high watermark, at most to the log end offset, and return whether it moved."""
+        if offset > self.log_end_offset:
+            offset = self.log_end_offset
+        if offset <= self.high_watermark:
+            return False
+        self.high_watermark = offset
+        return True
+
+    def advance_stable_high_watermark(self, offset: int) -> bool:
+        """Advance both the high watermark and the last stable offset. Requires no unstable transactions."""
+        if offset > self.log_end_offset:
+            offset = self.log_end_offset
+        if offset <= self.high_watermark:
+            return False
+        self.high_watermark = self.last_stable_offset = offset
+        return True
+
+    def update_last_stable_offset(self, first_unstable_offset: int | None) -> None:
+        """Derive the last stable offset from the high watermark and the oldest undecided transaction."""
+        stable = self.high_watermark
+        if first_unstable_offset is not None and first_unstable_offset < stable:
+            stable = max(first_unstable_offset, self.log_start_offset)
+        self.last_stable_offset = stable
+
+    def advance_log_start(self, offset: int) -> bool:
+        """Advance the log start offset, which must not pass the high watermark. Return whether it moved."""
+        assert offset <= self.high_watermark, (offset, self.high_watermark)
+        if offset <= self.log_start_offset:
+            return False
+        self.log_start_offset = offset
+        if self.last_stable_offset < offset:
+            self.last_stable_offset = offset
+        return True
+
+    def advance_recovery_point(self, offset: int) -> None:
+        """Record that everything below `offset` is flushed."""
+        assert offset <= self.log_end_offset, (offset, self.log_end_offset)
+        if offset > self.recovery_point:
+            self.recovery_point = offset
+
+    def truncate(self, offset: int) -> None:
+        """Lower all offsets to at most `offset`."""
+        assert offset <= self.log_end_offset, (offset, self.log_end_offset)
+        self._set_bounds(min(self.log_start_offset, offset), offset)
+
+    def reset(self, log_start_offset: int, log_end_offset: int) -> None:
+        """Reset the offsets after a full truncation."""
+        self.recovery_point = log_start_offset
+        self.high_watermark = log_start_offset
+        self._set_bounds(log_start_offset, log_end_offset)
+
+    def _set_bounds(self, log_start_offset: int, log_end_offset: int) -> None:
+        self.log_start_offset = log_start_offset
+        self.log_end_offset = log_end_offset
+        self.recovery_point = min(self.recovery_point, log_end_offset)
+        self.high_watermark = max(min(self.high_watermark, log_end_offset), log_start_offset)
+        self.last_stable_offset = max(min(self.last_stable_offset, self.high_watermark), log_start_offset)
+
+
 class LogState:
-    """The shared inside of a PartitionLog."""
+    """The internal state of a `PartitionLog`."""
 
     __slots__ = (
         "clock",
         "config",
-        "cut_count",
         "deletions",
         "delivery",
         "epochs",
+        "first_unverified_offset",
         "fs",
-        "has_new_names",
-        "has_unsynced_directory",
         "is_closed",
+        "is_dir_dirty",
+        "is_parent_dir_dirty",
         "last_flush_ms",
-        "noted_future_base",
         "offsets",
-        "on_cut",
         "on_rolled",
-        "on_window_full",
+        "on_truncated",
+        "on_writeback_due",
         "open_files",
         "page_cache",
         "path",
+        "pending_deletion_offsets",
+        "position_cache",
         "producers",
-        "read_positions",
         "released_offset",
         "rng",
         "segments",
         "stats",
         "topic_id",
         "tp",
-        "unfinished_removals",
-        "unproven_from",
+        "truncation_count",
         "unsynced_files",
+        "warned_segment_base_offset",
         "write_queue",
     )
 
@@ -78,7 +161,7 @@ class LogState:
         config: LogConfig,
         stats: StorageStats,
         producers: ProducerStateManager,
-        deletions: Deletions,
+        deletions: FileDeletionQueue,
         page_cache: PageCacheBudget,
     ) -> None:
         self.fs = fs
@@ -89,50 +172,48 @@ class LogState:
         self.deletions = deletions
         self.page_cache = page_cache
         self.path = path  # written by PartitionLog when its directory is renamed
-        self.config = config  # replaced by PartitionLog on a change of settings
+        self.config = config  # replaced by PartitionLog on a config change
         self.topic_id: bytes | None = None
-        self.open_files: OpenFiles | None = None  # set once the log is loaded; recovery keeps few files open itself
-        self.is_closed = False  # set once, by PartitionLog when it is closed, deleted or given up
-        self.has_new_names = False  # files were created or renamed since the directory was last synced
-        self.has_unsynced_directory = (
-            False  # the directory's own name may not be durable; written by the loader and flush
-        )
+        self.open_files: OpenSegmentCache | None = None  # set after loading; recovery limits its own open files
+        self.is_closed = False  # set by PartitionLog on close, deletion or log directory failure
+        self.is_dir_dirty = False  # files were created or renamed since the directory was last synced
+        self.is_parent_dir_dirty = False  # the directory's own entry needs an fsync; loader and flush
         self.unsynced_files: list[str] = []  # small files that the next flush must make durable
         self.last_flush_ms = clock.now_ms()  # written by flush
-        self.cut_count = 0  # truncations, after which an offset may stand for another record
-        self.write_queue = WriteQueue()  # fixed; what is in it is written by appends and log.direct_writes
-        self.on_rolled: Callable[[], None] = _nothing  # replaced by whoever flushes sealed segments in the background
-        self.on_window_full: Callable[[], None] = _nothing  # replaced by whoever runs write-backs
-        self.on_cut: Callable[[int], None] = nothing_cut  # replaced by whoever copies the log
-        self.segments = Segments(self._forget_pages)  # written by the loader, append (roll), truncation and retention
+        self.truncation_count = 0  # after a truncation an offset may refer to a different record
+        self.write_queue = WriteQueue()  # modified by appends and log.direct_writes
+        self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
+        self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
+        self.on_truncated: Callable[[int], None] = ignore_truncation  # set by LogCopier
+        self.segments = LogSegments(self._untrack_pages)  # written by the loader, roll, truncation and retention
         self.epochs = LeaderEpochCache(fs, path)  # written by assign_epoch, truncation and replicated appends
         self.offsets = LogOffsets(0, 0, 0, 0)  # set by the loader, then moved through its own methods only
-        # Where the first batch that ends at or above an offset starts; written by the reader, cleared with removals.
-        self.read_positions: dict[int, tuple[Segment, int]] = {}
-        self.delivery: Delivery | None = None  # while the topic is scheduled; written by log.delivery
-        self.released_offset = 0  # what was released while it was scheduled before; written by log.delivery
-        self.noted_future_base = -1  # the segment whose future timestamps retention has reported
-        # Of a copy: from here on a power failure may have taken batches from the middle. Set by PartitionLog once the
-        # copy is loaded; cleared by log.copying, and when the copy becomes the log.
-        self.unproven_from: int | None = None
-        self.unfinished_removals: list[int] = []  # first bases of detached segments that may still have their names
+        # Offset -> location of the first batch that ends at or above it. Written by reads; cleared on segment deletion.
+        self.position_cache: dict[int, tuple[LogSegment, int]] = {}
+        self.delivery: DeliveryTracker | None = None  # scheduled topics only; written by delivery.watermark
+        self.released_offset = 0  # the delivery watermark when scheduled delivery was last disabled
+        self.warned_segment_base_offset = -1  # last segment reported by retention for a future timestamp
+        # Future logs only: a power failure may have left gaps from this offset on. Set by PartitionLog after loading;
+        # cleared by LogCopier and on promotion.
+        self.first_unverified_offset: int | None = None
+        self.pending_deletion_offsets: list[int] = []  # first base offset of each deletion not yet renamed
         self.producers = producers  # written by appends, recovery and truncation
 
     def ensure_open(self) -> None:
-        """Refuse work on a log that was closed. Raises: LogClosed."""
+        """Raise LogClosed if the log is closed."""
         if self.is_closed:
             raise LogClosed(str(self.tp))
 
-    def forget(self) -> None:
-        """Let go of what was loaded so far, to load anew."""
+    def reset(self) -> None:
+        """Discard the loaded segments and producer state so that loading can restart."""
         for segment in self.segments:
             segment.release_files()
-        self.segments = Segments(self._forget_pages)
+        self.segments = LogSegments(self._untrack_pages)
         self.producers.reset(0)
 
-    def new_segment(self, base_offset: int, log_size: int = 0) -> Segment:
-        """Make a segment object with its own sample of the roll jitter; no file is touched."""
-        segment = Segment(
+    def new_segment(self, base_offset: int, log_size: int = 0) -> LogSegment:
+        """Create a segment object with a new roll jitter, without creating any files."""
+        segment = LogSegment(
             self.fs,
             self.path,
             base_offset,
@@ -143,29 +224,32 @@ class LogState:
             queue=self.write_queue,
         )
         if self.open_files is not None:
-            segment.count_in(self.open_files)
+            segment.track_open_files(self.open_files)
         return segment
 
-    def count_files(self, open_files: OpenFiles) -> None:
-        """Let the open files of all segments, and of those to come, count among those of all logs."""
+    def track_open_files(self, open_files: OpenSegmentCache) -> None:
+        """Register all current and future segments with the broker-wide open segment limit."""
         self.open_files = open_files
         for segment in self.segments:
-            segment.count_in(open_files)
+            segment.track_open_files(open_files)
 
-    def count_cached(self, segment: Segment, end: int) -> None:
-        """Let the page cache's budget know of a sync of a `.log` up to `end`; of segments that have left it does not.
+    def track_synced_pages(self, segment: LogSegment, end: int) -> None:
+        """Add a `.log` that was fsynced up to position `end` to the page cache budget.
 
-        Called when a sync has ended, by flush and write-back. What was written past the page cache is not in it.
+        Called after a flush or writeback. Detached segments and direct I/O writes are not counted.
         """
         if segment.log.is_direct:
-            segment.cached_from = end
+            segment.page_cache_position = end
         elif self.segments.floor(segment.base_offset) is segment:
-            segment.cached_from = self.page_cache.add(
-                segment.log, segment.cached_from, min(end, segment.log.size), self.config.page_cache_budget_bytes
+            segment.page_cache_position = self.page_cache.add(
+                segment.log,
+                segment.page_cache_position,
+                min(end, segment.log.size),
+                self.config.page_cache_budget_bytes,
             )
 
-    def _forget_pages(self, segment: Segment) -> None:
-        self.page_cache.forget(segment.log)
+    def _untrack_pages(self, segment: LogSegment) -> None:
+        self.page_cache.remove_file(segment.log)
 
 
 def segment_jitter_ms(config: LogConfig, rng: Rng) -> int:
@@ -177,9 +261,32 @@ def segment_jitter_ms(config: LogConfig, rng: Rng) -> int:
     return 0 if sample == _INT32_MIN else abs(sample) % bound
 
 
-def _nothing() -> None:
-    """For logs that nobody does background work for."""
+def _noop() -> None:
+    """Do nothing. The default roll and writeback callback."""
 
 
-def nothing_cut(offset: int) -> None:
-    """For logs that nobody copies."""
+def ignore_truncation(offset: int) -> None:
+    """Do nothing. The default for `LogState.on_truncated`."""
+
+
+def with_storage_errors(state: LogState, operation: str, action: Callable[[], _T]) -> _T:
+    """Call `action` and convert low-level errors to storage errors that name the log.
+
+    Args:
+        state: The log being operated on.
+        operation: Verb phrase for the message "cannot <operation> <path>".
+        action: The function to call.
+
+    Returns:
+        The result of `action`.
+
+    Raises:
+        StorageFailure: The action raised OSError.
+        CorruptRecord: The action found a corrupt batch or index.
+    """
+    try:
+        return action()
+    except OSError as error:
+        raise StorageFailure(f"cannot {operation} {state.path}: {error}", state.path) from error
+    except (CorruptBatch, InvalidBatch, CorruptIndex) as error:
+        raise CorruptRecord(f"cannot {operation} {state.path}: {error}") from error

@@ -1,46 +1,92 @@
-"""Following producers and transactions through stored batches: state per producer, aborted ones into the index."""
+"""Per-partition transaction state: KIP-890 verification, ongoing and aborted transactions."""
 
 from __future__ import annotations
 
-from protocol.records.batch import CONTROL_BIT, BatchHeader
-from protocol.records.control import EndTxnMarker, parse_marker
-from protocol.records.errors import InvalidBatch
-from storage.env.fs import Buffer
-from storage.producers.state import CompletedTxn, ProducerStateManager
-from storage.segment.segment import Segment
-from storage.segment.txn_index import AbortedTxn
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from odradek.storage.log.reader import FetchSlice, LogReader
+from odradek.storage.log.state import LogState, with_storage_errors
+from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
 
 
-def marker_of(header: BatchHeader, batch: Buffer) -> EndTxnMarker | None:
-    """Return the transaction marker in a batch, None for anything else."""
-    return parse_marker(batch, 0, header) if header.is_control and header.has_producer_id else None
+class LogTransactions:
+    """The transaction interface of one log."""
 
+    __slots__ = ("_reader", "_state")
 
-def aborted_txn(completed: CompletedTxn) -> AbortedTxn:
-    """Return the index entry of an aborted transaction."""
-    return AbortedTxn(
-        completed.producer_id, completed.first_offset, completed.last_offset, completed.last_stable_offset
-    )
+    def __init__(self, state: LogState, reader: LogReader) -> None:
+        self._state = state
+        self._reader = reader
 
+    # --- verification and markers ---
 
-def follow_batch(
-    producers: ProducerStateManager, segment: Segment, header: BatchHeader, marker: EndTxnMarker | None
-) -> None:
-    """Take up a batch that was just written to `segment`; its header carries the stored offsets."""
-    completed = producers.append(header, marker)
-    if completed is not None and completed.is_aborted:
-        segment.txn_index.append(aborted_txn(completed))
+    def require_verification(self) -> None:
+        """Require verification for every transaction that starts from now on."""
+        self._state.producers.verifications.is_required = True
 
+    def has_ongoing_transaction(self, producer_id: int, producer_epoch: int) -> bool:
+        """Return whether a producer has an ongoing transaction at this epoch and so needs no verification."""
+        return self._state.producers.has_ongoing_transaction(producer_id, producer_epoch)
 
-def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Buffer) -> CompletedTxn | None:
-    """Take up a batch found in the log; return the transaction that it ends."""
-    if header[9] < 0:
-        producers.map_end_offset = header.next_offset
-        return None
-    if not header[5] & CONTROL_BIT:
-        return producers.append(header)
-    try:
-        marker = marker_of(header, batch)
-    except InvalidBatch:
-        marker = None  # the CRC held, so it is a control record of a kind we do not know
-    return producers.append(header, marker)
+    def maybe_start_verification(self, request: VerificationRequest) -> VerificationGuard | None:
+        """Start verifying a transaction with the coordinator.
+
+        Args:
+            request: Producer fields of the batch to verify.
+
+        Returns:
+            The guard to pass to `use_guard`, or None if the transaction is already ongoing.
+        """
+        producers = self._state.producers
+        if producers.has_ongoing_transaction(request.producer_id, request.producer_epoch):
+            return None
+        return producers.verifications.get_or_create_guard(request, self._state.clock.now_ms())
+
+    @contextmanager
+    def use_guard(self, guard: VerificationGuard | None) -> Iterator[None]:
+        """Allow an append in this context to start the verified transaction, if `guard` is still valid."""
+        verifications = self._state.producers.verifications
+        verifications.current_guard = guard
+        try:
+            yield
+        finally:
+            verifications.current_guard = None
+
+    def check_marker_epoch(self, producer_id: int, producer_epoch: int, transaction_version: int) -> None:
+        """Check the producer epoch of a transaction marker before appending it.
+
+        Raises:
+            InvalidProducerEpoch: The marker belongs to an earlier transaction (KIP-1228).
+        """
+        self._state.producers.check_marker_epoch(producer_id, producer_epoch, transaction_version)
+
+    def inherit_from(self, previous: LogTransactions) -> None:
+        """Inherit the verifications in progress from the log that this one replaces."""
+        self._state.producers.verifications.inherit_from(previous._state.producers.verifications)
+
+    # --- reading ---
+
+    def collect_aborted_for_fetch(self, start_offset: int, fetch_slice: FetchSlice) -> list[tuple[int, int]]:
+        """Find the aborted transactions that overlap the result of a read.
+
+        Args:
+            start_offset: The fetch offset of the read.
+            fetch_slice: The result of the read.
+
+        Returns:
+            (producer ID, first offset) pairs in offset order.
+        """
+        return with_storage_errors(
+            self._state,
+            "read aborted transactions of",
+            lambda: self._reader.aborted_transactions_for_fetch(start_offset, fetch_slice),
+        )
+
+    def collect_aborted(self, start_offset: int, upper_bound: int) -> list[tuple[int, int]]:
+        """Return (producer ID, first offset) of aborted transactions in [start_offset, upper_bound)."""
+        return with_storage_errors(
+            self._state,
+            "read aborted transactions of",
+            lambda: self._reader.aborted_transactions(start_offset, upper_bound),
+        )

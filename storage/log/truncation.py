@@ -1,6 +1,7 @@
-"""Cutting a log: its end back to an offset, everything away, its start forward.
+"""Truncating a log and advancing its start offset.
 
-The end is only cut on a follower or a future log; a start moves by retention or on a client's demand.
+Only followers and future logs are truncated. The log start offset advances through retention or a client request.
+
 Source: Kafka's UnifiedLog.truncateTo, truncateFullyAndStartAt, deleteOldSegments.
 """
 
@@ -8,21 +9,20 @@ from __future__ import annotations
 
 import logging
 
-from storage.log.delivery import note_cut
-from storage.log.direct_writes import note_truncated, write_now
-from storage.log.producer_rebuild import rebuild_producers
-from storage.log.state import LogState
-from storage.producers.snapshot import delete_snapshots_before, take_snapshot
+from odradek.storage.delivery.watermark import truncate_delivery_state
+from odradek.storage.log.direct_writes import drain_writes, truncate_written_end_offset
+from odradek.storage.log.producer_replay import rebuild_producer_state
+from odradek.storage.log.state import LogState
+from odradek.storage.producers.snapshot import delete_snapshots_before, take_snapshot
 
 logger = logging.getLogger(__name__)
 
 
 def truncate_to(state: LogState, offset: int) -> bool:
-    """Cut the log so that its end is `offset`; tell whether batches were removed.
+    """Truncate the log to end at `offset` and return whether batches were removed.
 
-    A batch that spans the offset goes whole; the end is `offset` all the same, a gap and not an error. What is cut is
-    gone for good when this returns: coming back after a crash, it would overlap with what was appended meanwhile.
-    Raises: OSError. Blocking: disk.
+    A batch that spans the offset is removed entirely, leaving an offset gap. The truncation is durable on return,
+    because data that reappeared after a crash would overlap later appends. Blocks on disk I/O and may raise OSError.
     """
     offsets = state.offsets
     if offset >= offsets.log_end_offset:
@@ -31,74 +31,74 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if offset < state.segments.first().base_offset:
         truncate_fully(state, offset)
         return True
-    note_cut(state, offset)  # first: what fails halfway has released too little, not too much
-    write_now(state)
-    later = [segment for segment in state.segments if segment.base_offset > offset]
-    for segment in reversed(later):
+    truncate_delivery_state(state, offset)  # first, so that a failure cannot leave the watermark too high
+    drain_writes(state)
+    later_segments = [segment for segment in state.segments if segment.base_offset > offset]
+    for segment in reversed(later_segments):
         state.segments.remove(segment)
         segment.unlink()
-    if later:
+    if later_segments:
         state.fs.sync_dir(state.path)
     active = state.segments.active
     active.truncate_to(offset)
-    for file in active.open_files():
+    for file in active.files_to_flush():
         file.sync()
     if not active.is_active:
         active.activate()
-        active.adopt(state.config)
-    note_truncated(state, offset)
+        active.apply_config(state.config)
+    truncate_written_end_offset(state, offset)
     state.epochs.truncate_from_end(offset)
     offsets.truncate(offset)
     producers = state.producers
-    ended = producers.ended_transactions()
-    rebuild_producers(state, log_start_offset=offsets.log_start_offset, end_offset=offset)
+    unreplicated = producers.unreplicated_transactions()
+    rebuild_producer_state(state, log_start_offset=offsets.log_start_offset, end_offset=offset)
     take_snapshot(state.fs, state.path, producers, sync=False)
-    producers.keep_ended(ended, below=offset)
-    producers.on_high_watermark(offsets.high_watermark)
-    offsets.set_last_stable(state.producers.first_unstable_offset)
-    state.has_new_names = True
+    producers.restore_unreplicated_transactions(unreplicated, end_offset=offset)
+    producers.on_high_watermark_updated(offsets.high_watermark)
+    offsets.update_last_stable_offset(state.producers.first_unstable_offset)
+    state.is_dir_dirty = True
     state.stats.truncations += 1
-    state.cut_count += 1
-    state.on_cut(offset)
+    state.truncation_count += 1
+    state.on_truncated(offset)
     logger.info("truncated topic=%s partition=%d offset=%d dir=%s", *state.tp, offset, state.path)
     return True
 
 
 def advance_log_start(state: LogState, offset: int) -> bool:
-    """Move the log start forward, at most to the high watermark; tell whether it moved. Nothing is written.
+    """Advance the log start offset in memory, at most to the high watermark. Return whether it moved.
 
-    A restart finds the start again in the segment names, or in the checkpoint when it lies within a segment.
+    A restart restores it from the segment file names, or from the checkpoint if it is within a segment.
     """
     if not state.offsets.advance_log_start(offset):
         return False
     state.producers.on_log_start_incremented(offset)
     state.epochs.truncate_from_start(offset)
     if state.delivery is not None:
-        state.delivery.follow_start(offset)
+        state.delivery.on_log_start_incremented(offset)
     return True
 
 
 def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = None) -> None:
-    """Remove everything and leave one empty segment at `offset`. Raises: OSError. Blocking: disk."""
-    assert not state.unfinished_removals, "a rename that is still to come would take the new segment's files"
-    is_new = not len(state.segments) and state.has_unsynced_directory  # its first flush makes all its names durable
+    """Replace all data with one empty segment at `offset`. Blocks on disk I/O and may raise OSError."""
+    assert not state.pending_deletion_offsets, "a pending deletion would rename the new segment's files"
+    is_new = not len(state.segments) and state.is_parent_dir_dirty  # the first flush fsyncs a new directory
     for segment in state.segments:
         segment.unlink()
     segment = state.new_segment(offset)
     segment.create_files()
     state.segments.replace_all(segment)
     if not is_new:
-        state.fs.sync_dir(state.path)  # before a log-start checkpoint says that the names tell the start
-    note_truncated(state, offset)
+        state.fs.sync_dir(state.path)  # before the log start checkpoint relies on the segment file names
+    truncate_written_end_offset(state, offset)
     start = offset if log_start_offset is None else log_start_offset
     state.epochs.clear()
-    state.offsets.restart(start, offset)
-    note_cut(state, offset)
+    state.offsets.reset(start, offset)
+    truncate_delivery_state(state, offset)
     if state.delivery is not None:
-        state.delivery.begin_at(offset)
+        state.delivery.reset_to(offset)
     delete_snapshots_before(state.fs, state.path, 1 << 63)
     state.producers.reset(offset)
-    state.has_new_names = True
+    state.is_dir_dirty = True
     state.stats.truncations += 1
-    state.cut_count += 1
-    state.on_cut(offset)
+    state.truncation_count += 1
+    state.on_truncated(offset)

@@ -1,25 +1,26 @@
-"""Decide whether a batch may be appended, and in which form: the checks of a leader, in Kafka's order.
+"""Validation and conversion of batches appended by the leader.
 
-`validate` is pure: it reads its arguments, touches no shared state and may run in any thread. The common case (stored
-as sent) unpacks the header once, checks the CRC once, scans the records once and allocates nothing per record.
+`validate` uses no shared state and may run in any thread. A batch that is stored unchanged costs one header decode, one
+CRC and one record scan, with no per-record allocation.
 
-The order, and why it matters where two faults meet:
+The checks run in Kafka's order, which determines the error for a batch with several problems:
 
-1. shape of the set: one whole batch, magic 2, a codec this request version may use;
-2. base offset 0 from clients; size against max.message.bytes, before any byte of the payload is looked at;
-3. CRC, before anything in the header it covers is believed: a damaged count is CORRUPT_MESSAGE, which clients retry;
-4. count, control bit and sequence of the header;
-5. the records: structure, contiguous offsets, keys on compacted topics, the timestamp window;
-6. what must be rewritten: timestamp type, true maximum timestamp, codec; and the size again if bytes changed.
+1. Framing: exactly one complete batch with magic 2 and a codec allowed at this request version.
+2. Base offset 0 for clients, and max.message.bytes, before the payload is read.
+3. The CRC, before the fields it covers, so that a corrupt count yields the retriable CORRUPT_MESSAGE.
+4. The record count, control flag and sequence number.
+5. The records: structure, consecutive offsets, keys on compacted topics and timestamp range.
+6. Conversion of the timestamp type, max timestamp and codec, then the size again if the batch changed.
 
-Offsets and the leader epoch are stamped by the append itself: they lie outside the CRC.
-Source: UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for the errors of single records.
+The append assigns the base offset and leader epoch, which the CRC does not cover.
+
+Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for per-record errors.
 """
 
 from typing import Final, NamedTuple, NoReturn
 
-from config.views import NO_DECOMPRESSED_LIMIT, LogConfig
-from protocol.records.batch import (
+from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
+from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
     CRC_START,
@@ -32,16 +33,17 @@ from protocol.records.batch import (
     NO_TIMESTAMP,
     PREFIX_SIZE,
     BatchHeader,
-    header_from,
+    header_from_fields,
     patch_timestamps,
 )
-from protocol.records.builder import assemble
-from protocol.records.compression import MAX_DECOMPRESSED_BYTES, Codec, compress, decompress
-from protocol.records.crc import crc32c
-from protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch
-from protocol.records.record import iter_section
-from protocol.records.scan import largest_body, scan_records
-from storage.errors import (
+from odradek.protocol.records.builder import assemble_batch
+from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, CompressionType, compress, decompress
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch
+from odradek.protocol.records.record import iter_uncompressed_records
+from odradek.protocol.records.scan import max_record_body_size, scan_records
+from odradek.storage.errors import (
+    ChecksumMismatch,
     CorruptRecord,
     InvalidMagic,
     InvalidOffsets,
@@ -51,39 +53,38 @@ from storage.errors import (
     RecordError,
     RecordTooLarge,
     UnsupportedCompression,
-    WrongChecksum,
 )
-from storage.types import AppendOrigin
+from odradek.storage.types import AppendOrigin
 
 Buffer = bytes | bytearray | memoryview
 
 LATEST_REQUEST_VERSION: Final = 99
 _ZSTD_SINCE_VERSION: Final = 7
 _MAX_INT64: Final = (1 << 63) - 1
-_NO_INT64: Final = "A record timestamp does not fit 64 bits"
-_INFLATED_PER_MESSAGE_BYTE: Final = 4
-"""An operator who raises max.message.bytes means larger batches, so the inflation bound grows with it."""
-_COPY_BELOW: Final = 4096
+_TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
+_DECOMPRESSED_SIZE_FACTOR: Final = 4
+"""Scales the decompression limit with max.message.bytes, so that raising it permits larger batches."""
+_COPY_THRESHOLD_BYTES: Final = 4096
 """Below this size one copy into bytes is cheaper than slicing views of the frame for the CRC and for the scan."""
 _MAX_RECORD_ERRORS: Final = 1000
-"""One answer names at most this many records; a batch of a million bad ones must not become a giant response."""
+"""Maximum record errors reported per batch, to bound the response size."""
 
 _CODECS: Final = {
-    "uncompressed": Codec.NONE,
-    "gzip": Codec.GZIP,
-    "snappy": Codec.SNAPPY,
-    "lz4": Codec.LZ4,
-    "zstd": Codec.ZSTD,
+    "uncompressed": CompressionType.NONE,
+    "gzip": CompressionType.GZIP,
+    "snappy": CompressionType.SNAPPY,
+    "lz4": CompressionType.LZ4,
+    "zstd": CompressionType.ZSTD,
 }
-_LENGTH_AT: Final = 8
-_MAGIC_AT: Final = 16
+_LENGTH_OFFSET: Final = 8
+_MAGIC_OFFSET: Final = 16
 _CLIENT: Final = AppendOrigin.CLIENT
 _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATION))
-_ZSTD: Final = int(Codec.ZSTD)  # members of an enum are slow to look up and compare
+_ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
 
 
 class ValidatedBatch(NamedTuple):
-    """An acceptable batch: its header as it will be stored (offset and epoch aside)."""
+    """A valid batch and its header as it will be stored, except for base offset and leader epoch."""
 
     header: BatchHeader
     buffer: bytearray | None
@@ -91,7 +92,7 @@ class ValidatedBatch(NamedTuple):
 
 
 def may_compress(config: LogConfig) -> bool:
-    """Tell whether a log stores what comes uncompressed in another form."""
+    """Return whether the broker compresses uncompressed batches under this config."""
     return config.compression_type not in ("producer", "uncompressed")
 
 
@@ -102,24 +103,38 @@ def validate(
     now_ms: int,
     origin: AppendOrigin = _CLIENT,
     request_version: int = LATEST_REQUEST_VERSION,
-    inflated: Buffer | None = None,
+    decompressed: Buffer | None = None,
 ) -> ValidatedBatch:
-    """Check exactly one batch for an append on the leader.
+    """Validate one batch for a leader append. CPU-bound. On error the buffer is unchanged.
 
-    A writable buffer is patched in place where timestamps change; a read-only one is copied for that. Whoever has
-    inflated the records of a compressed batch already gives them.
-    Raises: InvalidRecord, InvalidTimestamp, CorruptRecord, RecordTooLarge, UnsupportedCompression; the buffer is then
-    unchanged. Blocking: cpu.
+    Args:
+        records: Exactly one batch. If timestamps change, a writable buffer is patched in place and a read-only one is
+            copied.
+        config: Config of the target log.
+        now_ms: Current time in epoch milliseconds.
+        origin: Source of the batch, which determines the checks.
+        request_version: Produce request version.
+        decompressed: The decompressed records, if the caller already has them.
+
+    Returns:
+        The final header, and a new buffer if the batch was copied or recompressed.
+
+    Raises:
+        InvalidRecord: The header or records are malformed.
+        InvalidTimestamp: A timestamp or the timestamp type is not allowed.
+        CorruptRecord: The CRC, size or compressed payload is invalid.
+        RecordTooLarge: The batch exceeds max.message.bytes.
+        UnsupportedCompression: The request version does not support the codec.
     """
     size = len(records)
     if size < HEADER_SIZE:
-        _refuse_fragment(records)
-    header = header_from(HEADER.unpack_from(records))
+        _reject_partial_header(records)
+    header = header_from_fields(HEADER.unpack_from(records))
     base_offset, length, _, magic, crc, attributes, last_delta, base_timestamp, _, producer_id, _, sequence, count = (
         header
     )
     if magic != MAGIC_V2 or length + LOG_OVERHEAD != size:
-        _refuse_shape(magic, length, size)
+        _reject_framing(magic, length, size)
     codec = attributes & CODEC_MASK
     if codec >= _ZSTD:
         _check_codec(codec, request_version)
@@ -128,30 +143,30 @@ def validate(
         raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {base_offset}")
     if size > config.max_message_bytes and (is_client or origin not in _UNCHECKED_ORIGINS):
         raise RecordTooLarge(size, config.max_message_bytes)
-    if size < _COPY_BELOW:
+    if size < _COPY_THRESHOLD_BYTES:
         data: Buffer = bytes(records)
-        computed = crc32c(data[CRC_START:])
+        computed_crc = crc32c(data[CRC_START:])
     else:
         data = records
-        computed = crc32c(memoryview(records)[CRC_START:])
-    if computed != crc:
-        raise WrongChecksum(f"Record batch is corrupt: its CRC does not match the stored one {crc:#010x}")
+        computed_crc = crc32c(memoryview(records)[CRC_START:])
+    if computed_crc != crc:
+        raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
-        return _as_sent(header)
+        return _accept_unchanged(header)
     if count != last_delta + 1 or count <= 0 or attributes & CONTROL_BIT or (producer_id >= 0 and sequence < 0):
         _check_header(header, is_client)
 
     if codec:
-        data = _inflate(codec, memoryview(data)[HEADER_SIZE:], header, config, inflated)
+        data = _decompress_records(codec, memoryview(data)[HEADER_SIZE:], header, config, decompressed)
     start = 0 if codec else HEADER_SIZE
     try:
         lowest, highest, first_null_key = scan_records(data, count, start)
-    except InvalidBatch as fault:
-        raise InvalidRecord(f"Record batch is malformed: {fault}") from fault
+    except InvalidBatch as error:
+        raise InvalidRecord(f"Record batch is malformed: {error}") from error
     if first_null_key >= 0 and config.is_compact and not attributes & CONTROL_BIT:
-        _refuse_records(header, data, start, config, now_ms)
-    if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the former is quick to ask
-        if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:  # whose records must tell their own times
+        _reject_records(header, data, start, config, now_ms)
+    if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
+        if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:  # scheduled topics use record timestamps
             lowest = highest = header.max_timestamp - base_timestamp
         highest += base_timestamp
         if (
@@ -162,62 +177,64 @@ def validate(
             _check_timestamps(header, data, start, config, now_ms, base_timestamp + lowest)
         max_timestamp = highest if highest > NO_TIMESTAMP else NO_TIMESTAMP
         if max_timestamp > _MAX_INT64:
-            raise InvalidRecord(_NO_INT64)
+            raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         stored_attributes = attributes & ~LOG_APPEND_TIME_BIT
     else:
         if attributes & LOG_APPEND_TIME_BIT and is_client:
-            _refuse_records(header, data, start, config, now_ms)
+            _reject_records(header, data, start, config, now_ms)
         max_timestamp = now_ms
         stored_attributes = attributes | LOG_APPEND_TIME_BIT
 
     if config.compression_type != "producer" and not attributes & CONTROL_BIT:
-        target = _CODECS[config.compression_type]
-        if target != codec:
-            return _recode(header, memoryview(data)[start:], config, target, stored_attributes, max_timestamp)
+        target_codec = _CODECS[config.compression_type]
+        if target_codec != codec:
+            return _recompress(header, memoryview(data)[start:], config, target_codec, stored_attributes, max_timestamp)
     if max_timestamp == header.max_timestamp and stored_attributes == attributes:
-        return _as_sent(header)
-    return _restamp(records, header, stored_attributes, max_timestamp)
+        return _accept_unchanged(header)
+    return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
 
 
-def _as_sent(header: BatchHeader) -> ValidatedBatch:
-    """Wrap a batch that is stored as it came."""
+def _accept_unchanged(header: BatchHeader) -> ValidatedBatch:
+    """Return the result for a batch that is stored unchanged."""
     return tuple.__new__(ValidatedBatch, (header, None))
 
 
-def _restamp(records: Buffer, header: BatchHeader, attributes: int, max_timestamp: int) -> ValidatedBatch:
-    """Write timestamp type and maximum into the header: in place if the buffer can be written, else in a copy."""
+def _rewrite_timestamps(records: Buffer, header: BatchHeader, attributes: int, max_timestamp: int) -> ValidatedBatch:
+    """Set the timestamp type and max timestamp, copying the buffer if it is read-only."""
     if isinstance(records, bytes) or (isinstance(records, memoryview) and records.readonly):
         copy = bytearray(records)
         return ValidatedBatch(patch_timestamps(copy, 0, header, attributes, max_timestamp), copy)
     return ValidatedBatch(patch_timestamps(records, 0, header, attributes, max_timestamp), None)
 
 
-def _refuse_fragment(records: Buffer) -> NoReturn:
+def _reject_partial_header(records: Buffer) -> NoReturn:
     size = len(records)
     if size < PREFIX_SIZE:
-        raise InvalidRecord("Record batch set holds no batch at all")
+        raise InvalidRecord("Record batch set contains no batch")
     prefix = bytes(records[:PREFIX_SIZE])
-    _refuse_shape(prefix[_MAGIC_AT], int.from_bytes(prefix[_LENGTH_AT : _LENGTH_AT + 4], "big", signed=True), size)
+    _reject_framing(
+        prefix[_MAGIC_OFFSET], int.from_bytes(prefix[_LENGTH_OFFSET : _LENGTH_OFFSET + 4], "big", signed=True), size
+    )
 
 
-def _refuse_shape(magic: int, length: int, size: int) -> NoReturn:
-    """Tell what is wrong as the reference does: a batch that is not all there is none, an unknown magic is damage."""
+def _reject_framing(magic: int, length: int, size: int) -> NoReturn:
+    """Raise the same error as Kafka: a partial batch is invalid, and an unknown magic is corrupt."""
     if 0 <= magic < MAGIC_V2:
         raise InvalidMagic(f"Record batches must have magic 2, this one has magic {magic}")
     if magic != MAGIC_V2:
-        raise CorruptRecord(f"Record batch is corrupt: there is no magic {magic}")
+        raise CorruptRecord(f"Record batch is corrupt: unknown magic {magic}")
     if length < MIN_BATCH_LENGTH:
         raise CorruptRecord(f"Record batch is corrupt: its length {length} is below {MIN_BATCH_LENGTH}")
     if length + LOG_OVERHEAD > size:
         raise InvalidRecord(
-            f"Record batch set holds no whole batch: it announces {length + LOG_OVERHEAD} of {size} bytes"
+            f"Record batch set contains no complete batch: expected {length + LOG_OVERHEAD} bytes, got {size}"
         )
     raise InvalidRecord("A partition's records must be exactly one record batch")
 
 
 def _check_codec(codec: int, request_version: int) -> None:
-    if codec > Codec.ZSTD:
-        raise InvalidRecord(f"Record batch names compression codec {codec}, which does not exist")
+    if codec > CompressionType.ZSTD:
+        raise InvalidRecord(f"Record batch has unknown compression codec {codec}")
     if request_version < _ZSTD_SINCE_VERSION:
         raise UnsupportedCompression(f"Produce version {request_version} must not carry zstd compressed batches")
 
@@ -225,9 +242,9 @@ def _check_codec(codec: int, request_version: int) -> None:
 def _check_header(header: BatchHeader, is_client: bool) -> None:
     count = header.record_count
     if count <= 0:
-        raise InvalidOffsets(f"Record batch announces {count} records")
+        raise InvalidOffsets(f"Record batch declares {count} records")
     if count != header.last_offset_delta + 1:
-        raise InvalidOffsets(f"Record batch announces {count} records in {header.last_offset_delta + 1} offsets")
+        raise InvalidOffsets(f"Record batch declares {count} records in {header.last_offset_delta + 1} offsets")
     if not is_client:
         return
     if header.is_control:
@@ -238,35 +255,35 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
         )
 
 
-def inflation_bound(config: LogConfig) -> int:
-    """Return how many bytes the records of one compressed batch may be."""
-    return max(MAX_DECOMPRESSED_BYTES, _INFLATED_PER_MESSAGE_BYTE * config.max_message_bytes)
+def max_decompressed_size(config: LogConfig) -> int:
+    """Return the maximum decompressed size of one batch's records in bytes."""
+    return max(MAX_DECOMPRESSED_BYTES, _DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes)
 
 
-def _inflate(
-    codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, inflated: Buffer | None
+def _decompress_records(
+    codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, decompressed: Buffer | None
 ) -> Buffer:
-    """Decompress within a bound, and apply the optional limit on single records."""
-    bound = inflation_bound(config)
+    """Decompress the records, enforcing the batch limit and the optional per-record limit."""
+    max_size = max_decompressed_size(config)
     if config.compression_type == "uncompressed":
-        bound = config.max_message_bytes  # what inflates beyond it could not be stored anyway
+        max_size = config.max_message_bytes  # anything larger could not be stored
     try:
-        if inflated is not None and len(inflated) <= bound:
-            section = inflated
+        if decompressed is not None and len(decompressed) <= max_size:
+            section = decompressed
         else:
-            section = decompress(codec, payload, max_size=bound)
-    except CorruptBatch as fault:
-        raise CorruptRecord(f"Record batch is corrupt: {fault}") from fault
-    except DecompressedTooLarge as excess:
+            section = decompress(codec, payload, max_size=max_size)
+    except CorruptBatch as error:
+        raise CorruptRecord(f"Record batch is corrupt: {error}") from error
+    except DecompressedTooLarge as size_error:
         if config.compression_type == "uncompressed":
-            raise RecordTooLarge(bound + 1, config.max_message_bytes) from excess
-        raise InvalidRecord(f"Record batch inflates to more than {bound} bytes") from excess
+            raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
+        raise InvalidRecord(f"Record batch decompresses to more than {max_size} bytes") from size_error
     limit = config.max_decompressed_message_bytes
     if limit < NO_DECOMPRESSED_LIMIT and len(section) > limit:
         try:
-            largest = largest_body(section, header.record_count)
-        except (InvalidBatch, IndexError) as mismatch:
-            raise InvalidRecord("Record batch is malformed: record lengths do not add up") from mismatch
+            largest = max_record_body_size(section, header.record_count)
+        except (InvalidBatch, IndexError) as length_error:
+            raise InvalidRecord("Record batch is malformed: record lengths do not add up") from length_error
         if largest > limit:
             raise InvalidRecord(f"A compressed record of {largest} bytes exceeds the configured limit of {limit}")
     return section
@@ -275,36 +292,36 @@ def _inflate(
 def _check_timestamps(
     header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int, lowest: int
 ) -> None:
-    """Look at each timestamp: the quick check over the extremes cannot know of the exempt -1.
+    """Check each timestamp, since the min/max check does not exempt -1 or scheduled topics.
 
-    Nor does it know of scheduled topics, whose timestamps are times of delivery and have a gate of their own. But one
-    below 64 bits, which no window can hold either, is the far future to a client that counts round.
+    Delivery times are validated separately. A timestamp that underflows int64 is still rejected here, because it would
+    wrap around to the far future on a client.
     """
     if config.is_scheduled and not header.attributes & LOG_APPEND_TIME_BIT:
         if lowest < -_MAX_INT64 - 1:
-            raise InvalidRecord(_NO_INT64)
+            raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         return
-    if _record_errors(header, data, start, config, now_ms)[0]:
-        _refuse_records(header, data, start, config, now_ms)
+    if _collect_record_errors(header, data, start, config, now_ms)[0]:
+        _reject_records(header, data, start, config, now_ms)
 
 
-def _refuse_records(header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int) -> NoReturn:
-    errors, is_timestamp = _record_errors(header, data, start, config, now_ms)
-    assert errors, "a refusal names at least one record"
-    if is_timestamp:
+def _reject_records(header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int) -> NoReturn:
+    errors, has_timestamp_error = _collect_record_errors(header, data, start, config, now_ms)
+    assert errors, "expected at least one record error"
+    if has_timestamp_error:
         raise InvalidTimestamp("One or more records have been rejected due to invalid timestamp", errors)
-    shown = "; ".join(f"{error.batch_index}: {error.message}" for error in errors[:3])
+    first_errors = "; ".join(f"{error.batch_index}: {error.message}" for error in errors[:3])
     raise MissingKeys(
         f"One or more records have been rejected due to {len(errors)} record errors in total, "
-        f"and only showing the first three errors at most: {shown}",
+        f"and only showing the first three errors at most: {first_errors}",
         errors,
     )
 
 
-def _record_errors(
+def _collect_record_errors(
     header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int
 ) -> tuple[list[RecordError], bool]:
-    """Name every record at fault, and whether any fault is a timestamp's."""
+    """Return the per-record errors and whether any of them is a timestamp error."""
     is_compact = config.is_compact
     is_create_time = not config.is_log_append_time
     has_append_time = bool(header.attributes & LOG_APPEND_TIME_BIT)
@@ -313,8 +330,8 @@ def _record_errors(
     if config.is_scheduled:
         earliest, latest = -_MAX_INT64, _MAX_INT64
     errors: list[RecordError] = []
-    is_timestamp = False
-    for index, record in enumerate(iter_section(header, memoryview(data)[start:])):
+    has_timestamp_error = False
+    for index, record in enumerate(iter_uncompressed_records(header, memoryview(data)[start:])):
         if len(errors) == _MAX_RECORD_ERRORS:
             break
         timestamp = record.timestamp
@@ -322,25 +339,34 @@ def _record_errors(
             errors.append(RecordError(index, "Compacted topic cannot accept message without key"))
         elif is_create_time and timestamp != NO_TIMESTAMP:
             if not earliest <= timestamp <= latest:
-                is_timestamp = True
+                has_timestamp_error = True
                 errors.append(
                     RecordError(
                         index, f"Timestamp {timestamp} is out of range. It should be within [{earliest}, {latest}]"
                     )
                 )
         elif has_append_time:
-            is_timestamp = True
+            has_timestamp_error = True
             errors.append(RecordError(index, "Producers must not set the timestamp type LogAppendTime"))
-    return errors, is_timestamp
+    return errors, has_timestamp_error
 
 
-def _recode(
-    header: BatchHeader, section: Buffer, config: LogConfig, target: Codec, attributes: int, max_timestamp: int
+def _recompress(
+    header: BatchHeader,
+    section: Buffer,
+    config: LogConfig,
+    target_codec: CompressionType,
+    attributes: int,
+    max_timestamp: int,
 ) -> ValidatedBatch:
-    """Re-encode the records with the topic's codec; everything but sizes, codec and timestamps stays."""
-    payload = compress(target, section, config.compression_level(target.name.lower())) if target else section
-    changed = header._replace(attributes=attributes & ~CODEC_MASK | target, max_timestamp=max_timestamp)
-    batch = assemble(changed, payload)
+    """Re-encode a batch with the topic's codec. Only sizes, codec and timestamps change."""
+    payload = (
+        compress(target_codec, section, config.compression_level(target_codec.name.lower()))
+        if target_codec
+        else section
+    )
+    new_header = header._replace(attributes=attributes & ~CODEC_MASK | target_codec, max_timestamp=max_timestamp)
+    batch = assemble_batch(new_header, payload)
     if len(batch) > config.max_message_bytes:
         raise RecordTooLarge(len(batch), config.max_message_bytes)
-    return ValidatedBatch(header_from(HEADER.unpack_from(batch)), batch)
+    return ValidatedBatch(header_from_fields(HEADER.unpack_from(batch)), batch)

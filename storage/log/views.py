@@ -1,7 +1,7 @@
-"""Segments as a plan saw them, for reads in any thread, and whether they still are what they were.
+"""Point-in-time views of segments for reads outside the owner thread.
 
-The log goes on meanwhile: appends and rolls are behind what was written down. Segments that were removed, cleaned or
-cut are noticed afterwards, on the owner's side; whatever a plan came to, an error too, then counts for nothing.
+Appends and rolls do not affect a view. Deletion, compaction and truncation do. The owner thread detects these
+afterwards and discards the read's result or error.
 """
 
 from __future__ import annotations
@@ -9,47 +9,45 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from storage.env.fs import FileSystem
-from storage.errors import CorruptIndex
-from storage.log.state import LogState
-from storage.segment.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
-from storage.segment.offset_index import OffsetIndex
-from storage.segment.segment import Segment
-from storage.segment.time_index import TimeIndex
-from storage.segment.view import SegmentView
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptIndex
+from odradek.storage.log.state import LogState
+from odradek.storage.segment.indexes import OffsetIndex, TimeIndex
+from odradek.storage.segment.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
+from odradek.storage.segment.segment import LogSegment, SegmentView
 
 
-class LogViews:
-    """The segments that a plan reads. Immutable after construction."""
+class LogView:
+    """An immutable view of the segments that a background read uses."""
 
-    __slots__ = ("_cut_count", "_segments", "all", "path")
+    __slots__ = ("_segments", "_truncation_count", "path", "segment_views")
 
-    def __init__(self, state: LogState, segments: Sequence[Segment]) -> None:
+    def __init__(self, state: LogState, segments: Sequence[LogSegment]) -> None:
         self.path = state.path
-        self.all = [segment.view() for segment in segments]
-        self._segments = segments  # for still_hold only: they belong to the owner
-        self._cut_count = state.cut_count
+        self.segment_views = [segment.view() for segment in segments]
+        self._segments = segments  # owner thread only; used by is_valid
+        self._truncation_count = state.truncation_count
 
-    def still_hold(self, state: LogState) -> bool:
-        """Tell whether what was planned on is still there; on the owner's side."""
-        if state.cut_count != self._cut_count or state.path != self.path:
+    def is_valid(self, state: LogState) -> bool:
+        """Return whether no segment has been deleted, replaced, moved or truncated. Owner thread only."""
+        if state.truncation_count != self._truncation_count or state.path != self.path:
             return False
         floor = state.segments.floor
         return all(
-            floor(view.base_offset) is segment and segment.marker == view.marker
-            for segment, view in zip(self._segments, self.all, strict=True)
+            floor(view.base_offset) is segment and segment.file_suffix == view.file_suffix
+            for segment, view in zip(self._segments, self.segment_views, strict=True)
         )
 
 
-def position_in(fs: FileSystem, view: SegmentView, offset: int) -> int:
-    """Return a position at or before the batch that holds `offset`; 0 where the index cannot tell. Blocking: disk."""
+def lookup_position(fs: FileSystem, view: SegmentView, offset: int) -> int:
+    """Read the offset index for a position at or before `offset`. Return 0 if the index is unusable."""
     if offset <= view.base_offset or not view.index_bytes:
         return 0
     index = OffsetIndex(fs, view.path(INDEX_SUFFIX), view.base_offset, 0)
-    index.file.open_to_read()
+    index.file.open_read_only()
     try:
         index.load(view.index_bytes)
-        index.check(view.log_bytes)
+        index.sanity_check(view.log_bytes)
         return index.lookup(offset)
     except CorruptIndex:
         return 0
@@ -58,20 +56,20 @@ def position_in(fs: FileSystem, view: SegmentView, offset: int) -> int:
 
 
 @contextmanager
-def time_index_of(fs: FileSystem, view: SegmentView) -> Iterator[TimeIndex | None]:
-    """Open the time index; None when it says nothing. Blocking: disk."""
+def open_time_index(fs: FileSystem, view: SegmentView) -> Iterator[TimeIndex | None]:
+    """Open a view's time index, yielding None if it is empty or corrupt. Blocks on disk I/O."""
     if not view.time_index_bytes:
         yield None
         return
     index = TimeIndex(fs, view.path(TIME_INDEX_SUFFIX), view.base_offset, 0)
-    index.file.open_to_read()
+    index.file.open_read_only()
     try:
         try:
             index.load(view.time_index_bytes)
-            index.check()
-            is_sound = not index.is_blank
+            index.sanity_check()
+            is_usable = not index.is_zeroed
         except CorruptIndex:
-            is_sound = False
-        yield index if is_sound else None
+            is_usable = False
+        yield index if is_usable else None
     finally:
         index.file.release()

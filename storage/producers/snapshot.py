@@ -1,7 +1,9 @@
-"""Producer snapshots: the state of a partition's producers at one offset, as a file named by that offset.
+"""Producer snapshot files, each holding a partition's producer state at the offset in its name.
 
-A snapshot only saves work: a damaged one is deleted, the next older is used, and what follows is replayed from the log.
-Format: version int16 = 1, CRC-32C of every byte after it, count, then 46 bytes a producer (Kafka's ProducerSnapshot).
+Snapshots are only an optimization. A corrupt one is deleted, and the log is replayed from the previous one.
+
+Format (Kafka's ProducerSnapshot): version int16 = 1, CRC-32C of the remaining bytes, entry count, then 46 bytes per
+producer.
 """
 
 import logging
@@ -9,24 +11,23 @@ import os.path
 from collections.abc import Collection, Iterable, Sequence
 from struct import Struct
 
-from protocol.records.crc import crc32c
-from storage.env.fs import FileSystem
-from storage.errors import CorruptSnapshot
-from storage.producers.entry import ProducerEntry, batch_before
-from storage.producers.state import ProducerStateManager
-from storage.segment.names import SNAPSHOT_SUFFIX, SegmentFileName, parse_segment_file, segment_file
+from odradek.protocol.records.crc import crc32c
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptSnapshot
+from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager, batch_metadata_from_snapshot
+from odradek.storage.segment.names import SNAPSHOT_SUFFIX, SegmentFileName, parse_segment_file, segment_file_name
 
 logger = logging.getLogger(__name__)
 
 VERSION = 1
-_HEAD = Struct(">hIi")
-_COVERED_FROM = 6
-"""The CRC covers everything behind itself, the count included."""
+_HEADER = Struct(">hIi")
+_CRC_DATA_START = 6
+"""The CRC covers all bytes after it, including the entry count."""
 _ENTRY = Struct(">qhiqiqiq")
 
 
-def encode_snapshot(entries: Iterable[ProducerEntry]) -> bytes:
-    """Encode the newest batch of each producer; older ones are not kept over a restart."""
+def encode_snapshot(entries: Iterable[ProducerStateEntry]) -> bytes:
+    """Encode a snapshot. Only the last batch of each producer is stored."""
     rows = [
         _ENTRY.pack(
             entry.producer_id,
@@ -40,49 +41,63 @@ def encode_snapshot(entries: Iterable[ProducerEntry]) -> bytes:
         )
         for entry in entries
     ]
-    covered = len(rows).to_bytes(4, "big") + b"".join(rows)
-    return VERSION.to_bytes(2, "big") + crc32c(covered).to_bytes(4, "big") + covered
+    payload = len(rows).to_bytes(4, "big") + b"".join(rows)
+    return VERSION.to_bytes(2, "big") + crc32c(payload).to_bytes(4, "big") + payload
 
 
-def decode_snapshot(data: bytes) -> list[ProducerEntry]:
-    """Decode a snapshot file. Raises: CorruptSnapshot on a wrong version, CRC or length."""
-    if len(data) < _HEAD.size:
+def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
+    """Decode the content of a snapshot file.
+
+    Raises:
+        CorruptSnapshot: The version, CRC or length is invalid.
+    """
+    if len(data) < _HEADER.size:
         raise CorruptSnapshot(f"{len(data)} bytes are too few for a producer snapshot")
-    version, crc, count = _HEAD.unpack_from(data)
+    version, crc, count = _HEADER.unpack_from(data)
     if version != VERSION:
         raise CorruptSnapshot(f"producer snapshot has unknown version {version}")
-    if crc32c(memoryview(data)[_COVERED_FROM:]) != crc:
+    if crc32c(memoryview(data)[_CRC_DATA_START:]) != crc:
         raise CorruptSnapshot("producer snapshot has a wrong CRC")
-    if count < 0 or len(data) != _HEAD.size + count * _ENTRY.size:
+    if count < 0 or len(data) != _HEADER.size + count * _ENTRY.size:
         raise CorruptSnapshot(f"producer snapshot of {count} entries has {len(data)} bytes")
     entries = []
-    for row in _ENTRY.iter_unpack(memoryview(data)[_HEAD.size :]):
+    for row in _ENTRY.iter_unpack(memoryview(data)[_HEADER.size :]):
         producer_id, epoch, last_sequence, last_offset, offset_delta, timestamp, coordinator_epoch, txn_offset = row
-        entry = ProducerEntry(producer_id, epoch, coordinator_epoch, timestamp, max(txn_offset, -1))
+        entry = ProducerStateEntry(producer_id, epoch, coordinator_epoch, timestamp, max(txn_offset, -1))
         if last_offset >= 0:
-            entry.batches.append(batch_before(last_sequence, last_offset, offset_delta, timestamp))
+            entry.batches.append(batch_metadata_from_snapshot(last_sequence, last_offset, offset_delta, timestamp))
         entries.append(entry)
     return entries
 
 
 def snapshot_path(directory: str, offset: int) -> str:
-    """Name the snapshot file at an offset."""
-    return os.path.join(directory, segment_file(offset, SNAPSHOT_SUFFIX))
+    """Return the path of the snapshot file for an offset."""
+    return os.path.join(directory, segment_file_name(offset, SNAPSHOT_SUFFIX))
 
 
 def list_snapshots(fs: FileSystem, directory: str) -> list[int]:
     """List the offsets of the snapshot files of a partition, ascending."""
     names = (parse_segment_file(entry.name) for entry in fs.list_dir(directory) if entry.is_file)
-    return snapshots_among(name for name in names if name is not None)
+    return filter_snapshot_offsets(name for name in names if name is not None)
 
 
-def snapshots_among(files: Iterable[SegmentFileName]) -> list[int]:
-    """Pick the offsets of the snapshots out of a partition's files, ascending."""
-    return sorted(name.base_offset for name in files if name.kind == SNAPSHOT_SUFFIX and not name.marker)
+def filter_snapshot_offsets(files: Iterable[SegmentFileName]) -> list[int]:
+    """Return the offsets of the snapshots among parsed file names, ascending."""
+    return sorted(name.base_offset for name in files if name.extension == SNAPSHOT_SUFFIX and not name.suffix)
 
 
 def take_snapshot(fs: FileSystem, directory: str, manager: ProducerStateManager, *, sync: bool = True) -> bool:
-    """Write the state at map_end_offset unless a snapshot there exists. Blocking: disk when sync."""
+    """Write a snapshot at the manager's `map_end_offset`.
+
+    Args:
+        fs: File system.
+        directory: The partition directory.
+        manager: The producer state to save.
+        sync: Whether to fsync the file, which blocks on the disk.
+
+    Returns:
+        False if the latest snapshot is already up to date.
+    """
     offset = manager.map_end_offset
     if offset <= manager.last_snapshot_offset:
         return False
@@ -91,7 +106,7 @@ def take_snapshot(fs: FileSystem, directory: str, manager: ProducerStateManager,
     return True
 
 
-def truncate_and_load(
+def truncate_and_reload(
     fs: FileSystem,
     directory: str,
     manager: ProducerStateManager,
@@ -99,16 +114,24 @@ def truncate_and_load(
     log_start_offset: int,
     log_end_offset: int,
     now_ms: int,
-    known: Sequence[int] | None = None,
+    snapshot_offsets: Sequence[int] | None = None,
 ) -> int:
-    """Bring the state to the newest usable snapshot within (log start, log end].
+    """Load the latest valid snapshot, deleting corrupt and out-of-range ones. Blocks on disk I/O.
 
-    Snapshots outside of it and damaged ones are deleted. Without any usable one the state is empty at the log start.
-    known are the snapshots there are, where the directory was listed already.
-    Shape: the offset from which the log must be replayed. Blocking: disk.
+    Args:
+        fs: File system.
+        directory: The partition directory.
+        manager: Receives the state. Without a valid snapshot it is reset to `log_start_offset`.
+        log_start_offset: Exclusive lower bound of usable snapshot offsets.
+        log_end_offset: Inclusive upper bound of usable snapshot offsets.
+        now_ms: Current time in epoch milliseconds, for expiring producers.
+        snapshot_offsets: The existing snapshots, or None to list the directory.
+
+    Returns:
+        The offset from which the log must be replayed.
     """
     usable = []
-    for offset in list_snapshots(fs, directory) if known is None else known:
+    for offset in list_snapshots(fs, directory) if snapshot_offsets is None else snapshot_offsets:
         if log_start_offset < offset <= log_end_offset:
             usable.append(offset)
         else:
@@ -117,8 +140,8 @@ def truncate_and_load(
         path = snapshot_path(directory, offset)
         try:
             entries = decode_snapshot(fs.read_file(path))
-        except CorruptSnapshot as fault:
-            logger.warning("deleting a damaged producer snapshot path=%s reason=%s", path, fault)
+        except CorruptSnapshot as error:
+            logger.warning("deleting corrupt producer snapshot path=%s reason=%s", path, error)
             fs.unlink(path)
             continue
         manager.load(entries, offset=offset, now_ms=now_ms)
@@ -129,24 +152,25 @@ def truncate_and_load(
 
 
 def remove_stray_snapshots(
-    fs: FileSystem, directory: str, segment_base_offsets: Collection[int], known: Sequence[int] | None = None
+    fs: FileSystem, directory: str, segment_base_offsets: Collection[int], snapshot_offsets: Sequence[int] | None = None
 ) -> list[int]:
-    """Delete snapshots that belong to no segment, except one at the log end that a clean stop left; return the others.
+    """Delete snapshots that match no segment base offset and return the remaining offsets.
 
-    Only the newest stray one can be that, and only if no segment begins above it.
+    The latest stray snapshot is kept if it is above every base offset, since a clean shutdown writes one at the log
+    end. Pass `snapshot_offsets` if the directory is already listed.
     """
-    bases = set(segment_base_offsets)
-    found = list_snapshots(fs, directory) if known is None else known
-    strays = [offset for offset in found if offset not in bases]
-    if strays and (not bases or strays[-1] > max(bases)):
+    base_offsets = set(segment_base_offsets)
+    offsets = list_snapshots(fs, directory) if snapshot_offsets is None else snapshot_offsets
+    strays = [offset for offset in offsets if offset not in base_offsets]
+    if strays and (not base_offsets or strays[-1] > max(base_offsets)):
         strays.pop()
     for offset in strays:
         fs.unlink(snapshot_path(directory, offset))
-    return [offset for offset in found if offset not in strays]
+    return [offset for offset in offsets if offset not in strays]
 
 
 def delete_snapshots_before(fs: FileSystem, directory: str, offset: int) -> None:
     """Delete the snapshots below an offset, after retention removed their segments."""
-    for known in list_snapshots(fs, directory):
-        if known < offset:
-            fs.unlink(snapshot_path(directory, known))
+    for snapshot_offset in list_snapshots(fs, directory):
+        if snapshot_offset < offset:
+            fs.unlink(snapshot_path(directory, snapshot_offset))

@@ -1,42 +1,149 @@
-"""Idempotence and transactions of one partition: who wrote last, what is a duplicate, what is not decided yet.
+"""Per-partition producer state: sequence validation, duplicate detection and ongoing transactions.
 
-An append calls `check` before anything is written and `append` after everything was: a failed write leaves no trace
-here. Replay at start calls `append` alone, since what is in the log was accepted once.
-Source: ProducerStateManager, ProducerAppendInfo, ProducerStateEntry; KIP-98, KIP-360, KIP-890.
+An append calls `check` before writing and `append` afterwards, so a failed write leaves the state unchanged. Recovery
+calls only `append`, since stored batches were already validated.
+
+Source: Kafka's ProducerStateManager, ProducerAppendInfo, ProducerStateEntry; KIP-98, KIP-360, KIP-890.
 """
 
 import logging
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from protocol.records.batch import (
+from odradek.protocol.records.batch import (
     CONTROL_BIT,
     MAX_SEQUENCE,
     NO_PRODUCER_EPOCH,
+    NO_SEQUENCE,
+    NO_TIMESTAMP,
     TRANSACTIONAL_BIT,
     BatchHeader,
     iter_batches,
 )
-from protocol.records.control import EndTxnMarker, parse_marker
-from storage.errors import InvalidProducerEpoch, InvalidTxnState, OutOfOrderSequence, TransactionCoordinatorFenced
-from storage.producers.entry import NO_OFFSET, BatchMetadata, ProducerEntry
-from storage.producers.verification import Verifications
-from storage.types import AppendOrigin, TopicPartition
+from odradek.protocol.records.control import EndTxnMarker, parse_marker
+from odradek.storage.errors import (
+    InvalidProducerEpoch,
+    InvalidTxnState,
+    OutOfOrderSequence,
+    TransactionCoordinatorFenced,
+)
+from odradek.storage.producers.verification import VerificationTracker
+from odradek.storage.types import AppendOrigin, TopicPartition
+
+BATCHES_TO_RETAIN: Final = 5
+"""Matches the maximum in-flight requests of an idempotent producer, so that any retry is detected."""
+NO_COORDINATOR_EPOCH: Final = -1
+NO_OFFSET: Final = -1
 
 logger: Final = logging.getLogger(__name__)
 
 Buffer = bytes | bytearray | memoryview
 
 DEFAULT_EXPIRATION_MS: Final = 86_400_000
-LAST_PRODUCER_EPOCH: Final = 32_767
+MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
 _CLIENT: Final = AppendOrigin.CLIENT
 _COORDINATOR: Final = AppendOrigin.COORDINATOR
 _REPLICATION: Final = AppendOrigin.REPLICATION
 
 
+class BatchMetadata(NamedTuple):
+    """The fields of an appended batch that duplicate detection needs."""
+
+    first_sequence: int
+    last_sequence: int
+    last_offset: int
+    offset_delta: int
+    timestamp: int
+
+    @property
+    def first_offset(self) -> int:
+        """The base offset the batch was appended at."""
+        return self.last_offset - self.offset_delta
+
+
+def batch_metadata_from_snapshot(
+    last_sequence: int, last_offset: int, offset_delta: int, timestamp: int
+) -> BatchMetadata:
+    """Build batch metadata from snapshot fields, deriving the first sequence with wraparound."""
+    return BatchMetadata(
+        (last_sequence - offset_delta) & MAX_SEQUENCE, last_sequence, last_offset, offset_delta, timestamp
+    )
+
+
+class ProducerStateEntry:
+    """One producer's epoch, recent batches and ongoing transaction. Owned by `ProducerStateManager`."""
+
+    __slots__ = (
+        "batches",
+        "coordinator_epoch",
+        "current_txn_first_offset",
+        "last_timestamp",
+        "producer_epoch",
+        "producer_id",
+    )
+
+    def __init__(
+        self,
+        producer_id: int,
+        producer_epoch: int = NO_PRODUCER_EPOCH,
+        coordinator_epoch: int = NO_COORDINATOR_EPOCH,
+        last_timestamp: int = NO_TIMESTAMP,
+        current_txn_first_offset: int = NO_OFFSET,
+    ) -> None:
+        self.producer_id = producer_id
+        # Written by every append and marker of this producer.
+        self.producer_epoch = producer_epoch
+        self.coordinator_epoch = coordinator_epoch
+        self.last_timestamp = last_timestamp
+        self.current_txn_first_offset = current_txn_first_offset
+        self.batches: deque[BatchMetadata] = deque(maxlen=BATCHES_TO_RETAIN)
+
+    @property
+    def last_sequence(self) -> int:
+        """Sequence of the last record, -1 if none is known at this epoch."""
+        return self.batches[-1].last_sequence if self.batches else NO_SEQUENCE
+
+    @property
+    def last_offset(self) -> int:
+        """Offset of the last data record, -1 if none is known at this epoch."""
+        return self.batches[-1].last_offset if self.batches else NO_OFFSET
+
+    @property
+    def last_offset_delta(self) -> int:
+        """The last offset delta of the last batch, or 0 if there is none."""
+        return self.batches[-1].offset_delta if self.batches else 0
+
+    @property
+    def has_open_transaction(self) -> bool:
+        """Whether the producer has transactional records in this partition without a marker."""
+        return self.current_txn_first_offset >= 0
+
+    def find_duplicate(self, producer_epoch: int, first_sequence: int, last_sequence: int) -> BatchMetadata | None:
+        """Return the retained batch with this epoch and sequence range, or None."""
+        if producer_epoch == self.producer_epoch:
+            for batch in self.batches:
+                if batch[0] == first_sequence and batch[1] == last_sequence:
+                    return batch
+        return None
+
+    def maybe_update_epoch(self, producer_epoch: int) -> None:
+        """Set the producer epoch. A change clears the retained batches, since sequences restart."""
+        if producer_epoch != self.producer_epoch:
+            self.batches.clear()
+            self.producer_epoch = producer_epoch
+
+    def __repr__(self) -> str:
+        return (
+            f"ProducerStateEntry({self.producer_id}, epoch={self.producer_epoch}, last_sequence={self.last_sequence}, "
+            f"last_offset={self.last_offset}, coordinator_epoch={self.coordinator_epoch}, "
+            f"txn_first_offset={self.current_txn_first_offset}, last_timestamp={self.last_timestamp})"
+        )
+
+
 class CompletedTxn(NamedTuple):
-    """A transaction that a marker just ended; an aborted one goes to the transaction index."""
+    """A transaction completed by a marker. Aborted ones are added to the transaction index."""
 
     producer_id: int
     first_offset: int
@@ -44,15 +151,20 @@ class CompletedTxn(NamedTuple):
     """Offset of the marker."""
     is_aborted: bool
     last_stable_offset: int
-    """First offset still undecided once this transaction is; what the index entry stores."""
+    """The first undecided offset after this transaction completes, as stored in the index entry."""
 
 
 class ProducerStateManager:
-    """The producers of one partition. Not shared between threads."""
+    """The producer state of one partition. Not thread-safe.
+
+    Args:
+        topic_partition: The partition, for error messages.
+        expiration_ms: Idle time after which a producer without an ongoing transaction is removed.
+    """
 
     __slots__ = (
-        "_completed",
-        "_open",
+        "_ongoing_txns",
+        "_unreplicated_txns",
         "expiration_ms",
         "last_snapshot_offset",
         "map_end_offset",
@@ -64,55 +176,65 @@ class ProducerStateManager:
     def __init__(self, topic_partition: TopicPartition, *, expiration_ms: int = DEFAULT_EXPIRATION_MS) -> None:
         self.topic_partition = topic_partition
         self.expiration_ms = expiration_ms
-        self.producers: dict[int, ProducerEntry] = {}
+        self.producers: dict[int, ProducerStateEntry] = {}
         # Log offset up to which the state is complete, exclusive; the log moves it after each append.
         self.map_end_offset = 0
-        # Offset of the newest snapshot file, written by whoever writes or loads one.
+        # Offset of the latest snapshot. Updated when one is written or loaded.
         self.last_snapshot_offset = 0
-        # Open transactions: first offset -> producer id, ascending since transactions begin at the log's end.
-        self._open: dict[int, int] = {}
-        # Ended ones whose marker may still lie at or above the high watermark: first offset -> marker offset.
-        self._completed: dict[int, int] = {}
-        self.verifications = Verifications()
+        # First offset -> producer ID. Insertion order is ascending, since transactions start at the log end.
+        self._ongoing_txns: dict[int, int] = {}
+        # First offset -> marker offset, for completed transactions whose marker may not be below the high watermark
+        # yet.
+        self._unreplicated_txns: dict[int, int] = {}
+        self.verifications = VerificationTracker()
 
     # -- append ------------------------------------------------------------------------------------------------
 
     def check(
         self, header: BatchHeader, origin: AppendOrigin = _CLIENT, marker: EndTxnMarker | None = None
     ) -> BatchMetadata | None:
-        """Decide whether a producer's batch may be appended; changes nothing.
+        """Validate a batch against the producer state without changing it.
 
-        Shape: the remembered batch if this one is its duplicate (answer with its offsets, write nothing), else None.
-        marker is the content of a control batch. Batches without producer id always pass.
-        Raises: InvalidProducerEpoch, OutOfOrderSequence, InvalidTxnState, TransactionCoordinatorFenced. A replica
-        only logs them: the leader has accepted the batch already.
+        Args:
+            header: The batch header. Batches without a producer ID always pass.
+            origin: Source of the batch. REPLICATION only logs errors, since the leader has accepted the batch.
+            marker: The transaction marker if this is a control batch.
+
+        Returns:
+            The original batch if this one is a duplicate and must not be written, otherwise None.
+
+        Raises:
+            InvalidProducerEpoch: The producer epoch is stale.
+            OutOfOrderSequence: The sequence number is not the expected one.
+            InvalidTxnState: The transaction is unverified, or a non-transactional batch arrived during one.
+            TransactionCoordinatorFenced: The marker's coordinator epoch is stale.
         """
         producer_id, producer_epoch, first_sequence = header[9:12]
         if producer_id < 0:
             return None
         entry = self.producers.get(producer_id)
         if header[5] & _TRANSACTIONAL_OR_CONTROL == TRANSACTIONAL_BIT and origin in (_CLIENT, _COORDINATOR):
-            known = self._check_transactional(entry, header, origin)
-            if known is not None:
-                return known
+            duplicate = self._check_transactional(entry, header, origin)
+            if duplicate is not None:
+                return duplicate
         if entry is None:
-            return None  # unknown: retention or expiry may have removed it, so any sequence is taken up
+            return None  # the state may have been lost to retention or expiry, so accept any sequence
         if origin is _CLIENT:
             if producer_epoch == entry.producer_epoch:
-                expected = (entry.batches[-1][1] + 1) & MAX_SEQUENCE if entry.batches else 0
-                if first_sequence != expected:
+                expected_sequence = (entry.batches[-1][1] + 1) & MAX_SEQUENCE if entry.batches else 0
+                if first_sequence != expected_sequence:
                     last_sequence = (first_sequence + header[6]) & MAX_SEQUENCE
-                    known = entry.find_duplicate(producer_epoch, first_sequence, last_sequence)
-                    if known is not None:
-                        return known
-                    self._refuse_sequence(entry, header)
+                    duplicate = entry.find_duplicate(producer_epoch, first_sequence, last_sequence)
+                    if duplicate is not None:
+                        return duplicate
+                    self._reject_sequence(entry, header)
             else:
                 self._check_new_epoch(entry, header)
         elif producer_epoch < entry.producer_epoch:
-            self._refuse_epoch(entry, header, origin)
+            self._reject_producer_epoch(entry, header, origin)
         if header[5] & CONTROL_BIT:
             if marker is not None and marker.coordinator_epoch < entry.coordinator_epoch:
-                self._refuse_coordinator(entry, marker, origin)
+                self._reject_coordinator_epoch(entry, marker, origin)
         elif entry.current_txn_first_offset >= 0 and not header[5] & TRANSACTIONAL_BIT and origin is not _REPLICATION:
             raise InvalidTxnState(
                 f"Expected a transactional write from producer {producer_id} in {self.topic_partition}, "
@@ -121,46 +243,53 @@ class ProducerStateManager:
         return None
 
     def _check_transactional(
-        self, entry: ProducerEntry | None, header: BatchHeader, origin: AppendOrigin
+        self, entry: ProducerStateEntry | None, header: BatchHeader, origin: AppendOrigin
     ) -> BatchMetadata | None:
-        """Check what a transactional batch has to do with the open transaction of its producer; as `check`."""
-        if self.is_open(header.producer_id, header.producer_epoch):
+        """Validate a batch that may start a transaction. Returns and raises like `check`."""
+        if self.has_ongoing_transaction(header.producer_id, header.producer_epoch):
             return None
         first_sequence = header.base_sequence
         if entry is not None and origin is _CLIENT:
             last_sequence = (first_sequence + header.last_offset_delta) & MAX_SEQUENCE
-            known = entry.find_duplicate(header.producer_epoch, first_sequence, last_sequence)
-            if known is not None:
-                return known
-        self.verifications.ensure(header)
+            duplicate = entry.find_duplicate(header.producer_epoch, first_sequence, last_sequence)
+            if duplicate is not None:
+                return duplicate
+        self.verifications.check_guard(header)
         if entry is not None and header.producer_epoch < entry.producer_epoch:
-            self._refuse_epoch(entry, header, origin)
+            self._reject_producer_epoch(entry, header, origin)
         if origin is _CLIENT:
-            self.verifications.ensure_sequence(header, has_batches=entry is not None and bool(entry.batches))
+            self.verifications.check_sequence(header, has_batches=entry is not None and bool(entry.batches))
         return None
 
-    def check_marker(self, producer_id: int, producer_epoch: int, transaction_version: int) -> None:
-        """Check the epoch of a marker that is to be written; that it is not older, its append does.
+    def check_marker_epoch(self, producer_id: int, producer_epoch: int, transaction_version: int) -> None:
+        """Reject a late marker from a previous transaction (KIP-1228). `check` handles older epochs.
 
-        From version 2 on the coordinator raises the epoch before it ends a transaction, so a marker of the same epoch
-        is a late one of the transaction before. Without an open transaction it is a harmless repetition; and there is
-        no epoch above the last. Raises: InvalidProducerEpoch. Source: KIP-1228.
+        From transaction version 2 the coordinator bumps the epoch before ending a transaction, so a marker with the
+        current epoch is stale. It is still accepted if no transaction is ongoing (a harmless retry) or the epoch is
+        already the maximum.
+
+        Raises:
+            InvalidProducerEpoch: The marker has the same epoch as the ongoing transaction.
         """
         if (
             transaction_version >= 2
-            and producer_epoch < LAST_PRODUCER_EPOCH
-            and self.is_open(producer_id, producer_epoch)
+            and producer_epoch < MAX_PRODUCER_EPOCH
+            and self.has_ongoing_transaction(producer_id, producer_epoch)
         ):
             raise InvalidProducerEpoch(
                 f"Epoch of producer {producer_id} in {self.topic_partition} is {producer_epoch}, "
-                "which is not above the epoch of the transaction that is open"
+                "which is not above the epoch of the ongoing transaction"
             )
 
     def append(self, header: BatchHeader, marker: EndTxnMarker | None = None) -> CompletedTxn | None:
-        """Take up a batch that is in the log; header carries its final offsets.
+        """Apply a batch that has been written to the log.
 
-        Shape: the transaction it ended, if it is a marker of one with records here. An empty control batch (its marker
-        was compacted away) changes nothing.
+        Args:
+            header: The batch header with its final offsets.
+            marker: The transaction marker, or None for a data batch or a control batch emptied by compaction.
+
+        Returns:
+            The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
         base_offset = header[0]
         attributes, last_delta = header[5:7]
@@ -172,10 +301,10 @@ class ProducerStateManager:
             return None if marker is None else self._end_transaction(header, marker)
         entry = self.producers.get(producer_id)
         if entry is None:
-            entry = self.producers[producer_id] = ProducerEntry(producer_id)
+            entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
         timestamp, _, producer_epoch, first_sequence = header[8:12]
         if producer_epoch != entry.producer_epoch:
-            entry.move_to_epoch(producer_epoch)
+            entry.maybe_update_epoch(producer_epoch)
         last_sequence = (first_sequence + last_delta) & MAX_SEQUENCE if first_sequence >= 0 else first_sequence
         entry.batches.append(
             tuple.__new__(
@@ -184,16 +313,18 @@ class ProducerStateManager:
         )
         entry.last_timestamp = timestamp
         if attributes & TRANSACTIONAL_BIT:
-            self.verifications.end(producer_id)
+            self.verifications.invalidate(producer_id)
             if entry.current_txn_first_offset < 0:
                 entry.current_txn_first_offset = base_offset
-                self._open[base_offset] = producer_id
+                self._ongoing_txns[base_offset] = producer_id
         return None
 
     def replay(self, buffer: Buffer) -> Iterator[CompletedTxn]:
-        """Take up whole batches read from the log, in order; yields the transactions they end, to index or ignore.
+        """Apply the complete batches in `buffer` in order and yield the transactions they complete.
 
-        Raises: CorruptBatch, InvalidBatch if the bytes are not what an append would have left.
+        Raises:
+            CorruptBatch: A batch is corrupt.
+            InvalidBatch: A control batch is malformed.
         """
         for position, header in iter_batches(buffer):
             marker = parse_marker(buffer, position, header) if header.is_control else None
@@ -204,26 +335,26 @@ class ProducerStateManager:
     def _end_transaction(self, header: BatchHeader, marker: EndTxnMarker) -> CompletedTxn | None:
         entry = self.producers.get(header.producer_id)
         if entry is None:
-            entry = self.producers[header.producer_id] = ProducerEntry(header.producer_id)
-        self.verifications.end(header.producer_id)
+            entry = self.producers[header.producer_id] = ProducerStateEntry(header.producer_id)
+        self.verifications.invalidate(header.producer_id)
         first_offset = entry.current_txn_first_offset
-        # At the same epoch the batches stay: such a producer goes on counting through its transactions.
-        entry.move_to_epoch(header.producer_epoch)
+        # If the epoch is unchanged the batches are retained, because sequences continue across transactions.
+        entry.maybe_update_epoch(header.producer_epoch)
         entry.coordinator_epoch = marker.coordinator_epoch
         entry.current_txn_first_offset = NO_OFFSET
         entry.last_timestamp = header.max_timestamp
         if first_offset < 0:
             return None
-        self._open.pop(first_offset, None)
-        self._completed[first_offset] = header.base_offset
-        undecided = next(iter(self._open), header.base_offset + 1)
-        return CompletedTxn(entry.producer_id, first_offset, header.base_offset, marker.is_abort, undecided)
+        self._ongoing_txns.pop(first_offset, None)
+        self._unreplicated_txns[first_offset] = header.base_offset
+        last_stable_offset = next(iter(self._ongoing_txns), header.base_offset + 1)
+        return CompletedTxn(entry.producer_id, first_offset, header.base_offset, marker.is_abort, last_stable_offset)
 
-    # -- refusals ----------------------------------------------------------------------------------------------
+    # -- validation errors --
 
-    def _check_new_epoch(self, entry: ProducerEntry, header: BatchHeader) -> None:
+    def _check_new_epoch(self, entry: ProducerStateEntry, header: BatchHeader) -> None:
         if header.producer_epoch < entry.producer_epoch:
-            self._refuse_epoch(entry, header, _CLIENT)
+            self._reject_producer_epoch(entry, header, _CLIENT)
         if header.base_sequence != 0 and entry.producer_epoch != NO_PRODUCER_EPOCH:
             raise OutOfOrderSequence(
                 f"Invalid sequence number for new epoch of producer {entry.producer_id} in {self.topic_partition}: "
@@ -231,7 +362,7 @@ class ProducerStateManager:
                 f"{entry.producer_epoch} (current producer epoch)"
             )
 
-    def _refuse_sequence(self, entry: ProducerEntry, header: BatchHeader) -> None:
+    def _reject_sequence(self, entry: ProducerStateEntry, header: BatchHeader) -> None:
         if entry.producer_epoch == NO_PRODUCER_EPOCH:
             return
         raise OutOfOrderSequence(
@@ -239,7 +370,7 @@ class ProducerStateManager:
             f"{header.base_sequence} (incoming seq. number), {entry.last_sequence} (current end sequence number)"
         )
 
-    def _refuse_epoch(self, entry: ProducerEntry, header: BatchHeader, origin: AppendOrigin) -> None:
+    def _reject_producer_epoch(self, entry: ProducerStateEntry, header: BatchHeader, origin: AppendOrigin) -> None:
         message = (
             f"Epoch of producer {entry.producer_id} in {self.topic_partition} is {header.producer_epoch}, "
             f"which is smaller than the last seen epoch {entry.producer_epoch}"
@@ -248,7 +379,7 @@ class ProducerStateManager:
             raise InvalidProducerEpoch(message)
         logger.warning("replicated batch has an old producer epoch: %s", message)
 
-    def _refuse_coordinator(self, entry: ProducerEntry, marker: EndTxnMarker, origin: AppendOrigin) -> None:
+    def _reject_coordinator_epoch(self, entry: ProducerStateEntry, marker: EndTxnMarker, origin: AppendOrigin) -> None:
         message = (
             f"Invalid coordinator epoch for producer {entry.producer_id} in {self.topic_partition}: "
             f"{marker.coordinator_epoch} (zombie), {entry.coordinator_epoch} (current)"
@@ -259,75 +390,76 @@ class ProducerStateManager:
 
     # -- open transactions --------------------------------------------------------------------------------
 
-    def is_open(self, producer_id: int, producer_epoch: int) -> bool:
-        """Tell whether a producer has begun a transaction here, in this epoch, that no marker has ended."""
+    def has_ongoing_transaction(self, producer_id: int, producer_epoch: int) -> bool:
+        """Return whether a producer has an ongoing transaction in this partition at this epoch."""
         entry = self.producers.get(producer_id)
         return entry is not None and entry.current_txn_first_offset >= 0 and entry.producer_epoch == producer_epoch
 
     @property
     def first_undecided_offset(self) -> int | None:
         """Start of the oldest transaction without a marker."""
-        return next(iter(self._open), None)
+        return next(iter(self._ongoing_txns), None)
 
     @property
     def first_unstable_offset(self) -> int | None:
         """Start of the oldest transaction that has no marker or whose marker is not below the high watermark."""
-        if not self._completed:
-            return next(iter(self._open), None)
-        oldest = min(self._completed)
-        return min(oldest, next(iter(self._open), oldest))
+        if not self._unreplicated_txns:
+            return next(iter(self._ongoing_txns), None)
+        oldest = min(self._unreplicated_txns)
+        return min(oldest, next(iter(self._ongoing_txns), oldest))
 
     @property
-    def has_undecided(self) -> bool:
-        """Tell whether some transaction holds the last stable offset back; asked with every append."""
-        return bool(self._open or self._completed)
+    def has_unstable_transactions(self) -> bool:
+        """Whether any transaction holds back the last stable offset. Checked on every append."""
+        return bool(self._ongoing_txns or self._unreplicated_txns)
 
-    def ended_transactions(self) -> dict[int, int]:
-        """Return what a rebuild forgets: the transactions whose marker may not be replicated yet, by first offset."""
-        return dict(self._completed)
+    def unreplicated_transactions(self) -> dict[int, int]:
+        """Return first offset -> marker offset of unreplicated transactions, which a rebuild would lose."""
+        return dict(self._unreplicated_txns)
 
-    def keep_ended(self, transactions: Mapping[int, int], *, below: int) -> None:
-        """Remember those again whose marker lies below an offset."""
+    def restore_unreplicated_transactions(self, transactions: Mapping[int, int], *, end_offset: int) -> None:
+        """Restore the unreplicated transactions whose marker is below `end_offset`."""
         for first_offset, marker_offset in transactions.items():
-            if marker_offset < below:
-                self._completed[first_offset] = marker_offset
+            if marker_offset < end_offset:
+                self._unreplicated_txns[first_offset] = marker_offset
 
-    def on_high_watermark(self, high_watermark: int) -> None:
-        """Forget ended transactions whose marker is below the high watermark; with none it costs one test."""
-        if self._completed:
-            self._completed = {first: last for first, last in self._completed.items() if last >= high_watermark}
+    def on_high_watermark_updated(self, high_watermark: int) -> None:
+        """Remove completed transactions whose marker is below the high watermark."""
+        if self._unreplicated_txns:
+            self._unreplicated_txns = {
+                first: last for first, last in self._unreplicated_txns.items() if last >= high_watermark
+            }
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
-        """Forget what ended below the new log start. Producers stay: retention must not break idle ones."""
-        self.on_high_watermark(log_start_offset)
+        """Remove transactions completed below the new log start offset. Idle producers keep their state."""
+        self.on_high_watermark_updated(log_start_offset)
         self.map_end_offset = max(self.map_end_offset, log_start_offset)
 
     # -- life cycle --------------------------------------------------------------------------------------------
 
-    def load(self, entries: Iterable[ProducerEntry], *, offset: int, now_ms: int) -> None:
-        """Replace everything by a snapshot taken at offset; expired producers are left out."""
+    def load(self, entries: Iterable[ProducerStateEntry], *, offset: int, now_ms: int) -> None:
+        """Replace the state with a snapshot taken at `offset`, skipping expired producers."""
         self.reset(offset)
         self.last_snapshot_offset = offset
         for entry in entries:
             if not self._is_expired(entry, now_ms):
                 self.producers[entry.producer_id] = entry
-        opened = [entry for entry in self.producers.values() if entry.has_open_transaction]
-        for entry in sorted(opened, key=lambda one: one.current_txn_first_offset):
-            self._open[entry.current_txn_first_offset] = entry.producer_id
+        ongoing = [entry for entry in self.producers.values() if entry.has_open_transaction]
+        for entry in sorted(ongoing, key=lambda producer: producer.current_txn_first_offset):
+            self._ongoing_txns[entry.current_txn_first_offset] = entry.producer_id
 
     def reset(self, offset: int) -> None:
-        """Forget everything; the state is complete (empty) at offset."""
+        """Clear the state and set `map_end_offset` to `offset`."""
         self.producers.clear()
-        self._open.clear()
-        self._completed.clear()
+        self._ongoing_txns.clear()
+        self._unreplicated_txns.clear()
         self.map_end_offset = offset
         self.last_snapshot_offset = 0
 
     def remove_expired(self, now_ms: int) -> int:
-        """Drop producers idle for the expiration time without an open transaction; returns how many.
+        """Remove expired producers without an ongoing transaction and return their number.
 
-        A time ahead of the clock counts as the first look at it: what is scheduled for next year must not keep its
-        producer until then.
+        Future timestamps are clamped to `now_ms`, so that a record scheduled far ahead does not delay expiry.
         """
         for entry in self.producers.values():
             if entry.last_timestamp > now_ms:
@@ -335,13 +467,13 @@ class ProducerStateManager:
         expired = [key for key, entry in self.producers.items() if self._is_expired(entry, now_ms)]
         for producer_id in expired:
             del self.producers[producer_id]
-        self.verifications.remove_begun_before(now_ms - self.expiration_ms)
+        self.verifications.remove_expired(now_ms - self.expiration_ms)
         return len(expired)
 
-    def _is_expired(self, entry: ProducerEntry, now_ms: int) -> bool:
+    def _is_expired(self, entry: ProducerStateEntry, now_ms: int) -> bool:
         return not entry.has_open_transaction and now_ms - entry.last_timestamp >= self.expiration_ms
 
     @property
     def is_empty(self) -> bool:
-        """No producer is known."""
+        """Whether there are no producers."""
         return not self.producers

@@ -1,1 +1,1 @@
-"""One segment and its files."""
+"""Log segments: the `.log` file, its indexes and segment recovery."""

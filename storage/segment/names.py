@@ -1,9 +1,10 @@
-"""Every file and directory name of a log dir, formatted and parsed in one place.
+"""Formatting and parsing of the file and directory names in a log directory.
 
-Files of a segment are named by its base offset as 20 decimal digits; a suffix after the full name tells a file that
-is pending deletion (`.deleted`), being written by the cleaner (`.cleaned`) or being installed by it (`.swap`).
-Directories of partitions are `<topic>-<partition>`, split at the last dash; `.<32 hex>-delete`, `-future` and `-stray`
-follow for logs that are not served under their own name.
+Segment files are named after the base offset, padded to 20 digits. An extra suffix marks a file that is pending
+deletion (`.deleted`), being written by the log cleaner (`.cleaned`) or being swapped in (`.swap`).
+
+Partition directories are named `<topic>-<partition>` and split at the last dash. Deleted, future and stray logs append
+`.<32 hex digits>` and `-delete`, `-future` or `-stray`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from storage.types import TopicPartition
+from odradek.storage.types import TopicPartition
 
 LOG_SUFFIX = ".log"
 INDEX_SUFFIX = ".index"
@@ -21,7 +22,7 @@ SNAPSHOT_SUFFIX = ".snapshot"
 DELETED_SUFFIX = ".deleted"
 CLEANED_SUFFIX = ".cleaned"
 SWAP_SUFFIX = ".swap"
-MARKERS = (DELETED_SUFFIX, CLEANED_SUFFIX, SWAP_SUFFIX)
+TEMPORARY_SUFFIXES = (DELETED_SUFFIX, CLEANED_SUFFIX, SWAP_SUFFIX)
 INDEX_SUFFIXES = (INDEX_SUFFIX, TIME_INDEX_SUFFIX, TXN_INDEX_SUFFIX)
 SEGMENT_SUFFIXES = (LOG_SUFFIX, *INDEX_SUFFIXES)
 
@@ -54,27 +55,27 @@ _SHORTENED_DIR = re.compile(r"(.+)\.([0-9a-f]{32})(-delete|-stray)")
 
 
 class SegmentFileName(NamedTuple):
-    """A parsed file name; `marker` is "" or one of the three suffixes."""
+    """A parsed segment file name. `suffix` is empty or one of TEMPORARY_SUFFIXES."""
 
     base_offset: int
-    kind: str
-    marker: str
+    extension: str
+    suffix: str
 
 
 class PartitionDirName(NamedTuple):
-    """A parsed directory name; `marker` is "" for the current log, `tp` None when the topic part was shortened."""
+    """A parsed directory name. `suffix` is empty for a current log; `tp` is None if it was shortened."""
 
     tp: TopicPartition | None
-    marker: str
+    suffix: str
 
 
-def segment_file(base_offset: int, kind: str, marker: str = "") -> str:
-    """Return the name of one file of a segment."""
-    return f"{base_offset:020d}{kind}{marker}"
+def segment_file_name(base_offset: int, extension: str, suffix: str = "") -> str:
+    """Return a segment file name, given an extension such as `.log` and a suffix such as `.swap`."""
+    return f"{base_offset:020d}{extension}{suffix}"
 
 
 def parse_segment_file(name: str) -> SegmentFileName | None:
-    """Return the parts of a segment's file name, or None for a foreign name."""
+    """Parse a segment file name, or return None if it is not one."""
     match = _SEGMENT_FILE.fullmatch(name)
     if match is None or int(match[1]) > MAX_OFFSET:
         return None
@@ -82,24 +83,24 @@ def parse_segment_file(name: str) -> SegmentFileName | None:
 
 
 def is_kraft_snapshot(name: str) -> bool:
-    """Tell whether a name belongs to the metadata log's own snapshots, which a log never touches."""
+    """Return whether a file is a KRaft metadata snapshot, which the log never modifies."""
     return ".checkpoint" in name
 
 
-def partition_dir(tp: TopicPartition) -> str:
+def partition_dir_name(tp: TopicPartition) -> str:
     """Return the directory name of a partition's current log."""
     return f"{tp.topic}-{tp.partition}"
 
 
-def suffixed_dir(tp: TopicPartition, unique_hex: str, marker: str) -> str:
-    """Return the name for a deleted, stray or future log; the topic is cut so that the name stays legal."""
-    tail = f"-{tp.partition}.{unique_hex}{marker}"
-    topic = tp.topic if marker == FUTURE_DIR_SUFFIX else tp.topic[: MAX_NAME_LENGTH - len(tail)]
+def suffixed_dir_name(tp: TopicPartition, unique_hex: str, suffix: str) -> str:
+    """Return the directory name of a future, deleted or stray log. The last two are shortened to fit."""
+    tail = f"-{tp.partition}.{unique_hex}{suffix}"
+    topic = tp.topic if suffix == FUTURE_DIR_SUFFIX else tp.topic[: MAX_NAME_LENGTH - len(tail)]
     return topic + tail
 
 
-def is_legal_topic(topic: str) -> bool:
-    """Tell whether a string may name a topic."""
+def is_valid_topic_name(topic: str) -> bool:
+    """Return whether a string is a valid topic name."""
     return (
         0 < len(topic) <= MAX_TOPIC_LENGTH
         and topic not in (".", "..")
@@ -108,7 +109,7 @@ def is_legal_topic(topic: str) -> bool:
 
 
 def parse_partition_dir(name: str) -> PartitionDirName | None:
-    """Return the parts of a partition's directory name, or None for a foreign name."""
+    """Parse a partition directory name, or return None if it is not one."""
     if name.endswith((DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, STRAY_DIR_SUFFIX)):
         match = _SUFFIXED_DIR.fullmatch(name)
         if match is not None:
@@ -117,6 +118,6 @@ def parse_partition_dir(name: str) -> PartitionDirName | None:
         if match is not None:
             return PartitionDirName(None, match[3])
     match = _PARTITION_DIR.fullmatch(name)
-    if match is None or not is_legal_topic(match[1]) or int(match[2]) >= 1 << 31:
+    if match is None or not is_valid_topic_name(match[1]) or int(match[2]) >= 1 << 31:
         return None
     return PartitionDirName(TopicPartition(match[1], int(match[2])), "")

@@ -1,11 +1,10 @@
-"""OpenFiles: a bound on the segments of all logs together that hold open files.
+"""A broker-wide limit on the number of segments with open files.
 
-An open segment keeps up to FILES_PER_SEGMENT descriptors. One that is not used costs nothing to close and some ten
-microseconds to open again, so a broker may have any number of partitions on few descriptors. Whoever opens one segment
-too many gives back the one that was opened first, unless it has grown since: that one is in use and comes last again.
+Closing an idle segment is cheap and reopening it takes about ten microseconds, so a broker can host many partitions
+with few descriptors. Eviction is second-chance FIFO: the oldest segment is closed unless it has grown, in which case it
+moves to the back.
 
-Only the thread that owns the logs gives files back, since only it may do without them at any time: readers and plans in
-other threads pin what they hold, or open the files by name.
+Only the owner thread evicts. Other threads pin the files they use or open them by path.
 """
 
 from __future__ import annotations
@@ -15,59 +14,64 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 FILES_PER_SEGMENT: Final = 5
-"""The `.log`, a second handle of it for direct writes, and three indexes."""
+"""The `.log`, its direct I/O handle and three indexes."""
 
 
 class OpenSegment(Protocol):
-    """What is known of a segment here."""
+    """The segment interface that the cache needs."""
 
     @property
     def size(self) -> int:
-        """Bytes of batches."""
+        """The size of the batches in bytes."""
         ...
 
     @property
-    def is_waiting(self) -> bool:
-        """Tell whether something is still to be written to its files."""
+    def has_pending_writes(self) -> bool:
+        """Whether a deferred write or trim is outstanding."""
         ...
 
     def release_files(self) -> None:
-        """Give back the descriptors; the next use opens the files again."""
+        """Close the files. The next use reopens them."""
         ...
 
 
-class OpenFiles:
-    """The segments that have files open, those opened or used last at the end."""
+class OpenSegmentCache:
+    """The segments with open files, in eviction order.
 
-    __slots__ = ("_is_owner", "_sizes", "max_segments")
+    Args:
+        max_segments: Maximum number of open segments, or None for no limit.
+        is_owner_thread: Returns whether the calling thread owns the logs.
+    """
 
-    def __init__(self, max_segments: int | None = None, is_owner: Callable[[], bool] = lambda: True) -> None:
-        self.max_segments = max_segments  # None: no bound
-        self._is_owner = is_owner  # asks whether the caller is the thread that owns the logs
-        self._sizes: OrderedDict[OpenSegment, int] = OrderedDict()  # how large each was when it was last looked at
+    __slots__ = ("_is_owner_thread", "_sizes", "max_segments")
+
+    def __init__(self, max_segments: int | None = None, is_owner_thread: Callable[[], bool] = lambda: True) -> None:
+        self.max_segments = max_segments
+        self._is_owner_thread = is_owner_thread
+        self._sizes: OrderedDict[OpenSegment, int] = OrderedDict()  # size of each segment when last checked
 
     def __len__(self) -> int:
         return len(self._sizes)
 
-    def note_open(self, segment: OpenSegment) -> None:
-        """Count a segment that opens one of its files, and close others if they are too many."""
+    def add(self, segment: OpenSegment) -> None:
+        """Track a segment that opened a file, evicting others if the limit is exceeded."""
         self._sizes[segment] = segment.size
-        if self.max_segments is not None and len(self._sizes) > self.max_segments and self._is_owner():
-            self._trim(self.max_segments, kept=segment)
+        if self.max_segments is not None and len(self._sizes) > self.max_segments and self._is_owner_thread():
+            self._evict(self.max_segments, exclude=segment)
 
-    def release_none(self) -> None:
-        """Give back no files for others' sake any more: from now on other threads have the logs, and close them."""
+    def disable_eviction(self) -> None:
+        """Stop evicting, before the logs are handed to other threads to be closed."""
         self.max_segments = None
 
-    def note_closed(self, segment: OpenSegment) -> None:
-        """Count a segment no longer."""
+    def remove(self, segment: OpenSegment) -> None:
+        """Stop tracking a segment."""
         self._sizes.pop(segment, None)
 
-    def _trim(self, max_segments: int, *, kept: OpenSegment) -> None:
-        """Close segments, each looked at twice at most: once to see that it has grown, once more to find it idle."""
+    def _evict(self, max_segments: int, *, exclude: OpenSegment) -> None:
+        """Close idle segments until the limit is met, visiting each at most twice."""
         for _ in range(2 * len(self._sizes)):
             segment, size = self._sizes.popitem(last=False)
-            if segment is kept or segment.is_waiting or segment.size != size:
+            if segment is exclude or segment.has_pending_writes or segment.size != size:
                 self._sizes[segment] = segment.size
                 continue
             segment.release_files()
@@ -75,19 +79,19 @@ class OpenFiles:
                 return
 
 
-class Counted:
-    """The part of one segment in the count: its files say here when they are opened, and when none is open."""
+class OpenSegmentHandle:
+    """Reports the opening and closing of one segment's files to the `OpenSegmentCache`."""
 
     __slots__ = ("_open_files", "_segment")
 
-    def __init__(self, open_files: OpenFiles, segment: OpenSegment) -> None:
+    def __init__(self, open_files: OpenSegmentCache, segment: OpenSegment) -> None:
         self._open_files = open_files
         self._segment = segment
 
-    def opened(self) -> None:
-        """Count the segment, also where nothing but an index of it is looked at."""
-        self._open_files.note_open(self._segment)
+    def on_opened(self) -> None:
+        """Track the segment, even if only one of its indexes is open."""
+        self._open_files.add(self._segment)
 
-    def closed(self) -> None:
-        """Count the segment no longer."""
-        self._open_files.note_closed(self._segment)
+    def on_closed(self) -> None:
+        """Stop tracking the segment."""
+        self._open_files.remove(self._segment)

@@ -1,4 +1,4 @@
-"""Recovery of one segment: what its batches prove is kept, everything behind the first bad byte is cut."""
+"""Segment recovery: rebuilding the indexes and truncating at the first invalid batch."""
 
 from __future__ import annotations
 
@@ -6,77 +6,97 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from protocol.records.batch import NO_LEADER_EPOCH
-from protocol.records.errors import CorruptBatch
-from storage.env.fs import File
-from storage.segment.scan import WINDOW_BYTES, Follow, Scanned, scan
-from storage.segment.segment import Segment
-from storage.stats import LoadProgress
+from odradek.protocol.records.batch import NO_LEADER_EPOCH
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.env.fs import File
+from odradek.storage.segment.scan import WINDOW_BYTES, BatchCallback, SegmentScanResult, scan_segment
+from odradek.storage.segment.segment import LogSegment
+from odradek.storage.stats import LoadProgress
 
 PADDING_PROBE_BYTES = 4096
-"""Zeros behind the last batch are a block at most, or the rest of a segment of the reference's."""
+"""Bytes checked for zero padding, which is at most one block, or the rest of a Kafka-written segment."""
 
 logger = logging.getLogger(__name__)
 
 
-def recover(
-    segment: Segment,
-    follow: Follow,
+def recover_segment(
+    segment: LogSegment,
+    on_batch: BatchCallback,
     progress: LoadProgress,
     *,
-    known_epoch: int = NO_LEADER_EPOCH,
-    before_cut: Callable[[], None] | None = None,
-) -> Scanned:
-    """Rebuild the indexes from the batches and cut at the first bad byte; before_cut is called before the latter.
+    latest_epoch: int = NO_LEADER_EPOCH,
+    before_truncate: Callable[[], None] | None = None,
+) -> SegmentScanResult:
+    """Rebuild the offset and time indexes and truncate at the first invalid batch.
 
-    `follow` sees the good batches that tell of a producer or of an epoch above known_epoch, in order. The txn index
-    is the caller's. Raises: OffsetOverflow, and nothing has changed. Blocking: reads the whole segment.
+    Reads the whole segment. The caller rebuilds the transaction index.
+
+    Args:
+        segment: The segment to recover.
+        on_batch: Called for valid batches that affect producer state or start a leader epoch.
+        progress: Receives the recovery counters.
+        latest_epoch: The latest leader epoch already known; -1 for none.
+        before_truncate: Called before any bytes are truncated.
+
+    Returns:
+        The valid size, the next offset and the number of bytes truncated.
+
+    Raises:
+        OffsetOverflow: The segment must be split. Its files are unchanged.
     """
-    entries = segment.new_entries()
-    found = scan(segment.log, entries, follow, progress, known_epoch=known_epoch)
+    index_builder = segment.start_index_rebuild()
+    result = scan_segment(segment.log, index_builder, on_batch, progress, latest_epoch=latest_epoch)
     segment.bytes_since_index = 0
     file = segment.log.open()
-    cut = max(file.size(), segment.log.size) - found.valid_bytes
-    if cut:
-        is_unused = _is_zero_from(file, found.valid_bytes)
+    truncated_bytes = max(file.size(), segment.log.size) - result.valid_bytes
+    if truncated_bytes:
+        is_padding = _is_zero_from(file, result.valid_bytes)
         logger.log(
-            logging.INFO if is_unused else logging.WARNING,
-            "cutting the tail path=%s valid_bytes=%d cut_bytes=%d reason=%s",
-            *(segment.log.path, found.valid_bytes, cut, "unused space" if is_unused else found.damage),
+            logging.INFO if is_padding else logging.WARNING,
+            "truncating segment path=%s valid_bytes=%d truncated_bytes=%d reason=%s",
+            *(
+                segment.log.path,
+                result.valid_bytes,
+                truncated_bytes,
+                "unused space" if is_padding else result.corruption,
+            ),
         )
-        if not is_unused:
-            progress.cut_bytes += cut
-        if before_cut is not None:
-            before_cut()
-    if cut or segment.log.allocation is not None:
-        segment.log.truncate(found.valid_bytes)  # gives back what was reserved, too
-    segment.take_entries(entries)
+        if not is_padding:
+            progress.truncated_bytes += truncated_bytes
+        if before_truncate is not None:
+            before_truncate()
+    if truncated_bytes or segment.log.preallocation is not None:
+        segment.log.truncate(result.valid_bytes)  # also frees preallocated space
+    segment.finish_index_rebuild(index_builder)
     progress.recovered_segments += 1
-    return found._replace(cut_bytes=cut)
+    return result._replace(truncated_bytes=truncated_bytes)
 
 
 def _is_zero_from(file: File, position: int) -> bool:
-    """Tell whether only zeros follow, as preallocation leaves them: up to a whole segment, so piece by piece."""
+    """Return whether the rest of the file is zeros. Reads in chunks, as this can be a whole segment."""
     zeros = bytes(min(WINDOW_BYTES, file.size() - position))
-    piece = bytearray(zeros)
-    while got := file.read_into(memoryview(piece), position):
-        del piece[got:]  # the last one is shorter
-        if piece != zeros[:got]:  # far faster than any() or views, which look at byte after byte
+    chunk = bytearray(zeros)
+    while bytes_read := file.read_into(memoryview(chunk), position):
+        del chunk[bytes_read:]  # the last one is shorter
+        if chunk != zeros[:bytes_read]:  # much faster than any() or comparing memory views, which go byte by byte
             return False
-        position += got
+        position += bytes_read
     return True
 
 
-def seal_again(segment: Segment, next_base_offset: int) -> None:
-    """Repeat what a crash of the machine may undo of sealing.
+def reseal(segment: LogSegment, next_base_offset: int) -> None:
+    """Redo the parts of sealing a segment that a machine crash may have lost. Blocks on disk I/O.
 
-    It may happen after everything in the segment was flushed, so that recovery begins behind it, at the next segment's
-    base. Then something that was cut may be back behind the last batch, and the time index may lack its final entry;
-    what that tells came after the last index entry. Raises: OffsetOverflow. Blocking: disk.
+    If the segment was fully flushed before it rolled, recovery starts at the next segment. This one may still have
+    untrimmed bytes after its last batch or lack its final time index entry. Both are repaired by scanning from the last
+    offset index entry.
+
+    Raises:
+        OffsetOverflow: The segment must be split.
     """
-    segment.ensure_indexes()
+    segment.ensure_indexes_loaded()
     log = segment.log
-    end, next_offset = segment.last_indexed(), segment.base_offset
+    end, next_offset = segment.last_indexed_position(), segment.base_offset
     with suppress(CorruptBatch):
         for position, header in log.headers(end):
             if header.last_offset >= next_base_offset:
@@ -86,10 +106,10 @@ def seal_again(segment: Segment, next_base_offset: int) -> None:
                 segment.largest_timestamp = header.max_timestamp
                 segment.offset_of_largest_timestamp = header.last_offset
     if segment.largest_timestamp > segment.time_index.last_timestamp:
-        logger.warning("completing an index path=%s", segment.time_index.file.path)
-        segment.time_index.file.make_room()
+        logger.warning("appending missing time index entry path=%s", segment.time_index.file.path)
+        segment.time_index.file.ensure_free_slot()
         segment.write_final_time_entry()
-    surplus = log.size - end
-    if surplus and (next_offset == next_base_offset or not any(log.read(end, PADDING_PROBE_BYTES))):
-        logger.warning("cutting what is unused path=%s valid_bytes=%d cut_bytes=%d", log.path, end, surplus)
+    trailing_bytes = log.size - end
+    if trailing_bytes and (next_offset == next_base_offset or not any(log.read(end, PADDING_PROBE_BYTES))):
+        logger.warning("trimming unused space path=%s valid_bytes=%d truncated_bytes=%d", log.path, end, trailing_bytes)
         log.truncate(end)

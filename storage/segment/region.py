@@ -1,17 +1,16 @@
-"""FileRegion: a Blob that stands for bytes of an open file and rides through the codec to sendfile.
+"""Byte ranges of a segment that pass through the protocol codec without being copied.
 
-MemoryRegion is its twin for bytes that are in memory already: the newest ones of a segment written past the page cache.
-A file region pins its file: roll, unlink, truncation of the name or closing of the segment leave the descriptor usable
-until release(). Whoever takes a region releases it exactly once.
+A `FileRegion` is sent with sendfile. It pins its file, so the descriptor survives a roll, deletion, truncation or
+close. A `MemoryRegion` holds bytes from the direct I/O tail cache. The holder of a region must release it exactly once.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from storage.env.fs import File, read_growing
+from odradek.storage.env.fs import File, read_incrementally
 
-FIRST_BUFFER_BYTES: Final = 4 * 1024 * 1024
+INITIAL_BUFFER_BYTES: Final = 4 * 1024 * 1024
 
 
 class FileRegion:
@@ -31,25 +30,26 @@ class FileRegion:
 
     @property
     def path(self) -> str:
-        """Name of the file, or what it was called when it was opened."""
+        """The path of the file at the time it was opened."""
         assert self._file is not None, "region was released"
         return self._file.path
 
-    def read(self, first_bytes: int = FIRST_BUFFER_BYTES) -> bytes:
-        """Return the bytes. Blocking: disk. For slow paths; the hot one sends the descriptor.
+    def read(self, first_bytes: int = INITIAL_BUFFER_BYTES) -> bytes:
+        """Read the region into memory, for callers that cannot use sendfile. Blocks on disk I/O.
 
-        `first_bytes` bounds what is allocated before bytes have arrived (odradek.log.read.buffer.cap.bytes).
+        Args:
+            first_bytes: Maximum initial allocation (odradek.log.read.buffer.cap.bytes).
         """
         assert self._file is not None, "region was released"
-        return read_growing(self._file, self.size, self.position, first_bytes=first_bytes)
+        return read_incrementally(self._file, self.size, self.position, initial_bytes=first_bytes)
 
-    def share(self) -> FileRegion:
-        """Return the same bytes under a pin of their own."""
+    def duplicate(self) -> FileRegion:
+        """Return a region for the same bytes that must be released separately."""
         assert self._file is not None, "region was released"
         return FileRegion(self._file, self.position, self.size)
 
     def release(self) -> None:
-        """Give back the pin. Idempotent."""
+        """Unpin the file. Idempotent."""
         file, self._file = self._file, None
         if file is not None:
             file.unpin()
@@ -59,7 +59,7 @@ class FileRegion:
 
 
 class MemoryRegion:
-    """Bytes that were at [position, position + size) of a file when they were read; there is nothing to release."""
+    """An in-memory copy of a file's bytes starting at `position`."""
 
     __slots__ = ("data", "position")
 
@@ -70,12 +70,12 @@ class MemoryRegion:
     def __len__(self) -> int:
         return len(self.data)
 
-    def read(self, first_bytes: int = FIRST_BUFFER_BYTES) -> bytes:
-        """Return the bytes; they are there already."""
+    def read(self, first_bytes: int = INITIAL_BUFFER_BYTES) -> bytes:
+        """Return the bytes without any I/O."""
         return self.data
 
     def release(self) -> None:
-        """Do nothing; it is there for whoever holds either kind."""
+        """Do nothing. Provided for compatibility with `FileRegion`."""
 
     def __repr__(self) -> str:
         return f"MemoryRegion(position={self.position}, size={len(self.data)})"

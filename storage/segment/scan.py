@@ -1,8 +1,8 @@
-"""The walk over a `.log` whose bytes are not trusted: lengths, checksums, offsets, and what the indexes will hold.
+"""The recovery scan of a `.log`: validates lengths, CRCs and offsets, and collects index entries.
 
-Everything is read once, window after window into one buffer, and nothing is done for a record. A dozen lines run for a
-batch; only those are handed to the caller that change what a log knows: the first of a leader epoch or of a
-transaction, control batches, and of what idempotent producers wrote the newest few of each, since only these are kept.
+The file is read once into a reused buffer, with no per-record work and little per-batch work. The callback receives
+only batches that affect log state: the first of a leader epoch or transaction, control batches, and the most recent
+batches of each idempotent producer.
 """
 
 from __future__ import annotations
@@ -11,51 +11,54 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from protocol.records.batch import (
+from odradek.protocol.records.batch import (
     CONTROL_BIT,
     CRC_START,
-    ESSENTIALS,
     HEADER,
     HEADER_SIZE,
     LOG_OVERHEAD,
     MAGIC_V2,
     MIN_BATCH_LENGTH,
+    PARTIAL_HEADER,
     TRANSACTIONAL_BIT,
     BatchHeader,
-    header_from,
+    header_from_fields,
 )
-from protocol.records.crc import crc32c
-from protocol.records.errors import CorruptBatch
-from storage.env.fs import File
-from storage.producers.entry import BATCHES_TO_RETAIN
-from storage.segment.log_file import LogFile, has_valid_crc, parse_any_header
-from storage.segment.offset_index import ENTRY as OFFSET_ENTRY
-from storage.segment.offset_index import MAX_RELATIVE_OFFSET, OffsetIndex
-from storage.segment.time_index import ENTRY as TIME_ENTRY
-from storage.segment.time_index import NO_TIMESTAMP, TimeIndex
-from storage.stats import LoadProgress
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.env.fs import File
+from odradek.storage.producers.state import BATCHES_TO_RETAIN
+from odradek.storage.segment.indexes import (
+    MAX_RELATIVE_OFFSET,
+    NO_TIMESTAMP,
+    OFFSET_ENTRY,
+    TIME_ENTRY,
+    OffsetIndex,
+    TimeIndex,
+)
+from odradek.storage.segment.log_file import LogFile, has_valid_crc, parse_any_header
+from odradek.storage.stats import LoadProgress
 
-WINDOW_BYTES = 1 << 20  # one read call a MiB; more than the processor's caches hold gains nothing
+WINDOW_BYTES = 1 << 20  # a window larger than the CPU caches gains nothing
 
-Follow = Callable[[BatchHeader, memoryview], None]
-"""Takes a batch that matters, in the order of the log for each producer. The bytes are there for control batches only,
-and during the call only."""
+BatchCallback = Callable[[BatchHeader, memoryview], None]
+"""Receives batches in log order per producer. The bytes are valid only for control batches and only during the call."""
 
 _NO_BYTES = memoryview(b"")
 
 
 class OffsetOverflow(Exception):
-    """A batch ends above base offset + 2^31 - 1, which the indexes cannot express: the segment must be split."""
+    """A batch's relative offset exceeds 2^31 - 1 and cannot be indexed, so the segment must be split."""
 
     def __init__(self, base_offset: int, last_offset: int) -> None:
-        super().__init__(f"offset {last_offset} cannot lie in a segment at {base_offset}")
+        super().__init__(f"offset {last_offset} overflows the segment with base offset {base_offset}")
         self.base_offset = base_offset
 
 
-class IndexEntries:
-    """Entries of both sparse indexes, gathered while a segment is walked and written in one go.
+class IndexBuilder:
+    """Collects offset and time index entries during a scan and writes them together.
 
-    Bounded by segment.index.bytes for each: what would not fit is left out, which makes lookups longer, not wrong.
+    Entries beyond segment.index.bytes are dropped, which makes lookups slower but still correct.
     """
 
     __slots__ = (
@@ -66,9 +69,9 @@ class IndexEntries:
         "_offsets",
         "_time_index",
         "_times",
-        "due_after",
         "largest_timestamp",
-        "offset_of_largest",
+        "next_entry_position",
+        "offset_of_largest_timestamp",
     )
 
     def __init__(self, offset_index: OffsetIndex, time_index: TimeIndex, interval_bytes: int) -> None:
@@ -79,189 +82,202 @@ class IndexEntries:
         self._offsets = bytearray()
         self._times = bytearray()
         self._last_timestamp = NO_TIMESTAMP  # of the last time entry
-        self.due_after = interval_bytes  # a batch that starts behind this position gets an entry
+        self.next_entry_position = interval_bytes  # the first batch after this position is indexed
         self.largest_timestamp = NO_TIMESTAMP
-        self.offset_of_largest = self._base_offset
+        self.offset_of_largest_timestamp = self._base_offset
 
-    def take(self, position: int, last_offset: int, max_timestamp: int) -> None:
-        """Take note of a batch, with entries if it is due. Raises: OffsetOverflow."""
+    def add_batch(self, position: int, last_offset: int, max_timestamp: int) -> None:
+        """Track a batch and index it if the interval has passed. May raise OffsetOverflow."""
         if last_offset - self._base_offset > MAX_RELATIVE_OFFSET:
             raise OffsetOverflow(self._base_offset, last_offset)
         if max_timestamp > self.largest_timestamp:
-            self.largest_timestamp, self.offset_of_largest = max_timestamp, last_offset
-        if position > self.due_after:
-            self.add(position, last_offset)
+            self.largest_timestamp, self.offset_of_largest_timestamp = max_timestamp, last_offset
+        if position > self.next_entry_position:
+            self.add_entry(position, last_offset)
 
-    def add(self, position: int, last_offset: int) -> None:
-        """Add the entries of a batch that is due."""
+    def add_entry(self, position: int, last_offset: int) -> None:
+        """Add index entries for a batch unless the index is full."""
         if len(self._offsets) >= self._offset_index.file.max_entries * OFFSET_ENTRY.size:
             return
-        self.due_after = position + self._interval_bytes
+        self.next_entry_position = position + self._interval_bytes
         self._offsets += OFFSET_ENTRY.pack(last_offset - self._base_offset, position)
-        if len(self._times) < (self._time_index.file.max_entries - 1) * TIME_ENTRY.size:  # the final one has its slot
-            self._add_time()
+        if len(self._times) < (self._time_index.file.max_entries - 1) * TIME_ENTRY.size:  # keep the final slot free
+            self._add_time_entry()
 
     def write(self) -> None:
-        """Put the entries into the indexes, the final time entry too. Blocking: disk."""
-        self._add_time()
+        """Write both indexes, including the final time index entry. Blocks on disk I/O."""
+        self._add_time_entry()
         self._offset_index.replace(self._offsets)
         self._time_index.replace(self._times)
 
-    def _add_time(self) -> None:
+    def _add_time_entry(self) -> None:
         if self.largest_timestamp > self._last_timestamp:
             self._last_timestamp = self.largest_timestamp
-            self._times += TIME_ENTRY.pack(self.largest_timestamp, self.offset_of_largest - self._base_offset)
+            self._times += TIME_ENTRY.pack(self.largest_timestamp, self.offset_of_largest_timestamp - self._base_offset)
 
 
-class Scanned(NamedTuple):
-    """What a walk found: good batches up to valid_bytes, and why it ended before the file did ("" if it did not)."""
+class SegmentScanResult(NamedTuple):
+    """The valid prefix of a segment. `corruption` is the reason the scan stopped early, or empty."""
 
     valid_bytes: int
     next_offset: int
-    damage: str
-    cut_bytes: int = 0  # set by whoever cuts what follows the good batches
+    corruption: str
+    truncated_bytes: int = 0  # set by recover_segment
 
 
-def scan(log: LogFile, entries: IndexEntries, follow: Follow, progress: LoadProgress, *, known_epoch: int) -> Scanned:
-    """Walk the batches of a segment up to the first bad byte.
+def scan_segment(
+    log: LogFile, index_builder: IndexBuilder, on_batch: BatchCallback, progress: LoadProgress, *, latest_epoch: int
+) -> SegmentScanResult:
+    """Read a segment up to the first invalid batch. Blocks on disk I/O and may raise OffsetOverflow."""
+    return _SegmentScanner(log, index_builder, on_batch, progress, latest_epoch).run()
 
-    Raises: OffsetOverflow. Blocking: reads the whole segment.
-    """
-    return _Scan(log, entries, follow, progress, known_epoch).run()
 
-
-class _Scan:
-    """One walk. Between windows its state lives here, within one in local variables."""
+class _SegmentScanner:
+    """The state of one scan. The inner loop copies it to local variables for each window."""
 
     __slots__ = (
         "_base_offset",
         "_buffer",
         "_end",
-        "_entries",
         "_file",
-        "_follow",
-        "_known_epoch",
+        "_index_builder",
         "_last_offset",
+        "_latest_epoch",
         "_log",
+        "_on_batch",
         "_progress",
-        "_read_end",
-        "_settled",
+        "_recent_headers",
+        "_reported_bytes",
     )
 
     def __init__(
-        self, log: LogFile, entries: IndexEntries, follow: Follow, progress: LoadProgress, known_epoch: int
+        self,
+        log: LogFile,
+        index_builder: IndexBuilder,
+        on_batch: BatchCallback,
+        progress: LoadProgress,
+        latest_epoch: int,
     ) -> None:
         self._log = log
         self._file: File = log.open()
         self._end = log.size
         self._buffer = memoryview(bytearray(min(WINDOW_BYTES, log.size)))
-        self._entries = entries
-        self._base_offset = entries.offset_of_largest
-        self._follow = follow
+        self._index_builder = index_builder
+        self._base_offset = index_builder.offset_of_largest_timestamp
+        self._on_batch = on_batch
         self._progress = progress
-        self._read_end = 0  # what lies below has been counted
-        self._known_epoch = known_epoch
+        self._reported_bytes = 0  # already added to the progress counter
+        self._latest_epoch = latest_epoch
         self._last_offset = self._base_offset - 1
-        # Producers whose next data batch changes nothing but their newest few, which wait here; by id, inverted for
-        # those within a transaction.
-        self._settled: dict[int, deque[tuple[int, ...]]] = {}
+        # The most recent headers of each producer whose first batch is already emitted. The key is the producer ID,
+        # bitwise inverted for transactional batches.
+        self._recent_headers: dict[int, deque[tuple[int, ...]]] = {}
 
-    def run(self) -> Scanned:
-        position, damage = 0, ""
-        while position < self._end and not damage:
+    def run(self) -> SegmentScanResult:
+        position, corruption = 0, ""
+        while position < self._end and not corruption:
             window = self._buffer[: self._file.read_into(self._buffer[: self._end - position], position)]
-            self._count_to(position + len(window))
-            at, damage = self._walk(window, 0, position)
-            while not damage:
-                size, damage = self._take_odd(window[at:], position + at, is_cut=at > 0)
+            self._report_progress(position + len(window))
+            window_pos, corruption = self._scan_window(window, 0, position)
+            while not corruption:
+                size, corruption = self._scan_single_batch(
+                    window[window_pos:], position + window_pos, is_mid_window=window_pos > 0
+                )
                 if not size:
                     break
-                at, damage = self._walk(window, at + size, position)
-            position += at
-            self._count_to(position)
-        for waiting in self._settled.values():
-            self._follow_waiting(waiting)
-        return Scanned(position, self._last_offset + 1, damage)
+                window_pos, corruption = self._scan_window(window, window_pos + size, position)
+            position += window_pos
+            self._report_progress(position)
+        for headers in self._recent_headers.values():
+            self._emit_headers(headers)
+        return SegmentScanResult(position, self._last_offset + 1, corruption)
 
-    def _count_to(self, end: int) -> None:
-        """Count the bytes up to a position, each once: a batch that a window cuts is read again with the next one."""
-        if end > self._read_end:
-            self._progress.scanned_bytes += end - self._read_end
-            self._read_end = end
+    def _report_progress(self, end: int) -> None:
+        """Report progress up to position `end`, without counting reread bytes twice."""
+        if end > self._reported_bytes:
+            self._progress.scanned_bytes += end - self._reported_bytes
+            self._reported_bytes = end
 
-    def _walk(self, window: memoryview, at: int, start: int) -> tuple[int, str]:
-        """Take the batches that lie whole in a window; return where the next one begins and what is wrong with it.
+    def _scan_window(self, window: memoryview, window_pos: int, window_start: int) -> tuple[int, str]:
+        """Scan the complete v2 batches in a window. Return the position reached and any corruption.
 
-        Nothing is said of one that the window cuts, or that is of an older format.
+        Stops without an error at a partial or legacy batch.
         """
-        unpack, unpack_header, entries, settled = (
-            ESSENTIALS.unpack_from,
+        unpack, unpack_header, index_builder, recent_headers = (
+            PARTIAL_HEADER.unpack_from,
             HEADER.unpack_from,
-            self._entries,
-            self._settled,
+            self._index_builder,
+            self._recent_headers,
         )
-        last_offset, known_epoch = self._last_offset, self._known_epoch
-        highest = self._base_offset + MAX_RELATIVE_OFFSET
-        largest_timestamp, due_after = entries.largest_timestamp, entries.due_after - start
-        size, damage = len(window), ""
+        last_offset, latest_epoch = self._last_offset, self._latest_epoch
+        max_offset = self._base_offset + MAX_RELATIVE_OFFSET
+        largest_timestamp, next_entry_position = (
+            index_builder.largest_timestamp,
+            index_builder.next_entry_position - window_start,
+        )
+        size, corruption = len(window), ""
         limit = size - HEADER_SIZE
-        while at <= limit:
-            base_offset, length, epoch, magic, crc, attributes, delta, timestamp, producer_id = unpack(window, at)
-            following = at + length + LOG_OVERHEAD
-            if following > size or magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
+        while window_pos <= limit:
+            base_offset, length, epoch, magic, crc, attributes, delta, timestamp, producer_id = unpack(
+                window, window_pos
+            )
+            batch_end = window_pos + length + LOG_OVERHEAD
+            if batch_end > size or magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
                 break
-            if crc32c(window[at + CRC_START : following]) != crc:
-                damage = f"wrong CRC at byte {start + at}"
+            if crc32c(window[window_pos + CRC_START : batch_end]) != crc:
+                corruption = f"wrong CRC at byte {window_start + window_pos}"
                 break
             base_offset += delta
-            if base_offset <= last_offset or base_offset > highest:
-                damage = self._misplaced(base_offset, start + at)
+            if base_offset <= last_offset or base_offset > max_offset:
+                corruption = self._describe_invalid_offset(base_offset, window_start + window_pos)
                 break
             last_offset = base_offset
             if timestamp > largest_timestamp:
-                largest_timestamp = entries.largest_timestamp = timestamp
-                entries.offset_of_largest = last_offset
-            if at > due_after:
-                entries.add(start + at, last_offset)
-                due_after = entries.due_after - start
-            if producer_id >= 0 or epoch > known_epoch:
-                waiting = settled.get(producer_id if not attributes & TRANSACTIONAL_BIT else ~producer_id)
-                if waiting is not None and epoch <= known_epoch and not attributes & CONTROL_BIT:
-                    waiting.append(unpack_header(window, at))
+                largest_timestamp = index_builder.largest_timestamp = timestamp
+                index_builder.offset_of_largest_timestamp = last_offset
+            if window_pos > next_entry_position:
+                index_builder.add_entry(window_start + window_pos, last_offset)
+                next_entry_position = index_builder.next_entry_position - window_start
+            if producer_id >= 0 or epoch > latest_epoch:
+                headers = recent_headers.get(producer_id if not attributes & TRANSACTIONAL_BIT else ~producer_id)
+                if headers is not None and epoch <= latest_epoch and not attributes & CONTROL_BIT:
+                    headers.append(unpack_header(window, window_pos))
                 else:
-                    known_epoch = self._follow_now(header_from(unpack_header(window, at)), window[at:following])
-            at = following
+                    latest_epoch = self._emit_batch(
+                        header_from_fields(unpack_header(window, window_pos)), window[window_pos:batch_end]
+                    )
+            window_pos = batch_end
         self._last_offset = last_offset
-        return at, damage
+        return window_pos, corruption
 
-    def _follow_now(self, header: BatchHeader, batch: memoryview) -> int:
-        """Hand a batch over, after what its producer wrote before it; return the newest epoch known now."""
+    def _emit_batch(self, header: BatchHeader, batch: memoryview) -> int:
+        """Pass a batch to the callback after its producer's buffered headers. Return the latest epoch."""
         producer_id = header.producer_id
         key = producer_id if not header.is_transactional else ~producer_id
-        for settled in (key, ~key):
-            self._follow_waiting(self._settled.pop(settled, ()))
-        self._follow(header, batch)
+        for buffer_key in (key, ~key):
+            self._emit_headers(self._recent_headers.pop(buffer_key, ()))
+        self._on_batch(header, batch)
         if producer_id >= 0 and not header.is_control:
-            self._settled[key] = deque(maxlen=BATCHES_TO_RETAIN)
-        self._known_epoch = max(self._known_epoch, header.partition_leader_epoch)
-        return self._known_epoch
+            self._recent_headers[key] = deque(maxlen=BATCHES_TO_RETAIN)
+        self._latest_epoch = max(self._latest_epoch, header.partition_leader_epoch)
+        return self._latest_epoch
 
-    def _follow_waiting(self, waiting: Iterable[tuple[int, ...]]) -> None:
-        for fields in waiting:
-            self._follow(header_from(fields), _NO_BYTES)
+    def _emit_headers(self, headers: Iterable[tuple[int, ...]]) -> None:
+        for fields in headers:
+            self._on_batch(header_from_fields(fields), _NO_BYTES)
 
-    def _misplaced(self, offset: int, position: int) -> str:
-        """Tell what is wrong with a last offset outside its range. Raises: OffsetOverflow."""
+    def _describe_invalid_offset(self, offset: int, position: int) -> str:
+        """Return the error message for an out-of-order offset, or raise OffsetOverflow if it is too large."""
         if offset > self._base_offset + MAX_RELATIVE_OFFSET:
             raise OffsetOverflow(self._base_offset, offset)
         return f"offset {offset} at byte {position} is not above {self._last_offset}"
 
-    def _take_odd(self, window: memoryview, position: int, *, is_cut: bool) -> tuple[int, str]:
-        """Take the one batch that _walk stopped at; return its size, 0 when the window must begin with it, and damage.
+    def _scan_single_batch(self, window: memoryview, position: int, *, is_mid_window: bool) -> tuple[int, str]:
+        """Scan the oversized, partial or legacy batch at which `_scan_window` stopped.
 
-        It is longer than the window, shorter than a header, or a message of an older format.
+        Returns its size and any corruption. The size is 0 if it is corrupt or must be reread in a new window.
         """
-        if is_cut and len(window) < HEADER_SIZE:
+        if is_mid_window and len(window) < HEADER_SIZE:
             return 0, ""
         try:
             header = parse_any_header(window, 0)
@@ -269,7 +285,7 @@ class _Scan:
             return 0, f"{error} at byte {position}"
         size = header.size_bytes
         if size > len(window):
-            if is_cut:
+            if is_mid_window:
                 return 0, ""
             if position + size > self._end:
                 return 0, f"a batch of {size} bytes at byte {position} is torn"
@@ -277,26 +293,26 @@ class _Scan:
             return 0, f"wrong CRC at byte {position}"
         last_offset = header.last_offset
         if not self._last_offset < last_offset <= self._base_offset + MAX_RELATIVE_OFFSET:
-            return 0, self._misplaced(last_offset, position)
+            return 0, self._describe_invalid_offset(last_offset, position)
         self._last_offset = last_offset
-        self._entries.take(position, last_offset, header.max_timestamp)
-        if header.producer_id >= 0 or header.partition_leader_epoch > self._known_epoch:
-            self._follow_now(header, window[:size])
+        self._index_builder.add_batch(position, last_offset, header.max_timestamp)
+        if header.producer_id >= 0 or header.partition_leader_epoch > self._latest_epoch:
+            self._emit_batch(header, window[:size])
         return size, ""
 
     def _has_valid_crc(self, header: BatchHeader, window: memoryview, position: int) -> bool:
-        """Check a batch that may be longer than the window; its bytes are read piece by piece into the same buffer."""
+        """Check the CRC of a batch, reading it in chunks if it is larger than the window."""
         size = header.size_bytes
         if size <= len(window):
             return has_valid_crc(header, window[:size])
         if header.magic != MAGIC_V2:
             return has_valid_crc(header, memoryview(self._log.read(position, size)))
-        crc, read = crc32c(window[CRC_START:]), len(window)
-        rest = memoryview(bytearray(min(WINDOW_BYTES, size - read)))
-        while read < size:
-            got = self._file.read_into(rest[: size - read], position + read)
-            if not got:
+        crc, bytes_read = crc32c(window[CRC_START:]), len(window)
+        buffer = memoryview(bytearray(min(WINDOW_BYTES, size - bytes_read)))
+        while bytes_read < size:
+            chunk_size = self._file.read_into(buffer[: size - bytes_read], position + bytes_read)
+            if not chunk_size:
                 return False
-            crc, read = crc32c(rest[:got], crc), read + got
-            self._count_to(position + read)
+            crc, bytes_read = crc32c(buffer[:chunk_size], crc), bytes_read + chunk_size
+            self._report_progress(position + bytes_read)
         return crc == header.crc

@@ -1,8 +1,13 @@
-"""One segment of a log: the `.log` with its three indexes, named by the base offset.
+"""Log segments, their read-only views and the ordered collection of a log's segments.
 
-Invariants: every offset lies in [base_offset, base_offset + 2^31 - 1]; the indexes hold nothing that the `.log` does
-not; index files have their full length only while the segment is active. A sealed segment opens its files on demand and
-reads its indexes when first asked, so thousands of them cost neither descriptors nor memory.
+A segment is a `.log` file and three indexes, named after the base offset. Its invariants are:
+
+- Every offset is in [base_offset, base_offset + 2^31 - 1].
+- The indexes refer only to batches in the `.log`.
+- Index files have their maximum size only while the segment is active.
+
+Sealed segments open files and load indexes lazily, so idle ones use no descriptors and almost no memory.
+
 Source: Kafka's LogSegment.
 """
 
@@ -10,31 +15,37 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Sequence
-from typing import Final
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum
+from typing import Final, NamedTuple
 
-from config.views import LONG_MAX, LogConfig
-from protocol.records.errors import CorruptBatch
-from storage.env.fs import Buffer, File, FileSystem
-from storage.errors import CorruptIndex, IndexTooSmall
-from storage.segment.log_file import Allocation, LogFile, WriteQueue
-from storage.segment.names import (
+from odradek.config.views import LONG_MAX, LogConfig
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.env.fs import Buffer, File, FileSystem
+from odradek.storage.errors import CorruptIndex, IndexTooSmall
+from odradek.storage.segment.indexes import (
+    MAX_RELATIVE_OFFSET,
+    NO_TIMESTAMP,
+    OFFSET_ENTRY,
+    TIME_ENTRY,
+    BatchLocation,
+    OffsetIndex,
+    TimeIndex,
+    compute_index_entries,
+)
+from odradek.storage.segment.log_file import LogFile, Preallocation, WriteQueue
+from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
     SEGMENT_SUFFIXES,
     TIME_INDEX_SUFFIX,
     TXN_INDEX_SUFFIX,
-    segment_file,
+    segment_file_name,
 )
-from storage.segment.offset_index import ENTRY as OFFSET_ENTRY
-from storage.segment.offset_index import MAX_RELATIVE_OFFSET, OffsetIndex
-from storage.segment.open_files import Counted, OpenFiles
-from storage.segment.scan import IndexEntries, OffsetOverflow
-from storage.segment.sparse import Placed, sparse_entries
-from storage.segment.time_index import ENTRY as TIME_ENTRY
-from storage.segment.time_index import NO_TIMESTAMP, TimeIndex
-from storage.segment.txn_index import TxnIndex
-from storage.segment.view import SegmentView, TimesFrom
+from odradek.storage.segment.open_files import OpenSegmentCache, OpenSegmentHandle
+from odradek.storage.segment.scan import IndexBuilder, OffsetOverflow
+from odradek.storage.segment.txn_index import TransactionIndex
 
 NEVER: Final = LONG_MAX
 MIN_BATCH_BYTES: Final = 26  # the smallest legacy message; no index has more entries than its log has batches
@@ -42,39 +53,83 @@ MIN_BATCH_BYTES: Final = 26  # the smallest legacy message; no index has more en
 logger: Final = logging.getLogger(__name__)
 
 
-def ensure_room_in_indexes(config: LogConfig) -> None:
-    """Check that a new segment's index files can hold an entry. Raises: IndexTooSmall."""
+MAX_OPEN_SEALED: Final = 4  # per log; lagging consumers read only a few old segments at a time
+
+
+class TimestampTrust(Enum):
+    """How far a segment's largest timestamp and time index can be trusted."""
+
+    VERIFIED = "built from or spot-checked against the batches by this process"
+    UNVERIFIED = "loaded from an existing time index"
+    INVALID = "inconsistent with the batches, or built from a corrupt segment"
+
+
+class SegmentView(NamedTuple):
+    """An immutable point-in-time view of a segment, for reads outside the owner thread.
+
+    The files have at least these sizes as long as the segment stays in the log with the same suffix.
+    """
+
+    directory: str
+    base_offset: int
+    file_suffix: str
+    log_bytes: int
+    index_bytes: int
+    time_index_bytes: int
+    largest_timestamp: int | None
+    """None if the time index has not been loaded."""
+    offset_of_largest_timestamp: int
+    timestamp_trust: TimestampTrust
+
+    def path(self, extension: str) -> str:
+        """Return the path of the segment file with this extension."""
+        return os.path.join(self.directory, segment_file_name(self.base_offset, extension, self.file_suffix))
+
+
+def check_index_size(config: LogConfig) -> None:
+    """Raise IndexTooSmall if segment.index.bytes cannot hold one entry."""
     needed_bytes = max(OFFSET_ENTRY.size, TIME_ENTRY.size)
     if config.segment_index_bytes < needed_bytes:
         raise IndexTooSmall(config.segment_index_bytes, needed_bytes)
 
 
-class Segment:
-    """Append, locate, recover and seal one segment."""
+class LogSegment:
+    """One segment of a log. The constructor performs no I/O.
+
+    Args:
+        fs: File system.
+        directory: The partition directory.
+        base_offset: The lowest offset the segment may contain.
+        config: Log config. Only preallocation can be changed later.
+        created_ms: Creation time in epoch ms, used for rolling if the first batch has no timestamp.
+        jitter_ms: Amount subtracted from segment.ms.
+        log_size: Size in bytes of an existing `.log`.
+        queue: The log's queue of deferred writes, or None to write synchronously.
+    """
 
     __slots__ = (
         "_config",
         "_fs",
-        "_index_sizes",
+        "_unloaded_index_sizes",
         "base_offset",
         "bytes_since_index",
-        "cached_from",
         "created_ms",
         "directory",
+        "file_suffix",
         "index_interval_bytes",
         "is_active",
         "is_index_full",
         "jitter_ms",
         "largest_timestamp",
         "log",
-        "marker",
         "offset_index",
         "offset_of_largest_timestamp",
+        "page_cache_position",
         "rolling_timestamp",
         "time_index",
-        "times_from",
+        "timestamp_trust",
         "txn_index",
-        "writeback_at",
+        "writeback_threshold",
     )
 
     def __init__(
@@ -95,142 +150,154 @@ class Segment:
         self.base_offset = base_offset
         self.index_interval_bytes = config.index_interval_bytes
         self.created_ms = created_ms
-        self.jitter_ms = jitter_ms  # sampled once, so that asking twice whether to roll gives one answer
-        self.marker = ""  # suffix of the files while they are being deleted or installed
+        self.jitter_ms = jitter_ms  # sampled once so that roll decisions are consistent
+        self.file_suffix = ""  # set while the files are being deleted or swapped in
         self.is_active = False
-        self.is_index_full = False  # no room for another batch and the entry written at roll
+        self.is_index_full = False  # no space for another batch's entry plus the final entry
         index_bytes = config.segment_index_bytes
-        self.log = LogFile(fs, self._path(LOG_SUFFIX), log_size, _allocation(config), queue)
+        self.log = LogFile(fs, self._path(LOG_SUFFIX), log_size, _preallocation_from_config(config), queue)
         self.offset_index = OffsetIndex(fs, self._path(INDEX_SUFFIX), base_offset, index_bytes)
         self.time_index = TimeIndex(fs, self._path(TIME_INDEX_SUFFIX), base_offset, index_bytes)
-        self.txn_index = TxnIndex(fs, self._path(TXN_INDEX_SUFFIX), base_offset)
-        self._index_sizes: tuple[int, int] | None = None  # found at load and not looked at yet
-        self.rolling_timestamp = NO_TIMESTAMP  # max timestamp of the first batch; -1 while unknown or without one
-        self.largest_timestamp = NO_TIMESTAMP  # of the whole segment; valid after ensure_indexes
+        self.txn_index = TransactionIndex(fs, self._path(TXN_INDEX_SUFFIX), base_offset)
+        self._unloaded_index_sizes: tuple[int, int] | None = None  # file sizes; None once the indexes are loaded
+        self.rolling_timestamp = NO_TIMESTAMP  # max timestamp of the first batch; -1 if unknown or absent
+        self.largest_timestamp = NO_TIMESTAMP  # valid after ensure_indexes_loaded
         self.offset_of_largest_timestamp = base_offset  # last offset of the batch that holds it
-        self.times_from = TimesFrom.BATCHES  # storage.segment.time_check moves it on
+        self.timestamp_trust = TimestampTrust.VERIFIED  # also updated by delivery.timestamp_scan
         self.bytes_since_index = 0  # bytes appended after the newest offset index entry
-        self.writeback_at = NEVER  # size of the `.log` at which its window is full; moved by begin_window
-        self.cached_from = 0  # what lies below is of no concern to the page cache's budget; moved by LogState
+        self.writeback_threshold = NEVER  # `.log` size at which the next writeback is due
+        self.page_cache_position = 0  # where page cache accounting resumes; updated by LogState
 
-    def count_in(self, open_files: OpenFiles) -> None:
-        """Let the files count among those of all logs; they may be closed from then on whenever they are not in use."""
-        counted = Counted(open_files, self)
-        self.log.counted = self.offset_index.file.counted = self.time_index.file.counted = counted
+    def track_open_files(self, open_files: OpenSegmentCache) -> None:
+        """Register with the open segment cache, which may then close the files whenever they are idle."""
+        handle = OpenSegmentHandle(open_files, self)
+        self.log.cache_handle = self.offset_index.file.cache_handle = self.time_index.file.cache_handle = handle
 
-    # --- becoming active, sealed, known ---
+    # --- lifecycle and index loading ---
 
     def create_files(self) -> None:
-        """Make the empty files of a new active segment. Stray files of these names are removed first.
+        """Create the empty files of a new active segment, replacing any existing ones.
 
-        Raises: IndexTooSmall, OSError.
+        Raises:
+            IndexTooSmall: segment.index.bytes cannot hold one entry.
+            OSError: A file operation failed.
         """
-        ensure_room_in_indexes(self._config)
-        for kind in SEGMENT_SUFFIXES:
-            self._fs.unlink(self._path(kind))
+        check_index_size(self._config)
+        for extension in SEGMENT_SUFFIXES:
+            self._fs.unlink(self._path(extension))
         self.log.open(create=True)
         self.log.close()
         self.activate()
 
     def set_index_sizes(self, index_size: int, time_index_size: int, txn_index_size: int) -> None:
-        """Remember what the directory listing said; the files are opened when first needed."""
-        self._index_sizes = (index_size, time_index_size)
+        """Record the index file sizes in bytes from the directory listing, for lazy loading."""
+        self._unloaded_index_sizes = (index_size, time_index_size)
         self.txn_index.load(txn_index_size)
 
-    def has_odd_index_sizes(self) -> bool:
-        """Tell from the sizes found at load whether an index file cannot be whole; missing ones are of size 0."""
-        if self._index_sizes is None:
+    def has_invalid_index_sizes(self) -> bool:
+        """Return whether the listed file sizes show that an index is missing or corrupt."""
+        if self._unloaded_index_sizes is None:
             return False
-        index_size, time_index_size = self._index_sizes
+        index_size, time_index_size = self._unloaded_index_sizes
         if index_size % OFFSET_ENTRY.size or time_index_size % TIME_ENTRY.size:
             return True
-        has_too_few = self._lacks_time_entry(time_index_size) or (
+        is_incomplete = self._is_time_entry_missing(time_index_size) or (
             self.log.size > 0 and not self._fs.exists(self.offset_index.file.path)
         )
-        return has_too_few or index_size // OFFSET_ENTRY.size > self.log.size // MIN_BATCH_BYTES
+        return is_incomplete or index_size // OFFSET_ENTRY.size > self.log.size // MIN_BATCH_BYTES
 
-    def ensure_indexes(self) -> None:
-        """Read the ends of the index files once; a broken one is rebuilt from the `.log` here and now."""
-        sizes = self._index_sizes
+    def ensure_indexes_loaded(self) -> None:
+        """Load and check the indexes on first use, rebuilding corrupt ones synchronously."""
+        sizes = self._unloaded_index_sizes
         if sizes is None:
             return
         try:
             self.offset_index.load(sizes[0])
-            self.offset_index.check(self.log.size)
+            self.offset_index.sanity_check(self.log.size)
             self.time_index.load(sizes[1])
-            self.time_index.check()
-            if self._lacks_time_entry(sizes[1]):
-                raise CorruptIndex(self.time_index.file.path, "has not even the final entry")
-            if self.time_index.is_blank and self._begins_after(0):
-                raise CorruptIndex(self.time_index.file.path, "has nothing but zeros")
+            self.time_index.sanity_check()
+            if self._is_time_entry_missing(sizes[1]):
+                raise CorruptIndex(self.time_index.file.path, "final entry is missing")
+            if self.time_index.is_zeroed and self._is_first_timestamp_after(0):
+                raise CorruptIndex(self.time_index.file.path, "contains only zeros")
         except CorruptIndex as error:
-            logger.warning("rebuilding an index path=%s reason=%s", error.path, error.reason)
+            logger.warning("rebuilding index path=%s reason=%s", error.path, error.reason)
             self.rebuild_indexes()
             return
         self.largest_timestamp = self.time_index.last_timestamp
         self.offset_of_largest_timestamp = self.time_index.last_offset
-        self._index_sizes, self.times_from = None, TimesFrom.INDEX  # last: what fails is to be tried again
+        # last, so a failure is retried
+        self._unloaded_index_sizes, self.timestamp_trust = None, TimestampTrust.UNVERIFIED
 
-    def _lacks_time_entry(self, time_index_size: int) -> bool:
-        """Tell whether an empty time index cannot be right: it is where no record has a timestamp, as in format v0."""
+    def _is_time_entry_missing(self, time_index_size: int) -> bool:
+        """Return whether the time index is wrongly empty. Empty is valid without timestamps, as in v0."""
         if time_index_size or not self.log.size:
             return False
         if not self._fs.exists(self.time_index.file.path):
             return True
-        return self._begins_after(NO_TIMESTAMP)
+        return self._is_first_timestamp_after(NO_TIMESTAMP)
 
-    def _begins_after(self, timestamp: int) -> bool:
-        """Tell whether the first batch has a later time, or none that can be read."""
+    def _is_first_timestamp_after(self, timestamp: int) -> bool:
+        """Return whether the first batch is newer than `timestamp` or is corrupt."""
         try:
             return self.first_timestamp() > timestamp
         except CorruptBatch:
             return True
 
     def activate(self) -> None:
-        """Give the index files their full length; appends may follow."""
-        self.ensure_indexes()
+        """Prepare for appends by extending the index files to their maximum size."""
+        self.ensure_indexes_loaded()
         max_bytes = self._config.segment_index_bytes
         self.offset_index.file.make_writable(max_bytes)
         self.time_index.file.make_writable(max_bytes)
         self.offset_index.file.release()
         self.time_index.file.release()
-        self.log.count_out()
+        self.log.untrack_if_closed()
         self.is_active = True
-        self._note_index_room()
-        self.cached_from = self.log.size
-        self.begin_window()
+        self._update_index_full()
+        self.page_cache_position = self.log.size
+        self.start_writeback_window()
 
-    def begin_window(self) -> None:
-        """Count the bytes of the next write-back from here on, where this segment is to be written back at all."""
+    def start_writeback_window(self) -> None:
+        """Start a new writeback window at the current size, if writeback is enabled."""
         config = self._config
         window_bytes = config.writeback_window_bytes
-        self.writeback_at = self.log.size + window_bytes if window_bytes and not config.flush_on_append else NEVER
+        self.writeback_threshold = (
+            self.log.size + window_bytes if window_bytes and not config.flush_on_append else NEVER
+        )
 
     def seal(self) -> None:
-        """Write the final time index entry and cut every file to what it holds; appends are over."""
+        """Make the segment inactive: write the final time index entry and trim the files."""
         if self.log.is_direct:
-            self.cached_from = self.log.size
+            self.page_cache_position = self.log.size
         self.write_final_time_entry()
         self.offset_index.file.close()
         self.time_index.file.close()
         self.log.trim()
         self.is_active = False
-        self.writeback_at = NEVER
+        self.writeback_threshold = NEVER
 
-    def adopt(self, config: LogConfig) -> None:
-        """Follow a change of settings: the allocation only, the rest is fixed at creation. Raises: OSError."""
-        self.log.allocate(_allocation(config))
+    def apply_config(self, config: LogConfig) -> None:
+        """Apply a config change. Only preallocation is affected. May raise OSError."""
+        self.log.set_preallocation(_preallocation_from_config(config))
 
     def write_final_time_entry(self) -> None:
-        """Let the time index know the largest timestamp of the segment."""
-        self.ensure_indexes()
+        """Append the segment's largest timestamp to the time index."""
+        self.ensure_indexes_loaded()
         if self.log.size:
             self.time_index.maybe_append(self.largest_timestamp, self.offset_of_largest_timestamp, is_final=True)
 
     # --- append ---
 
     def append(self, batch: Buffer, size: int, last_offset: int, max_timestamp: int) -> None:
-        """Write one batch of `size` bytes. The caller has checked sizes and offsets, and undoes a failed append."""
+        """Write one batch. The caller must validate it first and call `undo_append` on failure.
+
+        Args:
+            batch: The encoded batch with its final offsets.
+            size: Length of `batch` in bytes.
+            last_offset: Last offset of the batch, inclusive.
+            max_timestamp: Max timestamp of the batch, or -1.
+        """
         log = self.log
         position = log.size
         (log.writer or log.open_writer()).write_at(batch, position)
@@ -244,38 +311,44 @@ class Segment:
         if not position:
             self.rolling_timestamp = max_timestamp
 
-    def append_set(self, data: Buffer, batches: Sequence[Placed]) -> None:
-        """Write several batches that lie one after the other in `data` with one call, and their index entries."""
-        start, offsets, times = self.log.append(data), self.offset_index, self.time_index
-        found = sparse_entries(
+    def append_batches(self, data: Buffer, batches: Sequence[BatchLocation]) -> None:
+        """Append and index the consecutive `batches` in `data` with a single write."""
+        start, offset_index, time_index = self.log.append(data), self.offset_index, self.time_index
+        entries = compute_index_entries(
             batches,
             start,
             len(data),
             interval_bytes=self.index_interval_bytes,
             bytes_since_index=self.bytes_since_index,
             largest=(self.largest_timestamp, self.offset_of_largest_timestamp),
-            last_indexed_timestamp=times.last_timestamp,
-            room=(offsets.file.max_entries - offsets.file.count, times.file.max_entries - 1 - times.file.count),
+            last_indexed_timestamp=time_index.last_timestamp,
+            free_slots=(
+                offset_index.file.max_entries - offset_index.file.count,
+                time_index.file.max_entries - 1 - time_index.file.count,
+            ),
         )
-        offsets.extend(found.offsets)
-        times.extend(found.times)
-        self.bytes_since_index = found.bytes_since_index
-        self.largest_timestamp, self.offset_of_largest_timestamp = found.largest_timestamp, found.offset_of_largest
+        offset_index.extend(entries.offsets)
+        time_index.extend(entries.times)
+        self.bytes_since_index = entries.bytes_since_index
+        self.largest_timestamp, self.offset_of_largest_timestamp = (
+            entries.largest_timestamp,
+            entries.offset_of_largest_timestamp,
+        )
         if not start:
             self.rolling_timestamp = batches[0][2]
-        self._note_index_room()
+        self._update_index_full()
 
     def _add_index_entries(self, last_offset: int, position: int) -> None:
         self.offset_index.append(last_offset, position)
         self.time_index.maybe_append(self.largest_timestamp, self.offset_of_largest_timestamp)
         self.bytes_since_index = 0
-        self._note_index_room()
+        self._update_index_full()
 
-    def _note_index_room(self) -> None:
+    def _update_index_full(self) -> None:
         self.is_index_full = self.offset_index.file.is_full() or self.time_index.is_full_for_roll()
 
     def undo_append(self, size: int, base_offset: int) -> None:
-        """Cut back to `size` bytes after a failed write, so that no later batch follows half of an earlier one."""
+        """Truncate to `size` bytes after a failed write, so that no batch follows a partial one."""
         self.log.truncate(size)
         self.offset_index.truncate_to(base_offset)
         self.time_index.truncate_to(base_offset)
@@ -286,31 +359,31 @@ class Segment:
             self.rolling_timestamp = self.log.header_at(0).max_timestamp
         return self.rolling_timestamp
 
-    def waited_ms(self, now_ms: int, incoming_timestamp: int) -> int:
-        """Return the age that the time roll compares: by the messages' clock when the first batch has a timestamp."""
-        first = self.first_timestamp()
-        return incoming_timestamp - first if first >= 0 else now_ms - self.created_ms
+    def time_waited_for_roll_ms(self, now_ms: int, incoming_timestamp: int) -> int:
+        """Return the age to compare with segment.ms, by record timestamps if the first batch has one."""
+        first_timestamp = self.first_timestamp()
+        return incoming_timestamp - first_timestamp if first_timestamp >= 0 else now_ms - self.created_ms
 
     def retention_timestamp(self) -> int:
-        """Return the time from which the segment ages: its largest timestamp, else when the `.log` was last written."""
-        self.ensure_indexes()
+        """Return the largest timestamp, or the `.log` modification time if there is none, in epoch ms."""
+        self.ensure_indexes_loaded()
         return self.largest_timestamp if self.largest_timestamp >= 0 else self._fs.mtime_ms(self.log.path)
 
     # --- locate ---
 
     @property
     def is_timestamp_known(self) -> bool:
-        """Tell whether the largest timestamp is known without asking the time index."""
-        return self._index_sizes is None
+        """Whether `largest_timestamp` is valid without loading the time index."""
+        return self._unloaded_index_sizes is None
 
-    def may_hold_timestamp(self, timestamp: int) -> bool:
-        """Tell whether a record of that time or a later one may be here, as far as it is known."""
-        return self.log.size > 0 and (self._index_sizes is not None or self.largest_timestamp >= timestamp)
+    def may_contain_timestamp(self, timestamp: int) -> bool:
+        """Return whether the segment may have a record at or after `timestamp`, without any I/O."""
+        return self.log.size > 0 and (self._unloaded_index_sizes is not None or self.largest_timestamp >= timestamp)
 
     def view(self) -> SegmentView:
-        """Write down what a read beside the owner needs; of the `.log` what is in the file."""
-        if self._index_sizes is not None:
-            index_bytes, time_index_bytes = self._index_sizes
+        """Return an immutable view for reads in other threads. Buffered data is excluded."""
+        if self._unloaded_index_sizes is not None:
+            index_bytes, time_index_bytes = self._unloaded_index_sizes
             largest_timestamp = None
         else:
             index_bytes = self.offset_index.file.written_bytes
@@ -319,87 +392,88 @@ class Segment:
         return SegmentView(
             self.directory,
             self.base_offset,
-            self.marker,
+            self.file_suffix,
             self.log.written_bytes,
             index_bytes,
             time_index_bytes,
             largest_timestamp,
             self.offset_of_largest_timestamp,
-            TimesFrom.INDEX if largest_timestamp is None else self.times_from,
+            TimestampTrust.UNVERIFIED if largest_timestamp is None else self.timestamp_trust,
         )
 
     def locate(self, offset: int) -> int | None:
         """Return the position of the first batch with last offset >= offset, None when the segment ends before."""
         if offset <= self.base_offset:
             return 0 if self.log.size else None
-        self.ensure_indexes()
+        self.ensure_indexes_loaded()
         return self.log.find_batch(offset, self.offset_index.lookup(offset))
 
     def locate_end(self, position: int, max_bytes: int) -> int:
-        """Return where the whole batches from `position` that fit into max_bytes end; `position` when none fits.
+        """Return the end of the complete batches from `position` within `max_bytes`, or `position` if none.
 
-        The index gives a boundary in a few reads; only a window smaller than an index interval is walked.
+        Uses a batch boundary from the offset index, and scans only if the range contains no index entry.
         """
         limit = position + max_bytes
         if limit >= self.log.size:
             return self.log.size
-        self.ensure_indexes()
+        self.ensure_indexes_loaded()
         boundary = self.offset_index.boundary_at_or_before(limit)
         return boundary if boundary > position else self.log.end_of_batches(position, limit)[1]
 
     def next_offset(self) -> int:
-        """Return the offset after the last batch, walking from the last index entry. Raises: CorruptBatch."""
-        self.ensure_indexes()
-        following = self.base_offset
-        for _, header in self.log.headers(self.last_indexed()):
-            following = header.next_offset
-        return following
+        """Return the offset after the last batch, scanning from the last index entry. May raise CorruptBatch."""
+        self.ensure_indexes_loaded()
+        next_offset = self.base_offset
+        for _, header in self.log.headers(self.last_indexed_position()):
+            next_offset = header.next_offset
+        return next_offset
 
-    def last_indexed(self) -> int:
-        """Return the position of the last batch that the offset index knows, 0 without one."""
+    def last_indexed_position(self) -> int:
+        """Return the position in the last offset index entry, or 0 if the index is empty."""
         return self.offset_index.lookup(self.offset_index.last_offset) if self.offset_index.file.count else 0
 
-    def ensure_in_range(self, last_offset: int) -> None:
-        """Make sure that the indexes can express the segment's last offset. Raises: OffsetOverflow."""
+    def ensure_offset_in_range(self, last_offset: int) -> None:
+        """Raise OffsetOverflow if `last_offset` is too far above the base offset to be indexed."""
         if last_offset - self.base_offset > MAX_RELATIVE_OFFSET:
             raise OffsetOverflow(self.base_offset, last_offset)
 
-    # --- rebuilding and truncation: see storage.segment.recovery for the rest ---
+    # --- index rebuild and truncation (see also odradek.storage.segment.recovery) ---
 
     def rebuild_indexes(self) -> None:
-        """Make both sparse indexes anew from the headers, trusting the `.log`; the txn index is left alone.
+        """Rebuild the offset and time indexes from the batch headers, without checking CRCs.
 
-        Raises: OffsetOverflow.
+        Raises:
+            OffsetOverflow: The segment must be split.
         """
-        entries, times_from = self.new_entries(), TimesFrom.BATCHES
+        builder, timestamp_trust = self.start_index_rebuild(), TimestampTrust.VERIFIED
         try:
             for position, header in self.log.headers():
-                entries.take(position, header.last_offset, header.max_timestamp)
+                builder.add_batch(position, header.last_offset, header.max_timestamp)
         except CorruptBatch as error:
-            logger.warning("an index stays incomplete path=%s reason=%s", self.log.path, error)
-            times_from = TimesFrom.DISPROVED
-        self.take_entries(entries)
-        self.times_from = times_from
-        self.offset_index.file.sync()  # no flush will come by here
+            logger.warning("index rebuild incomplete path=%s reason=%s", self.log.path, error)
+            timestamp_trust = TimestampTrust.INVALID
+        self.finish_index_rebuild(builder)
+        self.timestamp_trust = timestamp_trust
+        self.offset_index.file.sync()  # no later flush covers these files
         self.time_index.file.sync()
         if self.is_active:
             self.activate()
 
-    def new_entries(self) -> IndexEntries:
-        """Begin to make both sparse indexes anew; what was known of the old ones is forgotten."""
-        self._index_sizes, self.times_from = None, TimesFrom.DISPROVED
-        return IndexEntries(self.offset_index, self.time_index, self.index_interval_bytes)
+    def start_index_rebuild(self) -> IndexBuilder:
+        """Discard the state of the offset and time indexes and return a builder for new ones."""
+        self._unloaded_index_sizes, self.timestamp_trust = None, TimestampTrust.INVALID
+        return IndexBuilder(self.offset_index, self.time_index, self.index_interval_bytes)
 
-    def take_entries(self, entries: IndexEntries) -> None:
-        """Let new entries be the indexes."""
-        entries.write()
-        self.largest_timestamp = entries.largest_timestamp
-        self.offset_of_largest_timestamp = entries.offset_of_largest
-        self.times_from = TimesFrom.BATCHES
+    def finish_index_rebuild(self, builder: IndexBuilder) -> None:
+        """Replace the indexes with the entries of `builder`."""
+        builder.write()
+        self.largest_timestamp = builder.largest_timestamp
+        self.offset_of_largest_timestamp = builder.offset_of_largest_timestamp
+        self.timestamp_trust = TimestampTrust.VERIFIED
 
     def truncate_to(self, offset: int) -> None:
-        """Cut from the first batch with last offset >= offset on; a batch that spans the offset goes whole."""
-        self.ensure_indexes()  # what nobody has looked at could not be cut
+        """Remove all batches whose last offset is at or above `offset`."""
+        self.ensure_indexes_loaded()  # an index must be loaded to be truncated
         position = self.locate(offset)
         self.offset_index.truncate_to(offset)
         self.time_index.truncate_to(offset)
@@ -407,11 +481,11 @@ class Segment:
         self.bytes_since_index = 0
         if position is not None:
             self.log.truncate(position)
-            self.cached_from = min(self.cached_from, position)
+            self.page_cache_position = min(self.page_cache_position, position)
             if self.is_active:
-                self.begin_window()
+                self.start_writeback_window()
         self.rolling_timestamp = NO_TIMESTAMP
-        self._note_index_room()
+        self._update_index_full()
         self._reload_largest_timestamp()
 
     def _reload_largest_timestamp(self) -> None:
@@ -426,75 +500,178 @@ class Segment:
 
     @property
     def size(self) -> int:
-        """Bytes of batches."""
+        """The size of the batches in bytes."""
         return self.log.size
 
     @property
-    def is_waiting(self) -> bool:
-        """Tell whether a plan has something to write or to cut in the `.log`."""
-        return self.log.is_waiting
+    def has_pending_writes(self) -> bool:
+        """Whether a deferred write or trim of the `.log` is outstanding."""
+        return self.log.has_pending_writes
 
-    def open_files(self) -> list[File]:
-        """Return the open files of an active segment that a flush must sync.
+    def files_to_flush(self) -> list[File]:
+        """Return the open files of an active segment that a flush must fsync.
 
-        Indexes that were closed since they were written are opened again: what they hold may not be on disk yet.
+        Closed indexes are reopened, since their content may not be durable yet.
         """
-        indexes = (self.offset_index.file.to_sync(), self.time_index.file.to_sync(), self.txn_index.to_sync())
+        indexes = (
+            self.offset_index.file.prepare_flush(),
+            self.time_index.file.prepare_flush(),
+            self.txn_index.prepare_flush(),
+        )
         return [self.log.open(), *(file for file in indexes if file is not None)]
 
     def file_paths(self) -> list[str]:
         """Return the paths of the files that a flush of a sealed segment must sync; some may not exist."""
-        return [self._path(kind) for kind in SEGMENT_SUFFIXES]
+        return [self._path(extension) for extension in SEGMENT_SUFFIXES]
 
     def release_files(self) -> None:
-        """Give back the descriptors; the next use opens the files again."""
+        """Close the files. The next use reopens them."""
         self.log.close()
-        self.offset_index.forget_page()
+        self.offset_index.clear_cached_page()
         self.offset_index.file.release()
         self.time_index.file.release()
         self.txn_index.close()
 
-    def rename(self, marker: str) -> None:
-        """Rename all files to carry `marker` ("" for their plain names)."""
-        for kind in SEGMENT_SUFFIXES:
-            source = self._path(kind)
+    def change_file_suffix(self, suffix: str) -> None:
+        """Rename all files to end in `suffix`. An empty suffix restores the normal names."""
+        for extension in SEGMENT_SUFFIXES:
+            source = self._path(extension)
             if self._fs.exists(source):
-                self._fs.rename(source, self._path_with(kind, marker))
-        self.marker = marker
-        self._repath()
+                self._fs.rename(source, self._path_with_suffix(extension, suffix))
+        self.file_suffix = suffix
+        self._update_paths()
 
-    def adopt_marker(self, marker: str) -> None:
-        """Take over files that carry `marker` already."""
-        self.marker = marker
-        self._repath()
+    def set_file_suffix(self, suffix: str) -> None:
+        """Point the segment at files that already end in `suffix`, without renaming them."""
+        self.file_suffix = suffix
+        self._update_paths()
 
     def move_to_directory(self, directory: str) -> None:
-        """Follow a rename of the partition's directory; open descriptors stay as they are."""
+        """Update paths after the partition directory was renamed. Open files stay open."""
         self.directory = directory
-        self._repath()
+        self._update_paths()
 
     def unlink(self) -> None:
-        """Remove the files. Readers that pinned them keep reading."""
+        """Delete the files. Pinned regions stay readable."""
         self.release_files()
-        for kind in SEGMENT_SUFFIXES:
-            self._fs.unlink(self._path(kind))
+        for extension in SEGMENT_SUFFIXES:
+            self._fs.unlink(self._path(extension))
 
-    def _repath(self) -> None:
+    def _update_paths(self) -> None:
         self.log.path = self._path(LOG_SUFFIX)
-        self.offset_index.file.rename(self._path(INDEX_SUFFIX))
-        self.time_index.file.rename(self._path(TIME_INDEX_SUFFIX))
-        self.txn_index.rename(self._path(TXN_INDEX_SUFFIX))
+        self.offset_index.file.set_path(self._path(INDEX_SUFFIX))
+        self.time_index.file.set_path(self._path(TIME_INDEX_SUFFIX))
+        self.txn_index.set_path(self._path(TXN_INDEX_SUFFIX))
 
-    def _path(self, kind: str) -> str:
-        return self._path_with(kind, self.marker)
+    def _path(self, extension: str) -> str:
+        return self._path_with_suffix(extension, self.file_suffix)
 
-    def _path_with(self, kind: str, marker: str) -> str:
-        return os.path.join(self.directory, segment_file(self.base_offset, kind, marker))
+    def _path_with_suffix(self, extension: str, suffix: str) -> str:
+        return os.path.join(self.directory, segment_file_name(self.base_offset, extension, suffix))
 
     def __repr__(self) -> str:
         state = "active" if self.is_active else "sealed"
-        return f"Segment({self.directory!r}, base={self.base_offset}, size={self.log.size}, {state}{self.marker})"
+        return (
+            f"LogSegment({self.directory!r}, base={self.base_offset}, size={self.log.size}, {state}{self.file_suffix})"
+        )
 
 
-def _allocation(config: LogConfig) -> Allocation | None:
-    return Allocation(config.segment_bytes, config.tail_cache_bytes) if config.preallocate else None
+def _preallocation_from_config(config: LogConfig) -> Preallocation | None:
+    return Preallocation(config.segment_bytes, config.tail_cache_bytes) if config.preallocate else None
+
+
+class LogSegments:
+    """The segments of one log, ordered by base offset. The last one is active.
+
+    Also limits the number of sealed segments with open files.
+
+    Args:
+        on_removed: Called with each removed segment.
+    """
+
+    __slots__ = ("_base_offsets", "_on_removed", "_open_sealed", "_segments", "active")
+
+    def __init__(self, on_removed: Callable[[LogSegment], None]) -> None:
+        self._on_removed = on_removed
+        self._base_offsets: list[int] = []
+        self._segments: list[LogSegment] = []
+        self._open_sealed: dict[int, LogSegment] = {}  # least recently used first
+        self.active: LogSegment  # set by the first add; written by add and remove
+
+    def add(self, segment: LogSegment) -> None:
+        """Insert a segment. Its base offset must be unique."""
+        index = bisect_left(self._base_offsets, segment.base_offset)
+        assert index == len(self._base_offsets) or self._base_offsets[index] != segment.base_offset, segment
+        self._base_offsets.insert(index, segment.base_offset)
+        self._segments.insert(index, segment)
+        self.active = self._segments[-1]
+
+    def remove(self, segment: LogSegment) -> None:
+        """Remove a segment without touching its files."""
+        index = bisect_left(self._base_offsets, segment.base_offset)
+        assert self._segments[index] is segment
+        del self._base_offsets[index], self._segments[index]
+        self._open_sealed.pop(segment.base_offset, None)
+        if self._segments:
+            self.active = self._segments[-1]
+        self._on_removed(segment)
+
+    def replace_all(self, segment: LogSegment) -> None:
+        """Replace all segments with one. Concurrent readers never see an empty collection."""
+        removed = self._segments
+        self._base_offsets, self._segments = [segment.base_offset], [segment]
+        self.active = segment
+        self._open_sealed.clear()
+        for removed_segment in removed:
+            self._on_removed(removed_segment)
+
+    def floor(self, offset: int) -> LogSegment | None:
+        """Return the segment with the largest base <= offset."""
+        index = bisect_right(self._base_offsets, offset) - 1
+        return self._segments[index] if index >= 0 else None
+
+    def next_segment(self, segment: LogSegment) -> LogSegment | None:
+        """Return the segment after `segment`, or None if it is the last."""
+        index = bisect_right(self._base_offsets, segment.base_offset)
+        return self._segments[index] if index < len(self._segments) else None
+
+    def from_offset(self, offset: int) -> list[LogSegment]:
+        """Return the segment containing `offset` and all later ones, or all if it precedes the first."""
+        return self._segments[max(bisect_right(self._base_offsets, offset) - 1, 0) :]
+
+    def overlapping(self, start: int, end: int) -> list[LogSegment]:
+        """Return the segments that may hold offsets of [start, end), the floor of `start` first."""
+        return [segment for segment in self.from_offset(start) if segment.base_offset < end]
+
+    def ascending(self) -> Sequence[LogSegment]:
+        """Return the live list of segments, oldest first. Copy it before adding or removing segments."""
+        return self._segments
+
+    def first(self) -> LogSegment:
+        """Return the oldest segment."""
+        return self._segments[0]
+
+    def mark_used(self, segment: LogSegment) -> None:
+        """Record a read of a sealed segment, closing the least recently used one if too many are open."""
+        if segment.is_active:
+            return
+        self._open_sealed.pop(segment.base_offset, None)
+        self._open_sealed[segment.base_offset] = segment
+        if len(self._open_sealed) > MAX_OPEN_SEALED:
+            oldest = self._open_sealed.pop(next(iter(self._open_sealed)))
+            if not oldest.log.has_pending_writes:  # otherwise it is closed after its next use
+                oldest.release_files()
+
+    def size_bytes(self) -> int:
+        """Return the total size of the `.log` files."""
+        return sum(segment.log.size for segment in self._segments)
+
+    def base_offsets(self) -> list[int]:
+        """Return the base offsets, ascending."""
+        return list(self._base_offsets)
+
+    def __iter__(self) -> Iterator[LogSegment]:
+        return iter(list(self._segments))
+
+    def __len__(self) -> int:
+        return len(self._segments)

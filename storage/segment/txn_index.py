@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import NamedTuple
 
-from storage.env.fs import File, FileSystem
-from storage.errors import CorruptIndex
-from storage.segment.names import CLEANED_SUFFIX
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.errors import CorruptIndex
+from odradek.storage.segment.names import CLEANED_SUFFIX
 
 ENTRY = Struct(">hqqqq")
 VERSION = 0
@@ -27,13 +27,13 @@ class AbortedTxn(NamedTuple):
     last_stable_offset: int
 
 
-def encode(transactions: Iterable[AbortedTxn]) -> bytes:
-    """Return the content of an index of these transactions."""
+def encode_aborted_txns(transactions: Iterable[AbortedTxn]) -> bytes:
+    """Encode aborted transactions as the content of a `.txnindex` file."""
     return b"".join(ENTRY.pack(VERSION, *txn) for txn in transactions)
 
 
-class TxnIndex:
-    """Aborted transactions of a segment. Entries are few, so they are read whole and not kept."""
+class TransactionIndex:
+    """The aborted transactions of a segment. The file is small, so it is read in full and not cached."""
 
     __slots__ = ("_file", "_fs", "base_offset", "path", "size")
 
@@ -45,11 +45,11 @@ class TxnIndex:
         self._file: File | None = None
 
     def load(self, size_bytes: int) -> None:
-        """Take over an existing file of that length."""
+        """Initialize from the size of an existing file."""
         self.size = size_bytes
 
-    def check(self) -> None:
-        """Verify every entry. Raises: CorruptIndex on a torn file, an unknown version or impossible offsets."""
+    def sanity_check(self) -> None:
+        """Raise CorruptIndex on a partial entry, an unknown version or invalid offsets."""
         if self.size % ENTRY.size:
             raise CorruptIndex(self.path, f"length {self.size} is not a multiple of {ENTRY.size}")
         for txn in self.entries():
@@ -62,50 +62,53 @@ class TxnIndex:
         self.size += ENTRY.size
 
     def entries(self) -> list[AbortedTxn]:
-        """Return every entry. Raises: CorruptIndex on an unknown version."""
+        """Return all entries. Raises CorruptIndex on an unknown version."""
         if self.size == 0:
             return []
-        data = self.content()
-        whole = len(data) - len(data) % ENTRY.size
+        data = self.read_bytes()
+        complete_bytes = len(data) - len(data) % ENTRY.size
         transactions = []
-        for version, *fields in ENTRY.iter_unpack(data[:whole]):
+        for version, *fields in ENTRY.iter_unpack(data[:complete_bytes]):
             if version != VERSION:
                 raise CorruptIndex(self.path, f"entry version {version}")
             transactions.append(AbortedTxn(*fields))
         return transactions
 
-    def content(self) -> bytes:
+    def read_bytes(self) -> bytes:
         """Return the bytes of the file."""
         return self._open(create=False).read_at(self.size, 0) if self.size else b""
 
-    def collect(self, start_offset: int, upper_bound: int) -> tuple[list[AbortedTxn], bool]:
-        """Return the entries that touch [start_offset, upper_bound) and whether later segments cannot add any."""
-        found = []
+    def collect_aborted(self, start_offset: int, upper_bound: int) -> tuple[list[AbortedTxn], bool]:
+        """Return the entries overlapping [start_offset, upper_bound) and whether the search is complete."""
+        aborted = []
         for txn in self.entries():
             if txn.last_offset >= start_offset and txn.first_offset < upper_bound:
-                found.append(txn)
+                aborted.append(txn)
             if txn.last_stable_offset >= upper_bound:
-                return found, True
-        return found, False
+                return aborted, True
+        return aborted, False
 
     def truncate_to(self, offset: int) -> None:
         """Drop the entries whose marker is at or above `offset`."""
-        kept = 0
+        retained_bytes = 0
         for txn in self.entries():
             if txn.last_offset >= offset:
                 break
-            kept += ENTRY.size
-        if kept < self.size:
-            self._open(create=False).truncate(kept)
-            self.size = kept
+            retained_bytes += ENTRY.size
+        if retained_bytes < self.size:
+            self._open(create=False).truncate(retained_bytes)
+            self.size = retained_bytes
 
     def replace(self, transactions: Iterable[AbortedTxn]) -> bool:
-        """Make these the only entries, atomically and durably but for the name; tell whether a new file was needed.
+        """Atomically replace all entries.
 
-        Written in place, an index that was found unusable would look usable, and be short, after a crash on the way.
+        A crash during an in-place rewrite could leave an incomplete index that looks valid.
+
+        Returns:
+            True if the file was replaced. The caller must then fsync the directory.
         """
-        data = encode(transactions)
-        if self.content() == data:
+        data = encode_aborted_txns(transactions)
+        if self.read_bytes() == data:
             return False
         self.close()
         self._fs.write_file(self.path + CLEANED_SUFFIX, data)
@@ -113,18 +116,18 @@ class TxnIndex:
         self.size = len(data)
         return True
 
-    def to_sync(self) -> File | None:
-        """Return the open file for a flush that runs elsewhere; None when there is none."""
+    def prepare_flush(self) -> File | None:
+        """Return the open file to fsync, or None if there is none."""
         return self._open(create=False) if self.size else self._file
 
     def close(self) -> None:
-        """Give the descriptor back."""
+        """Close the file."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
-    def rename(self, path: str) -> None:
-        """Follow a rename."""
+    def set_path(self, path: str) -> None:
+        """Update the path after the file or its directory was renamed."""
         self.path = path
 
     def _open(self, *, create: bool) -> File:

@@ -2,6 +2,6 @@
 
 import sys
 
-from tests.bench.run import main
+from tests.bench.cli import main
 
 sys.exit(main())

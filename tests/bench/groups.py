@@ -7,20 +7,20 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.bench.fleet import CpuMeter, Fleet, fleet
+from tests.bench.connection_pool import ConnectionPool, CpuMeter, open_pool
 from tests.bench.load import PinnedBroker, Result
 from tests.bench.members import (
-    HEARTBEAT,
-    JOIN,
-    REPORT,
-    SYNC,
+    CONSUMER_HEARTBEAT_VERSION,
+    HEARTBEAT_VERSION,
+    JOIN_VERSION,
+    SYNC_VERSION,
     ClassicMembers,
     ConsumerMembers,
-    decoded,
+    decode_response,
     frame,
 )
-from tests.harness.groups import find_coordinator
-from tests.harness.raw import RawClient, eventually
+from tests.support.groups import find_coordinator
+from tests.support.raw_client import RawClient, eventually
 
 GROUPS = 1_000
 MEMBERS = 5
@@ -28,8 +28,8 @@ PARTITIONS = 10
 CLASSIC_INTERVAL_S = 3.0
 CONSUMER_INTERVAL_S = 5.0
 SESSION_MS = 15_000
-BEAT_FOR_S = 20.0
-"""Longer than a session, so that a member that was missed would be gone."""
+HEARTBEAT_DURATION_S = 20.0
+"""Longer than the session timeout, so that a member with missed heartbeats would be evicted."""
 
 LARGE_GROUP = 200
 LARGE_PARTITIONS = 1_000
@@ -55,61 +55,65 @@ def _broker(directory: Path, **properties: str) -> Iterator[tuple[PinnedBroker, 
 
 
 def heartbeats(directory: Path, rounds: int) -> Iterator[Result]:
-    """Heartbeat for longer than a session; nobody may be missed. One round, which is long."""
+    """Send heartbeats for longer than the session timeout and check that no member is evicted. Runs once."""
     count = GROUPS * MEMBERS
     with _broker(directory, group_initial_rebalance_delay_ms="3000") as (broker, client):
         client.create_topic("beats", PARTITIONS)
-        with fleet(client.address, count) as load:
+        with open_pool(client.address, count) as load:
             classic = ClassicMembers(load, MEMBERS, "beats", PARTITIONS, SESSION_MS)
-            classic.begin()
+            classic.join_and_sync()
             frames = [classic.heartbeat_frame(index, classic.generation) for index in range(count)]
-            yield from _beat(broker, load, "classic", frames, CLASSIC_INTERVAL_S, _is_fine_heartbeat)
-            _ensure_all_there(client, [classic.group(index) for index in range(0, count, MEMBERS)])
-        with fleet(client.address, count) as load:
+            yield from _measure_heartbeats(
+                broker, load, "classic", frames, CLASSIC_INTERVAL_S, _check_classic_heartbeat
+            )
+            _assert_groups_stable(client, [classic.group(index) for index in range(0, count, MEMBERS)])
+        with open_pool(client.address, count) as load:
             consumer = ConsumerMembers(load, MEMBERS, "beats")
-            for index, answer in enumerate(load.exchange([consumer.join_frame(index) for index in range(count)])):
-                consumer.take_in(index, answer)
-            consumer.settle(PARTITIONS)
-            frames = [consumer.report_frame(index, says_owned=False) for index in range(count)]
-            yield from _beat(broker, load, "consumer", frames, CONSUMER_INTERVAL_S, _is_fine_report)
-            assert all(consumer.is_settled(client, first) for first in range(0, count, MEMBERS))
+            for index, response in enumerate(load.exchange([consumer.join_frame(index) for index in range(count)])):
+                consumer.apply_response(index, response)
+            consumer.reconcile(PARTITIONS)
+            frames = [consumer.heartbeat_frame(index, include_owned=False) for index in range(count)]
+            yield from _measure_heartbeats(
+                broker, load, "consumer", frames, CONSUMER_INTERVAL_S, _check_consumer_heartbeat
+            )
+            assert all(consumer.is_stable(client, first) for first in range(0, count, MEMBERS))
 
 
-def _beat(
+def _measure_heartbeats(
     broker: PinnedBroker,
-    load: Fleet,
+    load: ConnectionPool,
     name: str,
     frames: Sequence[bytes],
     interval_s: float,
     check: Callable[[bytes], None],
 ) -> Iterator[Result]:
     meter = CpuMeter(broker.pid)
-    latencies = load.beat(frames, interval_s, BEAT_FOR_S, check)
+    latencies = load.send_periodically(frames, interval_s, HEARTBEAT_DURATION_S, check)
     percent = meter.percent()
     title = f"{GROUPS:,} {name} groups of {MEMBERS}, every {interval_s:.0f} s"
-    yield Result(f"{title}: sent", "beats/s", [len(latencies) / BEAT_FOR_S])
-    yield from _latencies("  answered", [latencies])
-    yield Result("  broker", "% CPU", [percent], "nobody evicted")
+    yield Result(f"{title}: sent", "beats/s", [len(latencies) / HEARTBEAT_DURATION_S])
+    yield from _latencies("  latency", [latencies])
+    yield Result("  broker", "% CPU", [percent], "no evictions")
 
 
 def _latencies(name: str, rounds: Sequence[Sequence[float]]) -> Iterator[Result]:
-    cuts = [statistics.quantiles(latencies, n=100) for latencies in rounds]
-    yield Result(f"{name}, p50", "ms", [cut[49] for cut in cuts])
-    yield Result(f"{name}, p99", "ms", [cut[98] for cut in cuts])
+    percentiles = [statistics.quantiles(latencies, n=100) for latencies in rounds]
+    yield Result(f"{name}, p50", "ms", [percentile[49] for percentile in percentiles])
+    yield Result(f"{name}, p99", "ms", [percentile[98] for percentile in percentiles])
     yield Result(f"{name}, max", "ms", [max(latencies) for latencies in rounds])
 
 
-def _is_fine_heartbeat(answer: bytes) -> None:
-    beat = decoded("heartbeat", HEARTBEAT, answer)
+def _check_classic_heartbeat(response: bytes) -> None:
+    beat = decode_response("heartbeat", HEARTBEAT_VERSION, response)
     assert beat.error_code == 0, beat
 
 
-def _is_fine_report(answer: bytes) -> None:
-    report = decoded("consumer_group_heartbeat", REPORT, answer)
+def _check_consumer_heartbeat(response: bytes) -> None:
+    report = decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, response)
     assert report.error_code == 0, report
 
 
-def _ensure_all_there(client: RawClient, groups: Sequence[str]) -> None:
+def _assert_groups_stable(client: RawClient, groups: Sequence[str]) -> None:
     described = client.request("describe_groups", 4, groups=list(groups)).groups
     assert all(row.group_state == "Stable" and len(row.members) == MEMBERS for row in described)
 
@@ -121,72 +125,74 @@ def rebalances(directory: Path, rounds: int) -> Iterator[Result]:
     """Rebalance a large group."""
     with _broker(directory, group_initial_rebalance_delay_ms="1000") as (_, client):
         client.create_topic("large", LARGE_PARTITIONS)
-        with fleet(client.address, LARGE_GROUP) as load:
+        with open_pool(client.address, LARGE_GROUP) as load:
             members = ClassicMembers(load, LARGE_GROUP, "large", LARGE_PARTITIONS, 60_000)
-            leads = members.begin()
-            samples = [_rejoin_all(members, leads) for _ in range(rounds)]
+            is_leader = members.join_and_sync()
+            samples = [_rejoin_all(members, is_leader) for _ in range(rounds)]
         yield Result(f"rebalance of {LARGE_GROUP} classic members", "ms", samples, "<= 2,000 from last join")
         joins, changes = [], []
         for number in range(rounds):
-            with fleet(client.address, LARGE_GROUP) as load:
+            with open_pool(client.address, LARGE_GROUP) as load:
                 consumer = ConsumerMembers(load, LARGE_GROUP, "large", name=f"large-{number}")
                 joins.append(_join_all(consumer))
                 changes.append(_replace_last(consumer, client))
         yield Result(f"{LARGE_GROUP} consumer members join at once", "ms", joins, "<= 2,000 from last join")
-        yield Result(f"one of {LARGE_GROUP} consumer members comes anew", "ms", changes, "<= 2,000 from its join")
+        yield Result(f"one of {LARGE_GROUP} consumer members rejoins", "ms", changes, "<= 2,000 from its join")
 
 
-def _rejoin_all(members: ClassicMembers, leads: Sequence[bool]) -> float:
-    """Have everyone rejoin, as after a change; time from the last JoinGroup to the last assignment."""
+def _rejoin_all(members: ClassicMembers, is_leader: Sequence[bool]) -> float:
+    """Rejoin all members and return the milliseconds from the last JoinGroup to the last assignment."""
     load, generation = members.load, members.generation + 1
-    leader = leads.index(True)
+    leader = is_leader.index(True)
     others = [index for index in range(len(load)) if index != leader]
-    # The leader's own JoinGroup starts it; it comes last where the order is ours, so that only one frame is timed.
+    # The leader's JoinGroup starts the rebalance. Timing starts after the last join is sent.
     load.send(leader, members.join_frame(leader))
     for index in others[:-1]:
         load.send(index, members.join_frame(index))
     last = members.join_frame(others[-1])
-    syncs = [members.sync_frame(i, leads=leads[i], generation=generation) for i in range(len(load))]
+    syncs = [members.sync_frame(i, is_leader=is_leader[i], generation=generation) for i in range(len(load))]
     joined: dict[int, bytes] = {}
     synced: dict[int, bytes] = {}
     load.send(others[-1], last)
     started = time.perf_counter()
     while len(synced) < len(load):
-        for index, answer in load.answers():
+        for index, response in load.poll_responses():
             if index in joined:
-                synced[index] = answer
+                synced[index] = response
             else:
-                joined[index] = answer
+                joined[index] = response
                 load.send(index, syncs[index])
     elapsed_ms = (time.perf_counter() - started) * 1e3
-    members.take_in([decoded("join_group", JOIN, joined[index]) for index in range(len(load))])
-    assert all(decoded("sync_group", SYNC, answer).error_code == 0 for answer in synced.values())
+    members.apply_join_responses(
+        [decode_response("join_group", JOIN_VERSION, joined[index]) for index in range(len(load))]
+    )
+    assert all(decode_response("sync_group", SYNC_VERSION, response).error_code == 0 for response in synced.values())
     assert members.generation == generation
     return elapsed_ms
 
 
 def _join_all(members: ConsumerMembers) -> float:
     frames = [members.join_frame(index) for index in range(len(members.load))]
-    answers = members.load.exchange(frames)
+    responses = members.load.exchange(frames)
     started = time.perf_counter()
-    for index, answer in enumerate(answers):
-        members.take_in(index, answer)
-    members.settle(LARGE_PARTITIONS)
+    for index, response in enumerate(responses):
+        members.apply_response(index, response)
+    members.reconcile(LARGE_PARTITIONS)
     return (time.perf_counter() - started) * 1e3
 
 
 def _replace_last(members: ConsumerMembers, client: RawClient) -> float:
     last = len(members.load) - 1
-    eventually(lambda: members.is_settled(client), what="a stable group")
+    eventually(lambda: members.is_stable(client), what="a stable group")
     time.sleep(1.1)  # the assignment interval
     members.epochs[last] = -1
-    left = members.load.exchange([None] * last + [members.report_frame(last, says_owned=False)])[last]
-    assert decoded("consumer_group_heartbeat", REPORT, left).error_code == 0
+    left = members.load.exchange([None] * last + [members.heartbeat_frame(last, include_owned=False)])[last]
+    assert decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, left).error_code == 0
     members.owned[last] = {}
-    answer = members.load.exchange([None] * last + [members.join_frame(last)])[last]
+    response = members.load.exchange([None] * last + [members.join_frame(last)])[last]
     started = time.perf_counter()
-    members.take_in(last, answer)
-    members.settle(LARGE_PARTITIONS)
+    members.apply_response(last, response)
+    members.reconcile(LARGE_PARTITIONS)
     return (time.perf_counter() - started) * 1e3
 
 
@@ -194,7 +200,7 @@ def _replace_last(members: ConsumerMembers, client: RawClient) -> float:
 
 
 def commits(directory: Path, rounds: int) -> Iterator[Result]:
-    """Commit offsets as fast as it goes, with and without a flush of each."""
+    """Measure maximum commit throughput, with and without a flush per commit."""
     for flushes in (False, True):
         yield from _commits(directory / f"flushes-{flushes}", rounds, flushes=flushes)
 
@@ -217,7 +223,7 @@ def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]
                 latencies.append(found)
             title = f"commits of {partitions}, {connections} connections, {groups} groups, {durable}"
             yield Result(title, "req/s", rates, ">= 10,000")
-            yield from _latencies("  answered", latencies)
+            yield from _latencies("  latency", latencies)
             yield Result("  broker", "% CPU", percents)
             yield Result("  broker, each", "us CPU", costs)
 
@@ -229,12 +235,12 @@ def _commit(client: RawClient, count: int, partitions: int, connections: int, gr
     def next_frame(index: int) -> bytes | None:
         return frames[index] if next(left) < count else None
 
-    def check(answer: bytes) -> None:
-        assert len(answer) == size and not any(answer[4:9]), answer
+    def check(response: bytes) -> None:
+        assert len(response) == size and not any(response[4:9]), response
 
-    with fleet(client.address, connections) as load:
+    with open_pool(client.address, connections) as load:
         [first, *_] = load.exchange([frames[0], *[None] * (connections - 1)])
-        rows = decoded("offset_commit", COMMIT_VERSION, first).topics[0].partitions
+        rows = decode_response("offset_commit", COMMIT_VERSION, first).topics[0].partitions
         assert [row.error_code for row in rows] == [0] * partitions
         assert first is not None
         size = len(first)

@@ -1,8 +1,8 @@
-"""How late scheduled records come: the moment a consumer has one in hand, after the first at which it may be seen.
+"""Measures scheduled delivery lateness: the time from when a record is due until a consumer receives it.
 
-Ten thousand records a minute, each a batch of its own, their times spread at random; one client after the other reads
-them. `bare` is a loop of long polls that decodes little: what is left when there is no client. The part of it that is
-the broker's own is what the broker measures itself, from the moment a batch may be seen to that at which it is.
+Each client in turn reads 10,000 single-record batches per minute with random due times. The `bare` client is a minimal
+long-poll loop that excludes client library overhead. The broker's share comes from its own histogram of the time
+between a batch becoming due and becoming visible.
 """
 
 import contextlib
@@ -15,128 +15,134 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.bench.load import PinnedBroker, Result
-from tests.harness import batches, java
-from tests.harness.client_host import ClientHost
-from tests.harness.raw import RawClient, eventually, fetch_row, fetch_values, produce_values
-from tests.harness.readers import MakeReader, Reader, Wanted, now_ms, readers
-from tests.harness.scraped import scrape
-from tests.harness.sightings import UNCERTAINTY_MS, Place, check_never_early, check_once_in_order, lateness_ms
+from tests.support import batches, java
+from tests.support.client_host import ClientHost
+from tests.support.consumers import ConsumerFactory, ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
+from tests.support.delivery_checks import (
+    UNCERTAINTY_MS,
+    PartitionOffset,
+    check_never_early,
+    check_once_in_order,
+    lateness_ms,
+)
+from tests.support.metrics_scraper import scrape
+from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
 
 RECORDS_PER_S = 10_000 / 60
 PARTITIONS = 4
 FETCH_VERSION = 11
 PRODUCE_VERSION = 9
 WINDOW = 50
-# All records are there before the first is due: so long it takes to append them, and some.
+# Lead time, so that all records are appended before the first one is due.
 LEAD_PER_RECORD_MS = 0.6
 LEAD_MS = 2_000
 WAIT_MS = 500
-ARRIVED_WITHIN_S = 30
+ARRIVAL_TIMEOUT_S = 30
 HISTOGRAM = "odradek_delivery_activation_lateness_seconds"
 WAKEUPS = "odradek_delivery_scheduler_wakeups_total"
 P50 = "p50"
-PASSES = "passes of the scheduler"
-CORE = "the broker's share of its core"
+PASSES = "scheduler wakeups"
+CORE = "broker CPU"
 UNITS = {PASSES: "", CORE: "%"}
 
 
-class BareReader(Reader):
+class BareReader(RecordingConsumer):
     """Long polls over a plain socket."""
 
     def _run(self) -> None:
         host, port = self.bootstrap.split(":")
-        offsets = dict.fromkeys(range(self.wanted.partitions), 0)
+        offsets = dict.fromkeys(range(self.spec.partitions), 0)
         with RawClient((host, int(port))) as client:
             self.is_ready = True
-            while not self._has_to_stop.is_set():
+            while not self._stop_requested.is_set():
                 rows = [fetch_row(partition, offset) for partition, offset in offsets.items()]
-                asked = [{"topic": self.wanted.topic, "partitions": rows}]
-                values = fetch_values(asked, version=FETCH_VERSION, max_wait_ms=WAIT_MS)
-                answer = client.request("fetch", FETCH_VERSION, **values)
+                topics = [{"topic": self.spec.topic, "partitions": rows}]
+                values = fetch_values(topics, version=FETCH_VERSION, max_wait_ms=WAIT_MS)
+                response = client.request("fetch", FETCH_VERSION, **values)
                 at_ms = now_ms()
-                for row in (row for topic in answer.responses for row in topic.partitions):
+                for row in (row for topic in response.responses for row in topic.partitions):
                     for batch in batches.parse(row.records or b""):
                         offsets[row.partition_index] = batch.next_offset
                         for record in batch.records():
-                            self._note(row.partition_index, record.offset, record.value, at_ms)
+                            self._record(row.partition_index, record.offset, record.value, at_ms)
 
 
 def run(directory: Path, rounds: int, *, seconds: float = 60) -> list[Result]:
-    """Let every client read what comes due in so many seconds."""
+    """Measure each client with due times spread over `seconds`."""
     samples: dict[str, dict[str, list[float]]] = {}
     broker = PinnedBroker(directory / "lateness")
     broker.start()
     try:
         with _clients() as clients:
-            for number, (name, make) in itertools.product(range(rounds), clients.items()):
-                taken = samples.setdefault(name, {})
-                for quantity, value in _read(broker, f"{name}-{number}", make, seconds).items():
-                    taken.setdefault(quantity, []).append(value)
+            for number, (name, create_reader) in itertools.product(range(rounds), clients.items()):
+                measurements = samples.setdefault(name, {})
+                for quantity, value in _read(broker, f"{name}-{number}", create_reader, seconds).items():
+                    measurements.setdefault(quantity, []).append(value)
     finally:
         broker.close()
     return [
         Result(f"{name if quantity == P50 else '...'} {quantity}", UNITS.get(quantity, "ms"), values)
-        for name, taken in samples.items()
-        for quantity, values in taken.items()
+        for name, measurements in samples.items()
+        for quantity, values in measurements.items()
     ]
 
 
 @contextlib.contextmanager
-def _clients() -> Iterator[dict[str, MakeReader]]:
-    """Give the clients there are on this machine."""
-    host = ClientHost() if java.missing() is None else None
+def _clients() -> Iterator[dict[str, ConsumerFactory]]:
+    """Yield reader factories for the clients installed on this machine."""
+    host = ClientHost() if java.unavailable_reason() is None else None
     try:
-        yield {"bare": BareReader, **readers(host, shutil.which("kcat"))}
+        yield {"bare": BareReader, **consumer_factories(host, shutil.which("kcat"))}
     finally:
         if host is not None:
             host.close()
 
 
-def _read(broker: PinnedBroker, topic: str, make: MakeReader, seconds: float) -> dict[str, float]:
-    """Send everything, have one client read it, and look at both ends."""
+def _read(broker: PinnedBroker, topic: str, create_reader: ConsumerFactory, seconds: float) -> dict[str, float]:
+    """Produce all records, consume them with one client, and return client and broker statistics."""
     count = round(seconds * RECORDS_PER_S)
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic(topic, PARTITIONS, delivery_mode="scheduled")
-        reader = make(broker.bootstrap, Wanted(topic, PARTITIONS))
+        reader = create_reader(broker.bootstrap, ConsumerSpec(topic, PARTITIONS))
         try:
             eventually(lambda: reader.is_ready, what=f"{topic} is read")
             first_ms = int(now_ms() + LEAD_MS + count * LEAD_PER_RECORD_MS)
             due_ms = _append(client, topic, _times_ms(first_ms, count, seconds))
             assert now_ms() < first_ms, "some records were due before all had been sent"
-            before = _own(broker)
+            before = _scrape_delivery_metrics(broker)
             busy_ns = _cpu_ns(broker)
             time.sleep((first_ms - now_ms()) / 1000 + seconds)
-            eventually(lambda: len(reader.seen) >= count, within_s=ARRIVED_WITHIN_S, what=f"all of {topic}")
+            eventually(lambda: len(reader.received) >= count, timeout_s=ARRIVAL_TIMEOUT_S, what=f"all of {topic}")
             busy_ns = _cpu_ns(broker) - busy_ns
-            after = _own(broker)
+            after = _scrape_delivery_metrics(broker)
         finally:
             reader.stop()
-    check_never_early(reader.seen, due_ms)
-    check_once_in_order(reader.seen, {place: "" for place in due_ms})
-    late_ms = lateness_ms(reader.seen, due_ms)
-    cuts = statistics.quantiles(late_ms, n=100)
+    check_never_early(reader.received, due_ms)
+    check_once_in_order(reader.received, {place: "" for place in due_ms})
+    late_ms = lateness_ms(reader.received, due_ms)
+    percentiles = statistics.quantiles(late_ms, n=100)
     return {
-        P50: cuts[49],
-        "p99": cuts[98],
+        P50: percentiles[49],
+        "p99": percentiles[98],
         "max": late_ms[-1],
-        **_broker_part(before, after),
+        **_summarize_broker_lateness(before, after),
         CORE: busy_ns / 1e7 / seconds,
     }
 
 
 def _times_ms(first_ms: int, count: int, seconds: float) -> list[int]:
-    """Choose the times, in order: what stands behind a later one would wait for it."""
+    """Return random due times, sorted so that no record is blocked by an earlier offset."""
     rng = random.Random(count)
     return sorted(first_ms + rng.randrange(round(seconds * 1000)) for _ in range(count))
 
 
-def _append(client: RawClient, topic: str, times_ms: list[int]) -> dict[Place, int]:
-    """Send each as a batch, spread over the partitions; return when each place may be seen."""
-    due_ms: dict[Place, int] = {}
+def _append(client: RawClient, topic: str, times_ms: list[int]) -> dict[PartitionOffset, int]:
+    """Produce one batch per timestamp and return due times by (partition, offset)."""
+    due_ms: dict[PartitionOffset, int] = {}
     ends = [0] * PARTITIONS
     for index, time_ms in enumerate(times_ms):
         partition = index % PARTITIONS
-        batch = batches.simple("", timestamp=time_ms)
+        batch = batches.from_values("", timestamp=time_ms)
         client.send("produce", PRODUCE_VERSION, **produce_values(topic, {partition: batch}))
         due_ms[partition, ends[partition]] = time_ms + UNCERTAINTY_MS
         ends[partition] += 1
@@ -147,28 +153,30 @@ def _append(client: RawClient, topic: str, times_ms: list[int]) -> dict[Place, i
     return due_ms
 
 
-def _own(broker: PinnedBroker) -> dict[str, float]:
-    """Return what the broker counts: activations by how late they were, the sum of it, passes of the scheduler."""
-    found = scrape(broker)
-    buckets = {f"le {dict(labels)['le']}": value for labels, value in found.get(f"{HISTOGRAM}_bucket", {}).items()}
-    sums = {name: sum(found.get(name, {}).values()) for name in (f"{HISTOGRAM}_sum", f"{HISTOGRAM}_count", WAKEUPS)}
+def _scrape_delivery_metrics(broker: PinnedBroker) -> dict[str, float]:
+    """Return the broker's lateness histogram and scheduler wakeup count."""
+    metrics = scrape(broker)
+    buckets = {f"le {dict(labels)['le']}": value for labels, value in metrics.get(f"{HISTOGRAM}_bucket", {}).items()}
+    sums = {name: sum(metrics.get(name, {}).values()) for name in (f"{HISTOGRAM}_sum", f"{HISTOGRAM}_count", WAKEUPS)}
     return {**buckets, **sums}
 
 
-def _broker_part(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
-    """Say how late the broker itself was; the bounds are those of its buckets."""
-    more = {name: after[name] - before.get(name, 0) for name in after}
-    count = more[f"{HISTOGRAM}_count"]
-    bounds = sorted((float(name.removeprefix("le ")), value) for name, value in more.items() if name.startswith("le "))
+def _summarize_broker_lateness(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+    """Summarize broker-side lateness. Quantiles are histogram bucket bounds."""
+    deltas = {name: after[name] - before.get(name, 0) for name in after}
+    count = deltas[f"{HISTOGRAM}_count"]
+    bounds = sorted(
+        (float(name.removeprefix("le ")), value) for name, value in deltas.items() if name.startswith("le ")
+    )
 
-    def under_ms(part: float) -> float:
-        return 1000 * next(bound for bound, value in bounds if value >= part * count)
+    def under_ms(quantile: float) -> float:
+        return 1000 * next(bound for bound, value in bounds if value >= quantile * count)
 
     return {
-        "the broker's own, mean": 1000 * more[f"{HISTOGRAM}_sum"] / count,
-        "the broker's own, 99 of 100 under": under_ms(0.99),
-        "the broker's own, all under": under_ms(1),
-        PASSES: more[WAKEUPS],
+        "broker lateness, mean": 1000 * deltas[f"{HISTOGRAM}_sum"] / count,
+        "broker lateness, p99 below": under_ms(0.99),
+        "broker lateness, max below": under_ms(1),
+        PASSES: deltas[WAKEUPS],
     }
 
 

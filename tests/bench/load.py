@@ -1,7 +1,7 @@
-"""What every benchmark shares: cores, the pinned broker, the light load loop, the spread of rounds.
+"""Shared benchmark utilities: CPU pinning, a lightweight load generator and result formatting.
 
-The load is pre-encoded bytes pushed through one socket; the loop counts answer bytes and decodes nothing. The load
-process is pinned to one core and the broker to another, so that neither steals from the other.
+The generator sends pre-encoded requests and counts response bytes without decoding them. It is pinned to a different
+core than the broker.
 """
 
 import contextlib
@@ -16,20 +16,20 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from tests.harness.broker import BrokerProcess
+from tests.support.broker import BrokerProcess
 
 MEBIBYTE = 1 << 20
 
 
 @functools.cache
 def cores() -> tuple[int, int] | None:
-    """Choose (load core, broker core), once, before this process keeps to its own; None where there is a single one."""
+    """Return (load core, broker core), or None with one core. Cached before this process pins itself."""
     usable = sorted(os.sched_getaffinity(0))
     return (usable[0], usable[-1]) if len(usable) > 1 else None
 
 
 class PinnedBroker(BrokerProcess):
-    """A broker that lives on one core from its first instruction, started as installed: with compiled files."""
+    """A broker pinned to one core from launch, with bytecode caching enabled as in an installation."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, environment={"PYTHONDONTWRITEBYTECODE": ""})
@@ -38,14 +38,14 @@ class PinnedBroker(BrokerProcess):
         return {**super().default_properties(), "log.flush.interval.messages": "9223372036854775807"}
 
     def command(self) -> list[str]:
-        chosen = cores()
-        prefix = ["taskset", "-c", str(chosen[1])] if chosen and shutil.which("taskset") else []
+        pinned_cores = cores()
+        prefix = ["taskset", "-c", str(pinned_cores[1])] if pinned_cores and shutil.which("taskset") else []
         return prefix + super().command()
 
 
 @contextlib.contextmanager
 def scratch(directory: str | None) -> Iterator[Path]:
-    """Give a temporary directory on the file system under test."""
+    """Yield a temporary directory on the file system under test."""
     with tempfile.TemporaryDirectory(prefix="odradek-bench-", dir=directory) as name:
         yield Path(name)
 
@@ -76,27 +76,29 @@ def connect(address: tuple[str, int]) -> socket.socket:
     return connection
 
 
-def pump(connection: socket.socket, blocks: Sequence[bytes], answer_size: Callable[[int], int], window: int) -> float:
-    """Send all blocks, at most ``window`` of them unanswered; return the seconds until the last answer byte.
+def send_pipelined(
+    connection: socket.socket, blocks: Sequence[bytes], response_size: Callable[[int], int], window: int
+) -> float:
+    """Send all blocks with at most `window` in flight, and return the seconds until the last response byte.
 
-    ``answer_size(index)`` is the number of bytes that answers block ``index``.
+    `response_size(index)` is the number of response bytes expected for block `index`.
     """
     buffer = memoryview(bytearray(2 * MEBIBYTE))
-    sent = answered = received = 0
-    due = answer_size(0)
+    sent = completed = received = 0
+    due = response_size(0)
     started = time.perf_counter()
-    while answered < len(blocks):
-        while sent < len(blocks) and sent - answered < window:
+    while completed < len(blocks):
+        while sent < len(blocks) and sent - completed < window:
             connection.sendall(blocks[sent])
             sent += 1
         count = connection.recv_into(buffer)
         if not count:
             raise ConnectionError("closed under load")
         received += count
-        while received >= due and answered < len(blocks):
+        while received >= due and completed < len(blocks):
             received -= due
-            answered += 1
-            due = answer_size(answered) if answered < len(blocks) else 1 << 62
+            completed += 1
+            due = response_size(completed) if completed < len(blocks) else 1 << 62
     elapsed = time.perf_counter() - started
     assert received == 0, f"{received} bytes too many"
     return elapsed

@@ -1,23 +1,23 @@
-"""Members of groups as prebuilt frames: how they join, heartbeat and are assigned, for loads of thousands."""
+"""Lightweight group members built from pre-encoded frames, for workloads with thousands of members."""
 
 import itertools
 import struct
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tests.bench.fleet import Fleet
-from tests.harness import wire
-from tests.harness.groups import subscription
-from tests.harness.raw import RawClient
+from tests.bench.connection_pool import ConnectionPool
+from tests.support import wire
+from tests.support.groups import subscription
+from tests.support.raw_client import RawClient
 
-JOIN, SYNC, HEARTBEAT, REPORT = 3, 3, 4, 1
-"""Versions; a JoinGroup of version 3 is taken in without a member id."""
+JOIN_VERSION, SYNC_VERSION, HEARTBEAT_VERSION, CONSUMER_HEARTBEAT_VERSION = 3, 3, 4, 1
+"""JoinGroup v3 does not require a member id."""
 
 NO_ERROR = 0
 
 
 def frame(api: str, version: int, /, **values: Any) -> bytes:
-    """Build a request of correlation id 0 with its length."""
+    """Encode a size-prefixed request with correlation id 0."""
     schema = wire.request_schema(api, version)
     payload = wire.encode_header(
         wire.API_KEYS[api], version, 0, "bench", flexible=schema.__flexible__
@@ -25,14 +25,14 @@ def frame(api: str, version: int, /, **values: Any) -> bytes:
     return struct.pack(">i", len(payload)) + payload
 
 
-def decoded(api: str, version: int, answer: bytes | None) -> Any:
-    """Decode an answer that must be there."""
-    assert answer is not None
-    return wire.decode_answer(api, version, answer)[1]
+def decode_response(api: str, version: int, response: bytes | None) -> Any:
+    """Decode a response, which must not be None."""
+    assert response is not None
+    return wire.decode_response(api, version, response)[1]
 
 
 def assignment(topic: str, numbers: Sequence[int]) -> bytes:
-    """Write what a leader assigns to a member."""
+    """Encode a consumer protocol assignment."""
     name = topic.encode()
     return (
         struct.pack(">hih", 0, 1, len(name))
@@ -45,24 +45,24 @@ def assignment(topic: str, numbers: Sequence[int]) -> bytes:
 class ClassicMembers:
     """All members of groups of equal size, one connection each; member i is in group i // size."""
 
-    def __init__(self, load: Fleet, size: int, topic: str, partitions: int, session_timeout_ms: int) -> None:
+    def __init__(self, load: ConnectionPool, size: int, topic: str, partitions: int, session_timeout_ms: int) -> None:
         self.load = load
         self.size = size
         self.generation = 0
         self.member_ids = [""] * len(load)
         self._session_timeout_ms = session_timeout_ms
         self._topic = topic
-        self._shares = [assignment(topic, range(i % size, partitions, size)) for i in range(len(load))]
+        self._assignments = [assignment(topic, range(i % size, partitions, size)) for i in range(len(load))]
 
     def group(self, index: int) -> str:
-        """Name the group of a member."""
+        """Return a member's group id."""
         return f"classic-{index // self.size}"
 
     def join_frame(self, index: int) -> bytes:
-        """Ask for a place in the next generation."""
+        """Encode a JoinGroup request."""
         return frame(
             "join_group",
-            JOIN,
+            JOIN_VERSION,
             group_id=self.group(index),
             session_timeout_ms=self._session_timeout_ms,
             rebalance_timeout_ms=60_000,
@@ -71,58 +71,62 @@ class ClassicMembers:
             protocols=[{"name": "range", "metadata": subscription(self._topic)}],
         )
 
-    def sync_frame(self, index: int, *, leads: bool, generation: int) -> bytes:
-        """Ask for the assignment, or bring everyone's."""
+    def sync_frame(self, index: int, *, is_leader: bool, generation: int) -> bytes:
+        """Encode a SyncGroup request, including all assignments for the leader."""
         first = index // self.size * self.size
         rows = [
-            {"member_id": self.member_ids[i], "assignment": self._shares[i]} for i in range(first, first + self.size)
+            {"member_id": self.member_ids[i], "assignment": self._assignments[i]}
+            for i in range(first, first + self.size)
         ]
         return frame(
             "sync_group",
-            SYNC,
+            SYNC_VERSION,
             group_id=self.group(index),
             generation_id=generation,
             member_id=self.member_ids[index],
             group_instance_id=None,
-            assignments=rows if leads else [],
+            assignments=rows if is_leader else [],
         )
 
     def heartbeat_frame(self, index: int, generation: int) -> bytes:
-        """Keep the session alive."""
+        """Encode a Heartbeat request."""
         return frame(
             "heartbeat",
-            HEARTBEAT,
+            HEARTBEAT_VERSION,
             group_id=self.group(index),
             generation_id=generation,
             member_id=self.member_ids[index],
             group_instance_id=None,
         )
 
-    def take_in(self, joined: Sequence[Any]) -> list[bool]:
-        """Remember what members were told on joining; tell who leads."""
+    def apply_join_responses(self, joined: Sequence[Any]) -> list[bool]:
+        """Store the generation and member ids, and return each member's leader flag."""
         self.generation = joined[0].generation_id
-        for index, answer in enumerate(joined):
-            assert answer.error_code == NO_ERROR, answer
-            assert answer.generation_id == self.generation, answer
-            self.member_ids[index] = answer.member_id
-        return [answer.leader == answer.member_id for answer in joined]
+        for index, response in enumerate(joined):
+            assert response.error_code == NO_ERROR, response
+            assert response.generation_id == self.generation, response
+            self.member_ids[index] = response.member_id
+        return [response.leader == response.member_id for response in joined]
 
-    def begin(self) -> list[bool]:
-        """Join all groups at once and have them assigned; tell who leads."""
-        answers = self.load.exchange([self.join_frame(index) for index in range(len(self.load))])
-        leads = self.take_in([decoded("join_group", JOIN, answer) for answer in answers])
+    def join_and_sync(self) -> list[bool]:
+        """Join and sync all groups concurrently, and return each member's leader flag."""
+        responses = self.load.exchange([self.join_frame(index) for index in range(len(self.load))])
+        is_leader = self.apply_join_responses(
+            [decode_response("join_group", JOIN_VERSION, response) for response in responses]
+        )
         frames = [
-            self.sync_frame(index, leads=leads[index], generation=self.generation) for index in range(len(self.load))
+            self.sync_frame(index, is_leader=is_leader[index], generation=self.generation)
+            for index in range(len(self.load))
         ]
-        for answer in self.load.exchange(frames):
-            assert decoded("sync_group", SYNC, answer).error_code == NO_ERROR
-        return leads
+        for response in self.load.exchange(frames):
+            assert decode_response("sync_group", SYNC_VERSION, response).error_code == NO_ERROR
+        return is_leader
 
 
 class ConsumerMembers:
-    """The same with the consumer protocol."""
+    """Like `ClassicMembers`, for the KIP-848 consumer protocol."""
 
-    def __init__(self, load: Fleet, size: int, topic: str, *, name: str = "consumer") -> None:
+    def __init__(self, load: ConnectionPool, size: int, topic: str, *, name: str = "consumer") -> None:
         self.load = load
         self.size = size
         self._name = name
@@ -131,18 +135,18 @@ class ConsumerMembers:
         self.owned: list[Mapping[bytes, Sequence[int]]] = [{} for _ in range(len(load))]
 
     def group(self, index: int) -> str:
-        """Name the group of a member."""
+        """Return a member's group id."""
         return f"{self._name}-{index // self.size}"
 
     def member_id(self, index: int) -> str:
-        """Name a member."""
+        """Return a member's id."""
         return f"member-{index:016}"
 
     def join_frame(self, index: int) -> bytes:
-        """Join, owning nothing."""
+        """Encode the initial heartbeat that joins the group."""
         return frame(
             "consumer_group_heartbeat",
-            REPORT,
+            CONSUMER_HEARTBEAT_VERSION,
             group_id=self.group(index),
             member_id=self.member_id(index),
             member_epoch=0,
@@ -151,37 +155,37 @@ class ConsumerMembers:
             topic_partitions=[],
         )
 
-    def report_frame(self, index: int, *, says_owned: bool) -> bytes:
-        """Heartbeat, with what the member owns or without."""
+    def heartbeat_frame(self, index: int, *, include_owned: bool) -> bytes:
+        """Encode a heartbeat, optionally with the member's owned partitions."""
         owned = [{"topic_id": topic_id, "partitions": list(ps)} for topic_id, ps in self.owned[index].items()]
         return frame(
             "consumer_group_heartbeat",
-            REPORT,
+            CONSUMER_HEARTBEAT_VERSION,
             group_id=self.group(index),
             member_id=self.member_id(index),
             member_epoch=self.epochs[index],
-            topic_partitions=owned if says_owned else None,
+            topic_partitions=owned if include_owned else None,
         )
 
-    def take_in(self, index: int, answer: bytes | None) -> bool:
-        """Take over what a member was told; tell whether its assignment changed, which it reports at once."""
-        report = decoded("consumer_group_heartbeat", REPORT, answer)
-        assert report.error_code == NO_ERROR, report
-        self.epochs[index] = report.member_epoch
-        if report.assignment is None:
+    def apply_response(self, index: int, response: bytes | None) -> bool:
+        """Apply a heartbeat response and return True if the assignment changed."""
+        heartbeat = decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, response)
+        assert heartbeat.error_code == NO_ERROR, heartbeat
+        self.epochs[index] = heartbeat.member_epoch
+        if heartbeat.assignment is None:
             return False
-        told = {row.topic_id: tuple(row.partitions) for row in report.assignment.topic_partitions}
-        has_changed = told != self.owned[index]
-        self.owned[index] = told
+        assigned = {row.topic_id: tuple(row.partitions) for row in heartbeat.assignment.topic_partitions}
+        has_changed = assigned != self.owned[index]
+        self.owned[index] = assigned
         return has_changed
 
-    def is_settled(self, client: RawClient, first: int = 0) -> bool:
-        """Tell whether a group is stable, as the broker sees it."""
+    def is_stable(self, client: RawClient, first: int = 0) -> bool:
+        """Return True if the broker reports the group as stable with all members."""
         [group] = client.request("consumer_group_describe", 1, group_ids=[self.group(first)]).groups
         return bool(group.group_state == "Stable" and len(group.members) == self.size)
 
-    def has_everything(self, partitions: int) -> bool:
-        """Tell whether in each group every partition has one owner and every member, in the same epoch, its share."""
+    def is_fully_assigned(self, partitions: int) -> bool:
+        """Return True if every group's members have the same epoch and an even, disjoint assignment."""
         share = partitions // self.size
         for first in range(0, len(self.load), self.size):
             members = range(first, first + self.size)
@@ -191,14 +195,14 @@ class ConsumerMembers:
             assert sorted(itertools.chain.from_iterable(owned)) == list(range(partitions)), "two owners"
         return True
 
-    def settle(self, partitions: int) -> int:
-        """Heartbeat without a pause until everything is assigned; return how many heartbeats that took of each."""
+    def reconcile(self, partitions: int) -> int:
+        """Send heartbeats until all partitions are assigned, and return the number of rounds."""
         changed = [True] * len(self.load)
         rounds = 0
-        while not self.has_everything(partitions):
+        while not self.is_fully_assigned(partitions):
             rounds += 1
-            answers = self.load.exchange(
-                [self.report_frame(index, says_owned=changed[index]) for index in range(len(self.load))]
+            responses = self.load.exchange(
+                [self.heartbeat_frame(index, include_owned=changed[index]) for index in range(len(self.load))]
             )
-            changed = [self.take_in(index, answer) for index, answer in enumerate(answers)]
+            changed = [self.apply_response(index, response) for index, response in enumerate(responses)]
         return rounds

@@ -1,20 +1,19 @@
-"""Moves: 1 GiB from one log directory to another, and what producers of that partition feel of it.
+"""Measures a 1 GiB log directory move and its effect on produce latency.
 
-The steady load is on the partition that moves, so it also meets the moment in which the copy takes over. Once nothing
-moves, once under a throttle, once at full speed. The directories are on one file system: the copy reads and writes the
-same disk.
+The steady load targets the moving partition, so it includes the switch to the future log. It runs with no move, a
+throttled move and an unthrottled move. Both directories are on the same disk.
 """
 
 import os
 import time
 from pathlib import Path
 
-from protocol.records.builder import build_batch
+from odradek.protocol.records.builder import build_batch
 from tests.bench import steady
-from tests.bench.load import MEBIBYTE, PinnedBroker, Result, connect, pump
-from tests.harness.batches import Record, build
-from tests.harness.log_dirs import create_in, folders, log_dirs, move, throttle, wait_until_only_in
-from tests.harness.raw import RawClient, eventually, produce_values
+from tests.bench.load import MEBIBYTE, PinnedBroker, Result, connect, send_pipelined
+from tests.support.batches import Record, build
+from tests.support.log_dirs import create_in, log_dirs, move, partition_dir_names, set_move_throttle, wait_until_only_in
+from tests.support.raw_client import RawClient, eventually, produce_values
 
 VERSION = 9
 LOG_BYTES = 1024 * MEBIBYTE
@@ -22,7 +21,7 @@ THROTTLE_BYTES = 48 * MEBIBYTE
 BATCH_RECORDS = 900
 IDLE_SECONDS = 10
 MAX_ROUNDS = 3
-PATIENCE_S = 300
+TIMEOUT_S = 300
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
@@ -38,52 +37,57 @@ def run(directory: Path, rounds: int) -> list[Result]:
         with RawClient((broker.host, broker.port), timeout_s=60) as client:
             create_in(client, "t", disks[0])
             _fill(client)
-            frame, answer_size = steady.frame_of(
+            frame, response_size = steady.prepare_request(
                 client, "t", build([Record(os.urandom(100), timestamp=int(time.time() * 1000))])
             )
             with connect(client.address) as connection:
-                steady.run(connection, frame, answer_size, steady.for_seconds(1))  # warm
+                steady.run(connection, frame, response_size, steady.for_seconds(1))  # warm
                 for _ in range(min(rounds, MAX_ROUNDS)):
-                    steady.note(
+                    steady.record_percentiles(
                         latencies[phases[0]],
-                        steady.run(connection, frame, answer_size, steady.for_seconds(IDLE_SECONDS)),
+                        steady.run(connection, frame, response_size, steady.for_seconds(IDLE_SECONDS)),
                     )
                     for name, rate, source, destination in (
                         (phases[1], THROTTLE_BYTES, *disks),
                         (phases[2], None, *reversed(disks)),
                     ):
-                        throttle(client, rate)
+                        set_move_throttle(client, rate)
                         size = sum(path.stat().st_size for path in (source / "t-0").glob("*.log"))
                         assert move(client, destination, "t") == 0
-                        arrival = _Arrival(destination)
-                        steady.note(latencies[name], steady.run(connection, frame, answer_size, arrival))
-                        rates[name].append(size / arrival.seconds)
+                        timer = _MoveTimer(destination)
+                        steady.record_percentiles(latencies[name], steady.run(connection, frame, response_size, timer))
+                        rates[name].append(size / timer.seconds)
                         wait_until_only_in(client, destination, "t")
-                        eventually(lambda there=source: not folders(there, "t"), within_s=PATIENCE_S)
+                        eventually(lambda there=source: not partition_dir_names(there, "t"), timeout_s=TIMEOUT_S)
     finally:
         broker.close()
     ratio = [
-        100 * moving / still
-        for moving, still in zip(latencies[phases[1]]["p99"], latencies[phases[0]]["p99"], strict=True)
+        100 * moving / idle
+        for moving, idle in zip(latencies[phases[1]]["p99"], latencies[phases[0]]["p99"], strict=True)
     ]
     return [
-        Result("1 GiB moved under a throttle, of the rate asked", "%", _of(rates[phases[1]]), "90 to 110"),
+        Result(
+            "1 GiB moved under a throttle, relative to the limit",
+            "%",
+            _to_percent_of_throttle(rates[phases[1]]),
+            "90 to 110",
+        ),
         Result("1 GiB moved at full speed", "MB/s", [rate / 1e6 for rate in rates[phases[2]]]),
         *(
             Result(f"1,000 req/s, {phase}, {name}", "ms", samples)
-            for phase, of_phase in latencies.items()
-            for name, samples in of_phase.items()
+            for phase, phase_latencies in latencies.items()
+            for name, samples in phase_latencies.items()
         ),
-        Result("  p99 during the throttled move, of before", "%", ratio, "<= 300"),
+        Result("  p99 during the throttled move, relative to idle", "%", ratio, "<= 300"),
     ]
 
 
-def _of(rates: list[float]) -> list[float]:
+def _to_percent_of_throttle(rates: list[float]) -> list[float]:
     return [100 * rate / THROTTLE_BYTES for rate in rates]
 
 
-class _Arrival:
-    """Looks at the folder, which gets its name at the end of a move: cheaper than to ask the broker."""
+class _MoveTimer:
+    """Times a move by polling for the final partition directory, which is cheaper than querying the broker."""
 
     def __init__(self, directory: Path) -> None:
         self._folder = directory / "t-0"
@@ -102,6 +106,6 @@ def _fill(client: RawClient) -> None:
     batch = bytes(build_batch(records, timestamp=int(time.time() * 1000)))
     _, frame = client.frame("produce", VERSION, **produce_values("t", {0: batch}, acks=1))
     client.socket.sendall(frame)
-    answer_size = len(client.receive_frame()) + 4
+    response_size = len(client.receive_frame()) + 4
     with connect(client.address) as connection:
-        pump(connection, [frame] * (LOG_BYTES // len(frame)), lambda _: answer_size, 4)
+        send_pipelined(connection, [frame] * (LOG_BYTES // len(frame)), lambda _: response_size, 4)

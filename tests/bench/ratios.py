@@ -1,7 +1,7 @@
-"""The fixed set: what one core gets through against a bare loop that moves the same bytes, in alternating rounds.
+"""The default benchmark suite: single-core throughput relative to a baseline server, in alternating rounds.
 
-What `make bench` runs, and compares with the ratios in the repository (`ratios.json`), which `make bench ARGS=--record`
-renews. A run takes about a minute.
+`make bench` compares the results with `ratios.json`, and `make bench ARGS=--record` updates that file. A run takes
+about a minute.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.bench import bare
+from tests.bench import baseline
 from tests.bench.kafka import machine
-from tests.bench.load import MEBIBYTE, PinnedBroker, connect, pump
-from tests.bench.stored import HEADING, Spread, Stored, decode, encode, line, spread_of
-from tests.harness import batches
-from tests.harness.batches import Record
-from tests.harness.broker import ROOT
-from tests.harness.raw import RawClient, fetch_row, fetch_values, produce_values
+from tests.bench.load import MEBIBYTE, PinnedBroker, connect, send_pipelined
+from tests.bench.stored import HEADING, Spread, StoredRatios, compute_spread, decode, encode, format_comparison
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.broker import ROOT
+from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
 
 FILE = Path(__file__).with_name("ratios.json")
 COMMAND = "make bench ARGS=--record"
@@ -29,32 +29,32 @@ FETCH_VERSION = 11
 BATCH_BYTES = 16 * 1024
 READ_PARTITIONS = 16
 PARTITION_BYTES = 8 * MEBIBYTE
-"""What each partition has that is read over and over."""
+"""Size of each partition that the fetch workloads read repeatedly."""
 FETCHED_BYTES = 512 * MEBIBYTE
-"""What is read of them in a round."""
+"""Bytes fetched per round."""
 
 
 class Load(NamedTuple):
-    """Requests that are sent over and over, and what the bare loop does with each."""
+    """A workload's requests and its baseline server."""
 
     name: str
     blocks: Sequence[bytes]
-    answer_sizes: Sequence[int]
+    response_sizes: Sequence[int]
     window: int
-    bare: Callable[[Path], bare.Serve]
-    """Make the bare loop, given a directory to write in."""
+    create_baseline: Callable[[Path], baseline.Serve]
+    """Creates the baseline handler, given a scratch directory."""
 
     def seconds(self, address: tuple[str, int]) -> float:
-        """Push all of it through a new connection."""
-        sizes = self.answer_sizes
+        """Send all requests over a new connection and return the elapsed seconds."""
+        sizes = self.response_sizes
         with connect(address) as connection:
-            return pump(connection, self.blocks, lambda index: sizes[index % len(sizes)], self.window)
+            return send_pipelined(connection, self.blocks, lambda index: sizes[index % len(sizes)], self.window)
 
 
 def run(directory: Path, rounds: int, *, is_recorded: bool) -> None:
-    """Measure, print what came out beside what is stored, and store it if that is asked for."""
-    stored = decode(FILE.read_text(encoding="utf-8")) if FILE.exists() else Stored({}, {})
-    for name, value in stored.facts.items():
+    """Measure the ratios, print them next to the stored values, and optionally store them."""
+    stored = decode(FILE.read_text(encoding="utf-8")) if FILE.exists() else StoredRatios({}, {})
+    for name, value in stored.environment.items():
         print(f"stored {name}: {value}")
     print(HEADING)
     ratios: dict[str, Spread] = {}
@@ -63,25 +63,25 @@ def run(directory: Path, rounds: int, *, is_recorded: bool) -> None:
     try:
         with RawClient((broker.host, broker.port)) as client:
             for load in _loads(client, broker.data_directory):
-                ratios[load.name] = spread_of([_ratio(load, client.address, directory) for _ in range(rounds)])
-                print(line(load.name, ratios[load.name], stored.ratios.get(load.name)), flush=True)
+                ratios[load.name] = compute_spread([_ratio(load, client.address, directory) for _ in range(rounds)])
+                print(format_comparison(load.name, ratios[load.name], stored.ratios.get(load.name)), flush=True)
     finally:
         broker.close()
     if is_recorded:
-        FILE.write_text(encode(Stored(_facts(), ratios)), encoding="utf-8")
+        FILE.write_text(encode(StoredRatios(_describe_environment(), ratios)), encoding="utf-8")
         print(f"stored in {FILE.relative_to(ROOT)}")
 
 
 def _ratio(load: Load, broker: tuple[str, int], directory: Path) -> float:
-    ours = load.seconds(broker)
-    with bare.serving(load.bare(directory)) as address:
-        return 100 * load.seconds(address) / ours
+    broker_result = load.seconds(broker)
+    with baseline.run_server(load.create_baseline(directory)) as address:
+        return 100 * load.seconds(address) / broker_result
 
 
 def _loads(client: RawClient, data: Path) -> Iterator[Load]:
-    one = _batch(1, 100)
-    yield _produce(client, "one record a request, pipelined", {0: one}, 40_000, per_block=50, window=8)
-    yield _produce(client, "one record a request, one in flight", {0: one}, 8_000, per_block=1, window=1)
+    single_record = _batch(1, 100)
+    yield _produce(client, "one record a request, pipelined", {0: single_record}, 40_000, per_block=50, window=8)
+    yield _produce(client, "one record a request, one in flight", {0: single_record}, 8_000, per_block=1, window=1)
     full = _batch(16, 1024)
     yield _produce(client, "16 KiB batches", {0: full}, 6_000, per_block=4, window=4)
     yield _produce(client, "64 KiB batches", {0: _batch(64, 1024)}, 1_500, per_block=1, window=4)
@@ -93,7 +93,7 @@ def _loads(client: RawClient, data: Path) -> Iterator[Load]:
 
 
 def _batch(count: int, size: int, codec: int = batches.NONE) -> bytes:
-    """Make a batch of records of `size` bytes, half of them chance and half zeros."""
+    """Build a batch of `size`-byte records whose values are half random and half zeros."""
     now = int(time.time() * 1000)
     value_size = min(size, (BATCH_BYTES * max(1, count * size // BATCH_BYTES) - batches.HEADER_SIZE) // count) - 9
     values = [os.urandom(value_size // 2) + bytes(value_size - value_size // 2) for _ in range(count)]
@@ -107,20 +107,20 @@ def _produce(
     client.create_topic(topic, len(parts))
     _, frame = client.frame("produce", PRODUCE_VERSION, **produce_values(topic, parts, acks=1))
     client.socket.sendall(frame)
-    answer = client.receive_frame()
+    response = client.receive_frame()
     assert client.end_offset(topic) == batches.parse(parts[0])[0].count, "the first produce was refused"
     positions, position = [], 0
     for batch in parts.values():
         position = frame.index(batch, position)
         positions.append(position - 4)
         position += len(batch)
-    size = len(answer) + 4
+    size = len(response) + 4
     return Load(
         f"produce, {name}",
         [frame * per_block] * (count // per_block),
         [size * per_block],
         window,
-        lambda directory: bare.receive_check_write(
+        lambda directory: baseline.receive_check_write(
             [directory / f"bare-{index}" for index in parts], positions, bytes(size)
         ),
     )
@@ -133,13 +133,13 @@ def _fill(client: RawClient, batch: bytes) -> None:
         client.request("produce", PRODUCE_VERSION, **values)
 
 
-def _fetch(client: RawClient, data: Path, name: str, partitions: Sequence[int], batch: bytes, piece: int) -> Load:
-    """Read pieces of whole batches one after the other; the bare loop sends as many bytes."""
-    count = piece // BATCH_BYTES
+def _fetch(client: RawClient, data: Path, name: str, partitions: Sequence[int], batch: bytes, chunk_bytes: int) -> Load:
+    """Build a sequential fetch workload and a baseline that sends the same number of bytes."""
+    count = chunk_bytes // BATCH_BYTES
     step = count * batches.parse(batch)[0].count
     frames, sizes = [], []
     for offset in range(0, client.end_offset("read"), step):
-        rows = [fetch_row(partition, offset, partition_max_bytes=piece) for partition in partitions]
+        rows = [fetch_row(partition, offset, partition_max_bytes=chunk_bytes) for partition in partitions]
         values = fetch_values([{"topic": "read", "partitions": rows}], version=FETCH_VERSION)
         _, frame = client.frame("fetch", FETCH_VERSION, **values)
         client.socket.sendall(frame)
@@ -154,15 +154,15 @@ def _fetch(client: RawClient, data: Path, name: str, partitions: Sequence[int], 
         frames * (FETCHED_BYTES // sizes[0] // len(frames)),
         sizes,
         1,
-        lambda _: bare.send_files(files, len(frames[0]), header, read),
+        lambda _: baseline.send_files(files, len(frames[0]), header, read),
     )
 
 
-def _facts() -> dict[str, str]:
+def _describe_environment() -> dict[str, str]:
     return {
         "command": COMMAND,
         "commit": machine.commit(),
         "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
         "machine": f"{machine.processor()}, {machine.kernel()}, {machine.python()}",
-        "code": machine.form(),
+        "code": machine.compilation_mode(),
     }

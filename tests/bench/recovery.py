@@ -1,7 +1,7 @@
-"""Recovery: the scan after an unclean stop over warm files, against a bare loop that reads and checks the CRCs.
+"""Measures log recovery from the page cache against a baseline that only reads and checks CRCs.
 
-The bare loop walks the same file with one read a window and one CRC a batch and keeps nothing; recovery besides follows
-offsets, producers and epochs and writes the indexes. Both run in this process, so the machine's mood hits both.
+Recovery also tracks offsets, producers and epochs and rebuilds the indexes. Both run in this process, so machine noise
+affects them equally.
 """
 
 import os
@@ -10,13 +10,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from config.views import LogConfig
-from protocol.records.batch import HEADER, HEADER_SIZE, BatchHeader, compute_crc, patch_offset_and_epoch
-from protocol.records.crc import crc32c
-from storage.env.clock import SeededRng, SystemClock
-from storage.env.posix import PosixFileSystem
-from storage.log.partition_log import PartitionLog
-from storage.types import TopicPartition
+from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import HEADER, HEADER_SIZE, BatchHeader, compute_crc, patch_offset_and_epoch
+from odradek.protocol.records.crc import crc32c
+from odradek.storage.env.clock import SeededRng, SystemClock
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
 from tests.bench.load import MEBIBYTE, Result
 
 WINDOW_BYTES = MEBIBYTE
@@ -27,28 +27,36 @@ SHAPES = (
     ("200 B batches", 200, 64 * MEBIBYTE, -1, ""),
     ("200 B batches, idempotent", 200, 64 * MEBIBYTE, 7, ""),
 )
-_WALK = struct.Struct(">8xi5xI")
+_LENGTH_AND_CRC = struct.Struct(">8xi5xI")
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
-    """Measure each shape of log; the file is written once and recovered over and over."""
+    """Write each log once and recover it repeatedly."""
     results = []
     for name, batch_bytes, log_bytes, producer_id, target in SHAPES:
         log_dir = directory / f"log-{len(results)}"
         path, batch_count = _fill(log_dir, batch_bytes, log_bytes, producer_id)
         size = path.stat().st_size
-        ours, theirs = [], []
-        _bare_scan(path)  # warm
+        broker_result, baseline_result = [], []
+        _baseline_scan(path)  # warm
         for _ in range(rounds):
-            ours.append(_timed(lambda: _recover(log_dir, batch_count)))  # noqa: B023
-            theirs.append(_timed(lambda: _bare_scan(path)))  # noqa: B023
+            broker_result.append(_timed(lambda: _recover(log_dir, batch_count)))  # noqa: B023
+            baseline_result.append(_timed(lambda: _baseline_scan(path)))  # noqa: B023
         results += [
             Result(
-                f"recovery, {name}", "MB/s", [size / 1e6 / seconds for seconds in ours], ">= 1,000" if target else ""
+                f"recovery, {name}",
+                "MB/s",
+                [size / 1e6 / seconds for seconds in broker_result],
+                ">= 1,000" if target else "",
             ),
-            Result("  batches", "1000/s", [batch_count / 1e3 / seconds for seconds in ours]),
-            Result("  bare read and CRC", "MB/s", [size / 1e6 / seconds for seconds in theirs]),
-            Result("  ratio", "%", [100 * bare / mine for mine, bare in zip(ours, theirs, strict=True)], target),
+            Result("  batches", "1000/s", [batch_count / 1e3 / seconds for seconds in broker_result]),
+            Result("  bare read and CRC", "MB/s", [size / 1e6 / seconds for seconds in baseline_result]),
+            Result(
+                "  ratio",
+                "%",
+                [100 * bare / broker_value for broker_value, bare in zip(broker_result, baseline_result, strict=True)],
+                target,
+            ),
         ]
         path.unlink()
     return results
@@ -66,10 +74,10 @@ def _fill(log_dir: Path, batch_bytes: int, log_bytes: int, producer_id: int) -> 
     per_write = max(1, MEBIBYTE // batch_bytes)
     with path.open("wb") as file:
         for first in range(0, count, per_write):
-            several = batch * min(per_write, count - first)
-            for index in range(len(several) // batch_bytes):
-                patch_offset_and_epoch(several, index * batch_bytes, first + index, 0)
-            file.write(several)
+            chunk = batch * min(per_write, count - first)
+            for index in range(len(chunk) // batch_bytes):
+                patch_offset_and_epoch(chunk, index * batch_bytes, first + index, 0)
+            file.write(chunk)
     return path, count
 
 
@@ -78,28 +86,28 @@ def _recover(log_dir: Path, batch_count: int) -> None:
         PosixFileSystem(), SystemClock(), SeededRng(1), str(log_dir), TopicPartition("log", 0), LogConfig()
     )
     assert log.log_end_offset == batch_count
-    log.fail()
+    log.close_without_flush()
 
 
-def _bare_scan(path: Path) -> int:
-    """Read window after window into one buffer and compare the CRC of every batch; return how many there are."""
+def _baseline_scan(path: Path) -> int:
+    """Read the file in chunks, verify every batch's CRC, and return the batch count."""
     window = memoryview(bytearray(WINDOW_BYTES))
-    unpack = _WALK.unpack_from
+    unpack = _LENGTH_AND_CRC.unpack_from
     position = count = 0
     file = os.open(path, os.O_RDONLY)
     try:
-        while (got := os.preadv(file, [window], position)) > HEADER_SIZE:
-            at, limit = 0, got - HEADER_SIZE
-            while at <= limit:
-                length, crc = unpack(window, at)
-                end = at + 12 + length
-                if end > got:
+        while (bytes_read := os.preadv(file, [window], position)) > HEADER_SIZE:
+            cursor, limit = 0, bytes_read - HEADER_SIZE
+            while cursor <= limit:
+                length, crc = unpack(window, cursor)
+                end = cursor + 12 + length
+                if end > bytes_read:
                     break
-                if crc32c(window[at + 21 : end]) != crc:
+                if crc32c(window[cursor + 21 : end]) != crc:
                     raise ValueError("CRC")
                 count += 1
-                at = end
-            position += at
+                cursor = end
+            position += cursor
     finally:
         os.close(file)
     return count

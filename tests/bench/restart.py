@@ -1,4 +1,4 @@
-"""Restart with 2,000 partitions: time to the ready line after a clean and an unclean stop, memory, descriptors."""
+"""Measures clean and unclean restarts with 2,000 partitions: startup time, memory and file descriptors."""
 
 import os
 import re
@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 
 from tests.bench.load import PinnedBroker, Result
-from tests.harness import batches
-from tests.harness.raw import RawClient, produce_values
+from tests.support import batches
+from tests.support.raw_client import RawClient, produce_values
 
 PARTITIONS = 2_000
 PER_REQUEST = 200
@@ -16,7 +16,7 @@ RECORDS = 20
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
-    """Write a little into every partition, stop in either way, start, over and over on one directory."""
+    """Repeatedly write to every partition, stop or kill the broker, and restart it."""
     broker = PinnedBroker(directory / "restart")
     samples: dict[str, list[float]] = {
         name: [] for name in ("clean", "unclean", "stop", "memory", "written", "started")
@@ -29,10 +29,10 @@ def run(directory: Path, rounds: int) -> list[Result]:
             for kind in ("clean", "unclean"):
                 _write(broker)
                 samples["written"].append(_descriptors(broker))
-                began = time.perf_counter()
+                started = time.perf_counter()
                 if kind == "clean":
                     assert broker.stop(timeout_s=60) == 0
-                    samples["stop"].append(time.perf_counter() - began)
+                    samples["stop"].append(time.perf_counter() - started)
                 else:
                     broker.kill()
                 broker.start()
@@ -58,12 +58,12 @@ def _write(broker: PinnedBroker) -> None:
             each = dict.fromkeys(range(first, first + PER_REQUEST), batch)
             for _ in range(RECORDS):
                 client.send("produce", 9, **produce_values("many", each, acks=1))
-                answers = client.receive("produce", 9)[1].responses[0].partition_responses
-                assert all(answer.error_code == 0 for answer in answers)
+                responses = client.receive("produce", 9)[1].responses[0].partition_responses
+                assert all(response.error_code == 0 for response in responses)
 
 
 def _ready_seconds(broker: PinnedBroker) -> float:
-    """Return what the ready line says of the time since the process began to run our code."""
+    """Return the startup time that the broker logged."""
     found = re.search(r"Kafka Server started .* took_s=([\d.]+)", broker.log_text())
     assert found is not None
     return float(found[1])

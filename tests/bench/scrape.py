@@ -1,7 +1,7 @@
-"""A scrape with 1,000 partitions and 20 groups: how long it takes, and what a client next to it notices.
+"""Measures a metrics scrape with 1,000 partitions and 20 groups, and its effect on a producer.
 
-The client produces one record after the other; its longest wait while the page is scraped over and over stands beside
-the longest without. Both hold what the broker and the client's core have to do besides, so each is the least of some.
+The producer sends one record at a time. Its maximum latency is reported with and without concurrent scrapes. Both
+include unrelated noise, so compare the minimum across rounds.
 """
 
 import threading
@@ -10,8 +10,8 @@ import urllib.request
 from pathlib import Path
 
 from tests.bench.load import PinnedBroker, Result
-from tests.harness import batches
-from tests.harness.raw import RawClient, eventually, produce_values
+from tests.support import batches
+from tests.support.raw_client import RawClient, eventually, produce_values
 
 TOPICS, PARTITIONS = 20, 50
 GROUPS = 20
@@ -20,7 +20,7 @@ SECONDS = 3.0
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
-    """Fill the broker with names and numbers, then scrape it."""
+    """Create topics and groups, then scrape the broker."""
     broker = PinnedBroker(directory / "scrape")
     samples: dict[str, list[float]] = {
         name: []
@@ -37,21 +37,21 @@ def run(directory: Path, rounds: int) -> list[Result]:
             samples["gzip"].append(min(_scrape(broker, "gzip")[0] for _ in range(5)))
             body = _measure(broker, samples["idle"], samples["cpu"], samples["series"])
             samples["bytes"].append(len(body) / 1e6)
-            alone = _Producer(broker)
+            baseline_producer = _Producer(broker)
             time.sleep(SECONDS)
-            samples["alone"].append(alone.longest_ms())
-            beside = _Producer(broker)
-            took, slices = [], []
+            samples["alone"].append(baseline_producer.longest_ms())
+            scraped_producer = _Producer(broker)
+            durations, slices = [], []
             until = time.perf_counter() + SECONDS
             while time.perf_counter() < until:
                 seconds, body = _scrape(broker, "gzip")
-                took.append(seconds)
+                durations.append(seconds)
                 time.sleep(0.05)
-            samples["beside"].append(beside.longest_ms())
-            samples["rate"].append(len(beside.waits) / max(len(alone.waits), 1))
-            samples["loaded"].append(max(took))
+            samples["beside"].append(scraped_producer.longest_ms())
+            samples["rate"].append(len(scraped_producer.latencies_ms) / max(len(baseline_producer.latencies_ms), 1))
+            samples["loaded"].append(max(durations))
             _, body = _scrape(broker)
-            (line,) = (one for one in body.splitlines() if one.startswith(b"odradek_metrics_scrape_longest_slice"))
+            (line,) = (item for item in body.splitlines() if item.startswith(b"odradek_metrics_scrape_longest_slice"))
             slices.append(1000 * float(line.split()[-1]))
             samples["slice"].append(max(slices))
         with RawClient((broker.host, broker.port)) as client:
@@ -63,15 +63,15 @@ def run(directory: Path, rounds: int) -> list[Result]:
         broker.close()
     return [
         Result("first scrape, the library is loaded", "ms", samples["first"]),
-        Result("scrape, nothing else to do", "ms", samples["idle"], "<= 100"),
+        Result("scrape, idle broker", "ms", samples["idle"], "<= 100"),
         Result("... compressed", "ms", samples["gzip"]),
-        Result("... compressed, beside a producer, at most", "ms", samples["loaded"], "<= 100"),
+        Result("... compressed, with a producer, max", "ms", samples["loaded"], "<= 100"),
         Result("series", "", samples["series"]),
         Result("size of the page", "MB", samples["bytes"]),
         Result("longest wait of a produce without scrapes", "ms", samples["alone"]),
         Result("... while scraped every 50 ms", "ms", samples["beside"]),
-        Result("requests of that producer, of those without", "", samples["rate"]),
-        Result("longest stretch on the loop", "ms", samples["slice"], "<= 5"),
+        Result("producer throughput relative to no scrapes", "", samples["rate"]),
+        Result("longest event loop time slice", "ms", samples["slice"], "<= 5"),
         Result("processor time of a scrape", "ms", samples["cpu"]),
         Result("scrape, each group has all partitions", "ms", samples["all"], "<= 100"),
         Result("... processor time", "ms", samples["all_cpu"]),
@@ -79,12 +79,12 @@ def run(directory: Path, rounds: int) -> list[Result]:
     ]
 
 
-def _measure(broker: PinnedBroker, took: list[float], cpu: list[float], series: list[float]) -> bytes:
-    """Scrape a few times: the shortest, the processor time of each, how many series; return the page."""
+def _measure(broker: PinnedBroker, durations: list[float], cpu: list[float], series: list[float]) -> bytes:
+    """Record the fastest scrape, the CPU time per scrape and the series count. Return the last body."""
     before_ns = _cpu_ns(broker)
     pages = [_scrape(broker) for _ in range(SCRAPES)]
     cpu.append((_cpu_ns(broker) - before_ns) / SCRAPES / 1e6)
-    took.append(min(seconds for seconds, _ in pages))
+    durations.append(min(seconds for seconds, _ in pages))
     _, body = pages[-1]
     series.append(sum(not line.startswith(b"#") for line in body.splitlines()))
     return body
@@ -101,38 +101,38 @@ def _topics() -> list[str]:
 
 
 class _Producer:
-    """Produces one record after the other and looks at the clock."""
+    """Produces one record at a time in a thread and records the latencies."""
 
     def __init__(self, broker: PinnedBroker) -> None:
-        self.waits: list[float] = []
+        self.latencies_ms: list[float] = []
         self._address = broker.host, broker.port
-        self._is_wanted = True
+        self._is_running = True
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
     def _run(self) -> None:
         batch = batches.of_size(200)
         with RawClient(self._address) as client:
-            while self._is_wanted:
-                began = time.perf_counter()
+            while self._is_running:
+                started = time.perf_counter()
                 client.append("t0", batch)
-                self.waits.append(1000 * (time.perf_counter() - began))
+                self.latencies_ms.append(1000 * (time.perf_counter() - started))
 
     def longest_ms(self) -> float:
         """Stop, and return the longest wait."""
-        self._is_wanted = False
+        self._is_running = False
         self._thread.join()
-        return max(self.waits)
+        return max(self.latencies_ms)
 
 
-def _scrape(broker: PinnedBroker, accepted: str = "identity") -> tuple[float, bytes]:
+def _scrape(broker: PinnedBroker, encoding: str = "identity") -> tuple[float, bytes]:
     request = urllib.request.Request(
-        f"http://{broker.host}:{broker.http_port}/metrics", headers={"Accept-Encoding": accepted}
+        f"http://{broker.host}:{broker.http_port}/metrics", headers={"Accept-Encoding": encoding}
     )
-    began = time.perf_counter()
-    with urllib.request.urlopen(request, timeout=30) as answer:
-        body: bytes = answer.read()
-    return 1000 * (time.perf_counter() - began), body
+    started = time.perf_counter()
+    with urllib.request.urlopen(request, timeout=30) as response:
+        body: bytes = response.read()
+    return 1000 * (time.perf_counter() - started), body
 
 
 def _fill(broker: PinnedBroker) -> None:
@@ -155,7 +155,7 @@ def _commit(client: RawClient, group: str, topics: list[str]) -> bool:
         {"partition_index": index, "committed_offset": 1, "committed_leader_epoch": -1, "committed_metadata": ""}
         for index in range(PARTITIONS)
     ]
-    answer = client.request(
+    response = client.request(
         "offset_commit",
         8,
         group_id=group,
@@ -163,4 +163,4 @@ def _commit(client: RawClient, group: str, topics: list[str]) -> bool:
         member_id="",
         topics=[{"name": topic, "partitions": rows} for topic in topics],
     )
-    return not answer.topics[0].partitions[0].error_code
+    return not response.topics[0].partitions[0].error_code

@@ -1,7 +1,7 @@
-"""Ratios to bare loops as they are kept in the repository: read, written, and set beside those of today.
+"""Reads, writes and compares the baseline ratios stored in the repository.
 
-A ratio is of one machine and one way to run, so the file says both. It is no test's mark: another machine gives other
-numbers, and what is to be seen is whether they fell since they were stored.
+Ratios depend on the machine and build, so the file records both. They indicate regressions on the same machine and are
+not test thresholds.
 """
 
 from __future__ import annotations
@@ -15,42 +15,42 @@ HEADING = f"{'ratio to the bare loop, %':<45} {'min':>7} {'median':>7} {'max':>7
 
 
 class Spread(NamedTuple):
-    """The rounds of one ratio, in percent."""
+    """The minimum, median and maximum of a ratio across rounds, in percent."""
 
     low: float
     median: float
     high: float
 
 
-class Stored(NamedTuple):
-    """What the file says: how and where its numbers came about, and the numbers."""
+class StoredRatios(NamedTuple):
+    """The stored ratios and the environment in which they were measured."""
 
-    facts: Mapping[str, str]
+    environment: Mapping[str, str]
     ratios: Mapping[str, Spread]
 
 
-def spread_of(samples: Sequence[float]) -> Spread:
-    """Sum up the rounds."""
+def compute_spread(samples: Sequence[float]) -> Spread:
+    """Summarize the samples of all rounds."""
     return Spread(min(samples), statistics.median(samples), max(samples))
 
 
-def has_fallen(now: Spread, then: Spread) -> bool:
-    """Tell whether a ratio is lower than the stored one by more than the rounds of either differ among themselves."""
-    return then.median - now.median > max(now.high - now.low, then.high - then.low)
+def has_regressed(current: Spread, previous: Spread) -> bool:
+    """Return True if the median dropped by more than the range of either run."""
+    return previous.median - current.median > max(current.high - current.low, previous.high - previous.low)
 
 
-def line(name: str, now: Spread, then: Spread | None) -> str:
-    """Set one ratio beside the stored one."""
-    text = f"{name:<45} {now.low:>7.1f} {now.median:>7.1f} {now.high:>7.1f}"
-    if then is None:
+def format_comparison(name: str, current: Spread, previous: Spread | None) -> str:
+    """Format a ratio next to its stored value."""
+    text = f"{name:<45} {current.low:>7.1f} {current.median:>7.1f} {current.high:>7.1f}"
+    if previous is None:
         return f"{text}   {'new':>7}"
-    text += f"   {then.median:>7.1f} {f'{then.low:.1f} - {then.high:.1f}':>15}"
-    return f"{text}  FELL" if has_fallen(now, then) else text
+    text += f"   {previous.median:>7.1f} {f'{previous.low:.1f} - {previous.high:.1f}':>15}"
+    return f"{text}  FELL" if has_regressed(current, previous) else text
 
 
-def encode(stored: Stored) -> str:
-    """Write the file's text: one ratio a line, so that a change shows as one."""
-    facts = "".join(f"  {json.dumps(name)}: {json.dumps(value)},\n" for name, value in stored.facts.items())
+def encode(stored: StoredRatios) -> str:
+    """Serialize as JSON with one ratio per line, for readable diffs."""
+    facts = "".join(f"  {json.dumps(name)}: {json.dumps(value)},\n" for name, value in stored.environment.items())
     ratios = ",\n".join(
         f"    {json.dumps(name)}: {json.dumps({part: round(value, 1) for part, value in spread._asdict().items()})}"
         for name, spread in stored.ratios.items()
@@ -58,8 +58,8 @@ def encode(stored: Stored) -> str:
     return f'{{\n{facts}  "ratios": {{\n{ratios}\n  }}\n}}\n'
 
 
-def decode(text: str) -> Stored:
-    """Read the file's text."""
+def decode(text: str) -> StoredRatios:
+    """Parse the JSON written by `encode`."""
     values = json.loads(text)
     ratios = {name: Spread(**spread) for name, spread in values.pop("ratios").items()}
-    return Stored(values, ratios)
+    return StoredRatios(values, ratios)

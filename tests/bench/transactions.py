@@ -1,4 +1,4 @@
-"""Transactions per second, of one producer and of many: one record in each, begun and ended as by current clients."""
+"""Measures single-record transactions per second with one and with many producers."""
 
 import struct
 import time
@@ -7,17 +7,17 @@ from pathlib import Path
 
 import crc32c
 
-from tests.bench.fleet import CpuMeter, Fleet, fleet
+from tests.bench.connection_pool import ConnectionPool, CpuMeter, open_pool
 from tests.bench.load import PinnedBroker, Result
-from tests.bench.members import decoded, frame
-from tests.harness import batches
-from tests.harness.raw import RawClient, produce_values
-from tests.harness.transacting import find_transaction_coordinator, init_producer_id
+from tests.bench.members import decode_response, frame
+from tests.support import batches
+from tests.support.raw_client import RawClient, produce_values
+from tests.support.transactional_producer import find_transaction_coordinator, init_producer_id
 
-PRODUCE, END = 12, 5
-"""The broker adds the partition of the first batch to the transaction, and each transaction has an epoch of its own."""
+PRODUCE_VERSION, END_TXN_VERSION = 12, 5
+"""KIP-890 versions: partitions are added implicitly, and every transaction bumps the epoch."""
 
-NOT_YET = 51
+CONCURRENT_TRANSACTIONS = 51
 SECONDS = 5.0
 
 
@@ -32,7 +32,7 @@ def run(directory: Path, rounds: int) -> Iterator[Result]:
             for count in (1, 20):
                 rates, percents, waits = [], [], []
                 for number in range(rounds):
-                    with fleet(client.address, count) as load:
+                    with open_pool(client.address, count) as load:
                         producers = [_Producer(client, load, index, f"id-{number}-{index}") for index in range(count)]
                         meter = CpuMeter(broker.pid)
                         ended, waited, elapsed_s = _run(load, producers)
@@ -40,22 +40,22 @@ def run(directory: Path, rounds: int) -> Iterator[Result]:
                         rates.append(ended / elapsed_s)
                         waits.append(100 * waited / ended)
                 yield Result(f"transactions of {count} producers", "/s", rates, "for information")
-                yield Result("  produced too early, and again", "%", waits)
+                yield Result("  CONCURRENT_TRANSACTIONS retries", "%", waits)
                 yield Result("  broker", "% CPU", percents)
     finally:
         broker.close()
 
 
 class _Producer:
-    """One that produces a record and commits, over and over, patching the epochs into frames built once."""
+    """Repeatedly produces a record and commits, patching the epoch into pre-encoded frames."""
 
-    def __init__(self, client: RawClient, load: Fleet, index: int, transactional_id: str) -> None:
+    def __init__(self, client: RawClient, load: ConnectionPool, index: int, transactional_id: str) -> None:
         self._load = load
         self._index = index
-        answer = init_producer_id(client, transactional_id)
-        assert answer.error_code == 0, answer
-        self._producer_id, self._epoch = answer.producer_id, answer.producer_epoch
-        batch = batches.simple(
+        response = init_producer_id(client, transactional_id)
+        assert response.error_code == 0, response
+        self._producer_id, self._epoch = response.producer_id, response.producer_epoch
+        batch = batches.from_values(
             "x" * 100,
             producer_id=self._producer_id,
             producer_epoch=0,
@@ -64,14 +64,14 @@ class _Producer:
             timestamp=int(time.time() * 1000),
         )
         self._produce = bytearray(
-            frame("produce", PRODUCE, **produce_values("transactions", {index: batch}, -1, transactional_id))
+            frame("produce", PRODUCE_VERSION, **produce_values("transactions", {index: batch}, -1, transactional_id))
         )
         self._batch_at = self._produce.index(batch)
         self._batch_end = self._batch_at + len(batch)
         self._end = bytearray(
             frame(
                 "end_txn",
-                END,
+                END_TXN_VERSION,
                 transactional_id=transactional_id,
                 producer_id=self._producer_id,
                 producer_epoch=0x7ABC,
@@ -80,9 +80,9 @@ class _Producer:
         )
         self._end_epoch_at = self._end.index(struct.pack(">qh", self._producer_id, 0x7ABC)) + 8
         self._is_ending = False
-        self._stamp()
+        self._patch_epoch()
 
-    def _stamp(self) -> None:
+    def _patch_epoch(self) -> None:
         at = self._batch_at
         struct.pack_into(">h", self._produce, at + 51, self._epoch)
         crc = crc32c.crc32c(bytes(self._produce[at + 21 : self._batch_end]))
@@ -90,37 +90,37 @@ class _Producer:
         struct.pack_into(">h", self._end, self._end_epoch_at, self._epoch)
 
     def send(self) -> None:
-        """Send what comes next."""
+        """Send the next Produce or EndTxn request."""
         self._load.send(self._index, self._end if self._is_ending else self._produce)
 
-    def take(self, answer: bytes) -> tuple[bool, bool]:
-        """Take an answer in; tell whether a transaction has ended, and whether the transaction before was still ending.
+    def handle_response(self, response: bytes) -> tuple[bool, bool]:
+        """Return (whether a transaction committed, whether the request must be retried).
 
-        The producer id changes when the epochs are used up, which does not happen in so few seconds.
+        The run is too short to exhaust the epoch, so the producer id never changes.
         """
         if not self._is_ending:
-            [row] = decoded("produce", PRODUCE, answer).responses[0].partition_responses
-            assert row.error_code in (0, NOT_YET), row
+            [row] = decode_response("produce", PRODUCE_VERSION, response).responses[0].partition_responses
+            assert row.error_code in (0, CONCURRENT_TRANSACTIONS), row
             self._is_ending = row.error_code == 0
-            return False, row.error_code == NOT_YET
-        ended = decoded("end_txn", END, answer)
-        if ended.error_code == NOT_YET:
+            return False, row.error_code == CONCURRENT_TRANSACTIONS
+        ended = decode_response("end_txn", END_TXN_VERSION, response)
+        if ended.error_code == CONCURRENT_TRANSACTIONS:
             return False, True
         assert ended.error_code == 0 and ended.producer_id == self._producer_id, ended
         self._epoch = ended.producer_epoch
-        self._stamp()
+        self._patch_epoch()
         self._is_ending = False
         return True, False
 
 
-def _run(load: Fleet, producers: list[_Producer]) -> tuple[int, int, float]:
+def _run(load: ConnectionPool, producers: list[_Producer]) -> tuple[int, int, float]:
     ended = waited = 0
     for producer in producers:
         producer.send()
     started = time.perf_counter()
     while (elapsed_s := time.perf_counter() - started) < SECONDS:
-        for index, answer in load.answers():
-            has_ended, had_to_wait = producers[index].take(answer)
+        for index, response in load.poll_responses():
+            has_ended, had_to_wait = producers[index].handle_response(response)
             ended += has_ended
             waited += had_to_wait
             producers[index].send()

@@ -1,8 +1,8 @@
-"""Write-back: 4 GiB appended at full speed, with the window and without, and what the slowest appends took.
+"""Measures tail latency when appending 4 GiB at full speed, with and without the writeback window.
 
-One request of 256 KiB is in flight at a time, so what is measured is the append with its trip over loopback and, with
-the window, the wait for room. Without the window the kernel decides when it writes, and whoever appends then pays.
-The last flush, at the stop, is timed too: it is what the kernel still owed.
+One 256 KiB request is in flight at a time, so latency covers the append, the loopback round trip and any writeback
+backpressure. Without the window, the kernel schedules writeback and can stall appends. The final flush at shutdown is
+also timed.
 """
 
 import os
@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 
 from tests.bench.load import MEBIBYTE, PinnedBroker, Result, connect
-from tests.harness import batches
-from tests.harness.batches import Record
-from tests.harness.raw import RawClient, produce_values
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.raw_client import RawClient, produce_values
 
 VERSION = 9
 TOTAL_BYTES = 4096 * MEBIBYTE
@@ -34,14 +34,14 @@ def run(directory: Path, rounds: int) -> list[Result]:
             Result(f"4 GiB appended, {name}", "MB/s", speed),
             Result("  append, p99.9", "ms", late),
             Result("  append, max", "ms", longest, target),
-            Result("  appends held up for room, in all", "ms", waited),
+            Result("  total backpressure wait", "ms", waited),
             Result("  stop with the last flush", "ms", stop),
         ]
     return results
 
 
 def _round(directory: Path, properties: dict[str, str]) -> tuple[float, ...]:
-    """Give MB/s; in milliseconds the p99.9 and maximum of the appends, the waits for room, and the stop."""
+    """Return MB/s, then the p99.9 latency, maximum latency, backpressure wait and shutdown time in ms."""
     broker = PinnedBroker(directory)
     broker.properties.update(properties)
     broker.start()
@@ -71,23 +71,23 @@ def _append_all(client: RawClient, batch: bytes) -> list[float]:
     latencies_ms = []
     clock = time.perf_counter
     with connect(client.address) as connection:
-        answer = memoryview(bytearray(1024))
+        response = memoryview(bytearray(1024))
         for _ in range(TOTAL_BYTES // BATCH_BYTES):
             started = clock()
             connection.sendall(frame)
-            size = int.from_bytes(_receive(connection, answer, 4), "big")
-            _receive(connection, answer, size)
+            size = int.from_bytes(_receive(connection, response, 4), "big")
+            _receive(connection, response, size)
             latencies_ms.append((clock() - started) * 1e3)
     return latencies_ms
 
 
 def _receive(connection, buffer: memoryview, size: int) -> memoryview:
-    got = 0
-    while got < size:
-        count = connection.recv_into(buffer[got:size])
+    bytes_read = 0
+    while bytes_read < size:
+        count = connection.recv_into(buffer[bytes_read:size])
         if not count:
             raise ConnectionError("closed under load")
-        got += count
+        bytes_read += count
     return buffer[:size]
 
 

@@ -1,4 +1,4 @@
-"""What the conformance tests share besides the broker."""
+"""Fixtures shared by the conformance tests."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import java
-from tests.harness.broker import BrokerProcess, KafkaProcess, TakeOver
-from tests.harness.client_host import ClientHost
-from tests.harness.filled import PROPERTIES as FILLED_PROPERTIES
-from tests.harness.filled import fill
-from tests.harness.log_dirs import log_dirs, new_directories
-from tests.harness.machine import is_ci
-from tests.harness.pair import Pair
-from tests.harness.raw import RawClient
-from tests.harness.tool_host import ToolHost, Tools, shared
+from tests.support import java
+from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.broker_pair import BrokerPair
+from tests.support.client_host import ClientHost
+from tests.support.log_dirs import log_dirs, new_directories
+from tests.support.prerequisites import is_ci
+from tests.support.raw_client import RawClient
+from tests.support.sample_data import PROPERTIES as FILLED_PROPERTIES
+from tests.support.sample_data import populate
+from tests.support.tool_host import KafkaTools, ToolHost, shared_host
 
 
 @pytest.fixture
-def four_partitions(shared_broker: BrokerProcess, unique: str) -> str:
-    """Give a fresh topic with four partitions, named by `unique`."""
+def four_partition_topic(shared_broker: BrokerProcess, unique: str) -> str:
+    """Create a uniquely named topic with four partitions."""
     with RawClient((shared_broker.host, shared_broker.port)) as client:
         client.create_topic(unique, 4)
     return unique
@@ -30,78 +30,78 @@ def four_partitions(shared_broker: BrokerProcess, unique: str) -> str:
 
 @pytest.fixture
 def now() -> int:
-    """Give the time in milliseconds from which a test counts ages: a run may last longer than what decides there."""
+    """The test's start time in epoch milliseconds. Per test, since a session can outlast age limits."""
     return int(time.time() * 1000)
 
 
 @pytest.fixture(scope="session")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    """Give Odradek and Apache Kafka running with the same properties; one pair for all tests that compare them."""
-    both = Pair(tmp_path_factory.mktemp("pair"))
-    yield both
-    both.close()
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
+    """Odradek and Apache Kafka with identical properties, shared by all differential tests."""
+    brokers = BrokerPair(tmp_path_factory.mktemp("pair"))
+    yield brokers
+    brokers.close()
 
 
 @pytest.fixture(scope="session")
 def tool_host() -> ToolHost:
-    """Give the JVM that runs the tools of all tests that need none of their own."""
-    return shared()
+    """The shared JVM that runs Kafka's command-line tools."""
+    return shared_host()
 
 
 @pytest.fixture(scope="session")
 def client_host() -> Iterator[ClientHost | None]:
-    """Give the JVM in which Java's producers and consumers run; none where there is no Java and no CI."""
-    host = ClientHost() if java.missing() is None or is_ci() else None
+    """The JVM that runs Java clients, or None if Java is unavailable outside CI."""
+    host = ClientHost() if java.unavailable_reason() is None or is_ci() else None
     yield host
     if host is not None:
         host.close()
 
 
 @pytest.fixture
-def tools(tool_host: ToolHost, bootstrap: str) -> Tools:
-    """Give Apache Kafka's tools, run against the shared broker."""
-    return Tools(tool_host, bootstrap)
+def tools(tool_host: ToolHost, bootstrap: str) -> KafkaTools:
+    """Apache Kafka's tools, configured for the shared broker."""
+    return KafkaTools(tool_host, bootstrap)
 
 
 @pytest.fixture
-def take_over(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[TakeOver]:
-    """Give a function that starts a broker on the same two directories; the one before must have ended.
+def take_over(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[BrokerSwitcher]:
+    """Return a function that starts a broker on the previous broker's two log directories.
 
-    Each has the properties that the test's module calls PROPERTIES.
+    The previous broker must have stopped. All brokers use the test module's PROPERTIES.
     """
     brokers: list[BrokerProcess] = []
 
-    def start(kind: type[BrokerProcess]) -> BrokerProcess:
+    def start(broker_type: type[BrokerProcess]) -> BrokerProcess:
         properties = {**request.module.PROPERTIES, **log_dirs(*new_directories(tmp_path, 2))}
-        brokers.append(kind(tmp_path / f"broker-{len(brokers)}", properties))
+        brokers.append(broker_type(tmp_path / f"broker-{len(brokers)}", properties))
         brokers[-1].start()
         return brokers[-1]
 
     yield start
     for broker in brokers:
         broker.close()
-    assert not [line for broker in brokers for line in broker.trouble()]
+    assert not [line for broker in brokers for line in broker.logged_errors()]
 
 
-def _filled(kind: type[BrokerProcess], directory: Path) -> Iterator[Path]:
-    """Give the directory of a broker that has stopped, with everything there can be in its log directories."""
-    broker = kind(directory, {**FILLED_PROPERTIES, **log_dirs(*new_directories(directory, 2))})
+def _populated_broker_dir(broker_type: type[BrokerProcess], directory: Path) -> Iterator[Path]:
+    """Yield the directory of a stopped broker that contains every kind of log file."""
+    broker = broker_type(directory, {**FILLED_PROPERTIES, **log_dirs(*new_directories(directory, 2))})
     broker.start()
     try:
-        fill(broker)
+        populate(broker)
     finally:
         broker.close()
     yield directory
-    assert not broker.trouble()
+    assert not broker.logged_errors()
 
 
 @pytest.fixture(scope="session")
-def our_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Give what a broker of ours has left."""
-    yield from _filled(BrokerProcess, tmp_path_factory.mktemp("our-files"))
+def odradek_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Log directories written by Odradek."""
+    yield from _populated_broker_dir(BrokerProcess, tmp_path_factory.mktemp("our-files"))
 
 
 @pytest.fixture(scope="session")
-def their_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Give what Apache Kafka has left."""
-    yield from _filled(KafkaProcess, tmp_path_factory.mktemp("their-files"))
+def kafka_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Log directories written by Apache Kafka."""
+    yield from _populated_broker_dir(KafkaProcess, tmp_path_factory.mktemp("their-files"))

@@ -1,15 +1,15 @@
-"""The records that every client sends and must find again."""
+"""Sample records for the client round-trip tests."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-# Two seconds apart, so that a look-up by time can land on each record and between two.
+# Two seconds apart, so that timestamp lookups can match a record exactly or fall between two.
 FIRST_TIMESTAMP_MS = 1_700_000_000_000
 TIMESTAMP_STEP_MS = 2_000
 
 PARTITIONS = {0, 1, 2, 3}
-# Joining, leaving and being told of it each take up to one heartbeat interval (3 s by default).
+# Joining, leaving and noticing a rebalance each take up to one heartbeat interval (3 s by default).
 REBALANCE_TIMEOUT_S = 60
 
 

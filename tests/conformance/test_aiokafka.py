@@ -18,8 +18,8 @@ from tests.conformance.samples import (
     TIMESTAMP_STEP_MS,
     Sample,
 )
-from tests.harness.broker import BrokerProcess
-from tests.harness.stored import CODECS, stored_batches, stored_codecs
+from tests.support.broker import BrokerProcess
+from tests.support.segment_files import CODECS, stored_batches, stored_codecs
 
 MakeConsumer = Callable[..., Awaitable[AIOKafkaConsumer]]
 
@@ -43,8 +43,8 @@ async def make_consumer(bootstrap: str, unique: str) -> AsyncIterator[MakeConsum
     consumers: list[AIOKafkaConsumer] = []
 
     async def make(*topics: str, **options: Any) -> AIOKafkaConsumer:
-        settings = {"bootstrap_servers": bootstrap, "group_id": f"group-{unique}", "auto_offset_reset": "earliest"}
-        consumer = AIOKafkaConsumer(*topics, **{**settings, **options})
+        config = {"bootstrap_servers": bootstrap, "group_id": f"group-{unique}", "auto_offset_reset": "earliest"}
+        consumer = AIOKafkaConsumer(*topics, **{**config, **options})
         consumers.append(consumer)
         await consumer.start()
         return consumer
@@ -81,14 +81,14 @@ def as_sample(record: Any) -> Sample:
     return Sample(record.key, record.value, list(record.headers), record.timestamp)
 
 
-async def until(check: Callable[[], bool]) -> None:
-    """Wait for a condition that the client's own tasks bring about and tell nobody of."""
+async def wait_until(check: Callable[[], bool]) -> None:
+    """Poll for a state change made by the client's background tasks."""
     async with asyncio.timeout(REBALANCE_TIMEOUT_S):
         while not check():  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.02)
 
 
-async def test_a_topic_is_created_described_and_deleted(admin: AIOKafkaAdminClient, topic: str) -> None:
+async def test_create_describe_and_delete_topic(admin: AIOKafkaAdminClient, topic: str) -> None:
     (described,) = await admin.describe_topics([topic])
     (partition,) = described["partitions"]
     assert partition["leader"] == 1
@@ -114,7 +114,7 @@ async def test_every_codec_is_stored_as_sent_and_read_back(
     assert stored_codecs(shared_broker.data_directory, topic) == {codec}
 
 
-async def test_an_idempotent_producer_numbers_its_batches(
+async def test_idempotent_producer_assigns_sequence_numbers(
     bootstrap: str, topic: str, shared_broker: BrokerProcess
 ) -> None:
     assert await produce(bootstrap, topic, enable_idempotence=True) == list(range(100))
@@ -123,19 +123,19 @@ async def test_an_idempotent_producer_numbers_its_batches(
     assert [batch.base_sequence for batch in stored] == [batch.base_offset for batch in stored]
 
 
-async def test_a_group_resumes_at_its_committed_offset(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
+async def test_group_resumes_at_committed_offset(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
     await produce(bootstrap, topic)
     partition = TopicPartition(topic, 0)
     first = await make_consumer(topic, enable_auto_commit=False)
     assert (await read(first, 30))[-1].offset == 29
     await first.commit({partition: 30})
     await first.stop()
-    then = await make_consumer(topic)
-    assert [record.offset for record in await read(then, 70)] == list(range(30, 100))
-    assert await then.committed(partition) == 30
+    second = await make_consumer(topic)
+    assert [record.offset for record in await read(second, 70)] == list(range(30, 100))
+    assert await second.committed(partition) == 30
 
 
-async def test_offsets_are_found_by_time_and_at_both_ends(
+async def test_list_offsets_by_timestamp_earliest_and_latest(
     bootstrap: str, topic: str, make_consumer: MakeConsumer
 ) -> None:
     await produce(bootstrap, topic)
@@ -146,26 +146,27 @@ async def test_offsets_are_found_by_time_and_at_both_ends(
         found = (await consumer.offsets_for_times({partition: timestamp_ms}))[partition]
         return None if found is None else (found.offset, found.timestamp)
 
-    stamp = FIRST_TIMESTAMP_MS + 41 * TIMESTAMP_STEP_MS
+    timestamp = FIRST_TIMESTAMP_MS + 41 * TIMESTAMP_STEP_MS
     assert await offset_at(FIRST_TIMESTAMP_MS - 1) == (0, FIRST_TIMESTAMP_MS)
-    assert await offset_at(stamp) == (41, stamp)
-    assert await offset_at(stamp + 1) == (42, stamp + TIMESTAMP_STEP_MS)
+    assert await offset_at(timestamp) == (41, timestamp)
+    assert await offset_at(timestamp + 1) == (42, timestamp + TIMESTAMP_STEP_MS)
     assert await offset_at(FIRST_TIMESTAMP_MS + 100 * TIMESTAMP_STEP_MS) is None
     assert await consumer.beginning_offsets([partition]) == {partition: 0}
     assert await consumer.end_offsets([partition]) == {partition: 100}
 
 
-async def test_two_members_share_the_partitions_until_one_leaves(
-    four_partitions: str, make_consumer: MakeConsumer
-) -> None:
+async def test_group_rebalances_on_join_and_leave(four_partition_topic: str, make_consumer: MakeConsumer) -> None:
     def assigned(consumer: AIOKafkaConsumer) -> set[int]:
         return {row.partition for row in consumer.assignment()}
 
-    stays = await make_consumer(four_partitions)
-    await until(lambda: assigned(stays) == PARTITIONS)
-    leaves = await make_consumer(four_partitions)
-    await until(
-        lambda: len(assigned(stays)) == len(assigned(leaves)) == 2 and assigned(stays) | assigned(leaves) == PARTITIONS
+    survivor = await make_consumer(four_partition_topic)
+    await wait_until(lambda: assigned(survivor) == PARTITIONS)
+    leaver = await make_consumer(four_partition_topic)
+    await wait_until(
+        lambda: (
+            len(assigned(survivor)) == len(assigned(leaver)) == 2
+            and assigned(survivor) | assigned(leaver) == PARTITIONS
+        )
     )
-    await leaves.stop()
-    await until(lambda: assigned(stays) == PARTITIONS)
+    await leaver.stop()
+    await wait_until(lambda: assigned(survivor) == PARTITIONS)

@@ -1,4 +1,4 @@
-"""Moves between log directories by the Python clients that can ask for them: kafka-python's admin client."""
+"""Log directory moves through kafka-python's admin client."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.errors import LogDirNotFoundError, NoError
 
-from tests.harness.broker import BrokerFactory, BrokerProcess
-from tests.harness.log_dirs import create_in, log_dirs, new_directories
-from tests.harness.raw import RawClient, eventually
+from tests.support.broker import BrokerFactory, BrokerProcess
+from tests.support.log_dirs import create_in, log_dirs, new_directories
+from tests.support.raw_client import RawClient, eventually
 
 
 @pytest.fixture
@@ -26,16 +26,16 @@ def admin(two_disks: BrokerProcess) -> Iterator[KafkaAdminClient]:
     client.close()
 
 
-def listed(admin: KafkaAdminClient, topic: str) -> dict[str, list[tuple[int, bool]]]:
-    """Give the partitions of a topic that each directory lists, and whether as future logs."""
+def describe_replicas(admin: KafkaAdminClient, topic: str) -> dict[str, list[tuple[int, bool]]]:
+    """Return the topic's (partition, is_future) pairs for each log directory."""
     [node] = admin.describe_log_dirs()
     assert node["broker"] == 1
     return {
         entry["log_dir"]: [
             (row["partition_index"], row["is_future_key"])
-            for one in entry["topics"]
-            if one["name"] == topic
-            for row in one["partitions"]
+            for topic_entry in entry["topics"]
+            if topic_entry["name"] == topic
+            for row in topic_entry["partitions"]
         ]
         for entry in node["log_dirs"]
     }
@@ -51,10 +51,10 @@ def test_kafka_python_describes_directories_and_moves_a_partition(
     for number in range(100):
         producer.send("t", b"%d" % number)
     producer.flush()
-    assert listed(admin, "t") == {a: [(0, False)], b: []}
+    assert describe_replicas(admin, "t") == {a: [(0, False)], b: []}
     [code] = admin.alter_replica_log_dirs({("t", 0, 1): b}).values()
     assert code is NoError
-    eventually(lambda: listed(admin, "t") == {a: [], b: [(0, False)]}, what="the partition is in B")
+    eventually(lambda: describe_replicas(admin, "t") == {a: [], b: [(0, False)]}, what="the partition is in B")
     producer.send("t", b"100")
     producer.close()
     consumer = KafkaConsumer(bootstrap_servers=two_disks.bootstrap, consumer_timeout_ms=20_000)
@@ -64,17 +64,17 @@ def test_kafka_python_describes_directories_and_moves_a_partition(
     consumer.close()
 
 
-def test_kafka_python_is_told_what_is_wrong(two_disks: BrokerProcess, admin: KafkaAdminClient) -> None:
+def test_kafka_python_receives_move_errors(two_disks: BrokerProcess, admin: KafkaAdminClient) -> None:
     a, b = two_disks.log_directories
     with RawClient((two_disks.host, two_disks.port)) as client:
         create_in(client, "t", a)
-    answers = admin.alter_replica_log_dirs({("t", 0, 1): "/nowhere", ("unknown", 0, 1): str(b)})
-    found = {of.topic: code for of, code in answers.items()}
+    results = admin.alter_replica_log_dirs({("t", 0, 1): "/nowhere", ("unknown", 0, 1): str(b)})
+    found = {replica.topic: code for replica, code in results.items()}
     assert found["t"] is LogDirNotFoundError
     assert found["unknown"].errno == 3
 
 
-def test_kafka_python_reassigns_to_where_the_replica_is_and_lists_nothing(
+def test_kafka_python_no_op_reassignment_completes_immediately(
     two_disks: BrokerProcess, admin: KafkaAdminClient
 ) -> None:
     with RawClient((two_disks.host, two_disks.port)) as client:

@@ -17,9 +17,9 @@ from tests.conformance.samples import (
     TIMESTAMP_STEP_MS,
     Sample,
 )
-from tests.harness.broker import BrokerProcess
-from tests.harness.raw import eventually
-from tests.harness.stored import CODECS, stored_batches, stored_codecs
+from tests.support.broker import BrokerProcess
+from tests.support.raw_client import eventually
+from tests.support.segment_files import CODECS, stored_batches, stored_codecs
 
 MakeConsumer = Callable[..., Consumer]
 
@@ -40,8 +40,8 @@ def make_consumer(bootstrap: str, unique: str) -> Iterator[MakeConsumer]:
     consumers: list[Consumer] = []
 
     def make(**options: Any) -> Consumer:
-        settings = {"bootstrap.servers": bootstrap, "group.id": f"group-{unique}", "auto.offset.reset": "earliest"}
-        consumers.append(Consumer({**settings, **{key.replace("_", "."): value for key, value in options.items()}}))
+        config = {"bootstrap.servers": bootstrap, "group.id": f"group-{unique}", "auto.offset.reset": "earliest"}
+        consumers.append(Consumer({**config, **{key.replace("_", "."): value for key, value in options.items()}}))
         return consumers[-1]
 
     yield make
@@ -53,7 +53,7 @@ def produce(bootstrap: str, topic: str, **options: Any) -> list[int]:
     """Send all samples to partition 0 and return the offsets the broker gave them."""
     offsets: list[int] = []
 
-    def delivered(error: object, message: Message) -> None:
+    def on_delivery(error: object, message: Message) -> None:
         assert error is None, error
         offsets.append(message.offset())
 
@@ -66,7 +66,7 @@ def produce(bootstrap: str, topic: str, **options: Any) -> list[int]:
             headers=list(sample.headers),
             timestamp=sample.timestamp_ms,
             partition=0,
-            on_delivery=delivered,
+            on_delivery=on_delivery,
         )
     assert producer.flush(20) == 0
     return offsets
@@ -82,7 +82,7 @@ def read(consumer: Consumer, count: int) -> list[Message]:
             messages.append(message)
         return len(messages) == count
 
-    eventually(poll, within_s=REBALANCE_TIMEOUT_S)
+    eventually(poll, timeout_s=REBALANCE_TIMEOUT_S)
     return messages
 
 
@@ -90,7 +90,7 @@ def as_sample(message: Message) -> Sample:
     return Sample(message.key(), message.value(), list(message.headers() or []), message.timestamp()[1])
 
 
-def test_a_topic_is_created_described_and_deleted(admin: AdminClient, topic: str) -> None:
+def test_create_describe_and_delete_topic(admin: AdminClient, topic: str) -> None:
     described = eventually(lambda: admin.list_topics(timeout=10).topics.get(topic))
     assert [
         (partition.id, partition.leader, partition.replicas, partition.isrs)
@@ -123,7 +123,7 @@ def test_every_acks_setting_stores_all_records(
     assert [as_sample(message) for message in read(consumer, len(SAMPLES))] == SAMPLES
 
 
-def test_an_idempotent_producer_numbers_its_batches(bootstrap: str, topic: str, shared_broker: BrokerProcess) -> None:
+def test_idempotent_producer_assigns_sequence_numbers(bootstrap: str, topic: str, shared_broker: BrokerProcess) -> None:
     assert produce(bootstrap, topic, enable_idempotence=True) == list(range(100))
     stored = stored_batches(shared_broker.data_directory, topic)
     assert {batch.producer_epoch for batch in stored} == {0}
@@ -131,7 +131,7 @@ def test_an_idempotent_producer_numbers_its_batches(bootstrap: str, topic: str, 
     assert [batch.base_sequence for batch in stored] == [batch.base_offset for batch in stored]
 
 
-def test_a_group_resumes_at_its_committed_offset(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
+def test_group_resumes_at_committed_offset(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
     produce(bootstrap, topic)
     first = make_consumer(enable_auto_commit=False)
     first.subscribe([topic])
@@ -141,13 +141,13 @@ def test_a_group_resumes_at_its_committed_offset(bootstrap: str, topic: str, mak
     assert committed is not None
     assert [(row.partition, row.offset, row.error) for row in committed] == [(0, 30, None)]
     first.close()
-    then = make_consumer()
-    then.subscribe([topic])
-    assert [message.offset() for message in read(then, 70)] == list(range(30, 100))
-    assert then.committed([TopicPartition(topic, 0)], timeout=10)[0].offset == 30
+    second = make_consumer()
+    second.subscribe([topic])
+    assert [message.offset() for message in read(second, 70)] == list(range(30, 100))
+    assert second.committed([TopicPartition(topic, 0)], timeout=10)[0].offset == 30
 
 
-def test_offsets_are_found_by_time_and_at_both_ends(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
+def test_list_offsets_by_timestamp_earliest_and_latest(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
     produce(bootstrap, topic)
     consumer = make_consumer()
 
@@ -162,30 +162,30 @@ def test_offsets_are_found_by_time_and_at_both_ends(bootstrap: str, topic: str, 
 
 
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
-def test_two_members_share_the_partitions_until_one_leaves(
-    four_partitions: str, make_consumer: MakeConsumer, strategy: str
+def test_group_rebalances_on_join_and_leave(
+    four_partition_topic: str, make_consumer: MakeConsumer, strategy: str
 ) -> None:
-    stays = make_consumer(partition_assignment_strategy=strategy)
-    leaves = make_consumer(partition_assignment_strategy=strategy)
+    survivor = make_consumer(partition_assignment_strategy=strategy)
+    leaver = make_consumer(partition_assignment_strategy=strategy)
 
     def assigned(consumer: Consumer) -> set[int]:
         consumer.poll(0.05)
         return {row.partition for row in consumer.assignment()}
 
-    stays.subscribe([four_partitions])
-    eventually(lambda: assigned(stays) == PARTITIONS, within_s=REBALANCE_TIMEOUT_S)
-    leaves.subscribe([four_partitions])
+    survivor.subscribe([four_partition_topic])
+    eventually(lambda: assigned(survivor) == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    leaver.subscribe([four_partition_topic])
 
     def is_shared() -> bool:
-        mine, theirs = assigned(stays), assigned(leaves)
-        return len(mine) == len(theirs) == 2 and mine | theirs == PARTITIONS
+        first, second = assigned(survivor), assigned(leaver)
+        return len(first) == len(second) == 2 and first | second == PARTITIONS
 
-    eventually(is_shared, within_s=REBALANCE_TIMEOUT_S)
-    leaves.close()
-    eventually(lambda: assigned(stays) == PARTITIONS, within_s=REBALANCE_TIMEOUT_S)
+    eventually(is_shared, timeout_s=REBALANCE_TIMEOUT_S)
+    leaver.close()
+    eventually(lambda: assigned(survivor) == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
 
 
-def test_a_group_is_listed_and_described(
+def test_list_and_describe_group(
     admin: AdminClient, bootstrap: str, topic: str, unique: str, make_consumer: MakeConsumer
 ) -> None:
     produce(bootstrap, topic)

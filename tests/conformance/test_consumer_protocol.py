@@ -1,4 +1,4 @@
-"""Stock clients with `group.protocol=consumer`: rebalances, a regular expression, a crash of the broker, Java."""
+"""Stock clients with `group.protocol=consumer`: rebalances, regex subscriptions and broker crashes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 from confluent_kafka import Consumer, Producer
 
-from tests.harness import tool_host
-from tests.harness.broker import BrokerProcess, broker_class
-from tests.harness.raw import RawClient, eventually
+from tests.support import tool_host
+from tests.support.broker import BrokerProcess, broker_class
+from tests.support.raw_client import RawClient, eventually
 
 PROPERTIES = {
     "group.consumer.min.heartbeat.interval.ms": "300",
@@ -21,16 +21,16 @@ PROPERTIES = {
 
 
 @pytest.fixture(scope="module")
-def quick_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
+def fast_heartbeat_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
     broker = broker_class()(tmp_path_factory.mktemp("consumer-protocol"), PROPERTIES)
     broker.start()
     yield broker
     broker.close()
-    assert not broker.trouble(), broker.trouble()
+    assert not broker.logged_errors(), broker.logged_errors()
 
 
-class Reader:
-    """A consumer in a thread of its own; tells what it owns and what it has read."""
+class BackgroundConsumer:
+    """A consumer thread that records its assignment and consumed offsets."""
 
     def __init__(self, broker: BrokerProcess, group: str, *topics: str) -> None:
         self.owned: list[tuple[str, int]] = []
@@ -52,7 +52,7 @@ class Reader:
     def _run(self) -> None:
         while not self._is_stopping.is_set():
             message = self._consumer.poll(0.1)
-            self.owned = sorted((one.topic, one.partition) for one in self._consumer.assignment())
+            self.owned = sorted((tp.topic, tp.partition) for tp in self._consumer.assignment())
             if message is not None and message.error() is None:
                 self.read.add((message.topic(), message.partition(), message.offset()))
         self._consumer.close()
@@ -69,48 +69,50 @@ def _produce(broker: BrokerProcess, topic: str, partitions: int, count: int) -> 
     assert producer.flush(30) == 0
 
 
-def test_members_of_librdkafka_share_a_topic_through_joins_leaves_and_a_crash(
-    quick_broker: BrokerProcess, unique: str
+def test_librdkafka_group_survives_rebalances_and_broker_crash(
+    fast_heartbeat_broker: BrokerProcess, unique: str
 ) -> None:
-    with RawClient((quick_broker.host, quick_broker.port)) as client:
+    with RawClient((fast_heartbeat_broker.host, fast_heartbeat_broker.port)) as client:
         client.create_topic(unique, 6)
-    _produce(quick_broker, unique, 6, 300)
-    readers = [Reader(quick_broker, unique, unique) for _ in range(3)]
-    by_regex = Reader(quick_broker, f"{unique}-regex", f"^{unique}.*")
-    everybody = [*readers, by_regex]
+    _produce(fast_heartbeat_broker, unique, 6, 300)
+    consumers = [BackgroundConsumer(fast_heartbeat_broker, unique, unique) for _ in range(3)]
+    by_regex = BackgroundConsumer(fast_heartbeat_broker, f"{unique}-regex", f"^{unique}.*")
+    all_consumers = [*consumers, by_regex]
     try:
-        eventually(lambda: [len(reader.owned) for reader in readers] == [2, 2, 2], what="a third each")
-        readers[0].stop()
-        eventually(lambda: [len(reader.owned) for reader in readers[1:]] == [3, 3], what="a half each")
+        eventually(lambda: [len(consumer.owned) for consumer in consumers] == [2, 2, 2], what="a third each")
+        consumers[0].stop()
+        eventually(lambda: [len(consumer.owned) for consumer in consumers[1:]] == [3, 3], what="a half each")
         eventually(lambda: len(by_regex.owned) == 6, what="all that the expression matches")
-        quick_broker.kill()
-        quick_broker.start()
-        _produce(quick_broker, unique, 6, 300)
-        eventually(lambda: len(set().union(*(reader.read for reader in readers))) == 600, what="everything is read")
+        fast_heartbeat_broker.kill()
+        fast_heartbeat_broker.start()
+        _produce(fast_heartbeat_broker, unique, 6, 300)
+        eventually(
+            lambda: len(set().union(*(consumer.read for consumer in consumers))) == 600, what="everything is read"
+        )
         eventually(lambda: len(by_regex.read) == 600, what="everything is read by the expression")
-        assert sorted(one for reader in readers[1:] for one in reader.owned) == [(unique, n) for n in range(6)]
+        assert sorted(tp for consumer in consumers[1:] for tp in consumer.owned) == [(unique, n) for n in range(6)]
     finally:
-        for reader in everybody:
-            reader.stop()
+        for consumer in all_consumers:
+            consumer.stop()
 
 
 @pytest.mark.jvm
 @pytest.mark.parametrize("selection", ["--topic", "--include"])
-def test_javas_console_consumer(quick_broker: BrokerProcess, unique: str, selection: str) -> None:
-    with RawClient((quick_broker.host, quick_broker.port)) as client:
+def test_java_console_consumer(fast_heartbeat_broker: BrokerProcess, unique: str, selection: str) -> None:
+    with RawClient((fast_heartbeat_broker.host, fast_heartbeat_broker.port)) as client:
         client.create_topic(unique, 2)
-    _produce(quick_broker, unique, 2, 3)
-    wanted = unique if selection == "--topic" else f"{unique[:-1]}.*"
+    _produce(fast_heartbeat_broker, unique, 2, 3)
+    subscription = unique if selection == "--topic" else f"{unique[:-1]}.*"
     group = f"{unique}-{selection.strip('-')}"
     options = ("--from-beginning", "--max-messages", "3", "--timeout-ms", "30000")
-    done = tool_host.attempt(
+    result = tool_host.run_unchecked(
         "kafka-console-consumer",
-        *("--bootstrap-server", quick_broker.bootstrap, selection, wanted, "--group", group, *options),
+        *("--bootstrap-server", fast_heartbeat_broker.bootstrap, selection, subscription, "--group", group, *options),
         *("--command-property", "group.protocol=consumer"),
     )
-    assert sorted(done.out.split()) == ["0", "1", "2"], done.err
-    shown = tool_host.attempt(
+    assert sorted(result.out.split()) == ["0", "1", "2"], result.err
+    description = tool_host.run_unchecked(
         "kafka-consumer-groups",
-        *("--bootstrap-server", quick_broker.bootstrap, "--describe", "--group", group, "--state"),
+        *("--bootstrap-server", fast_heartbeat_broker.bootstrap, "--describe", "--group", group, "--state"),
     )
-    assert "Empty" in shown.out, shown.text
+    assert "Empty" in description.out, description.text

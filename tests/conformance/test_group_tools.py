@@ -1,4 +1,4 @@
-"""`odradek groups` and `odradek consume` against a broker that serves, and one that goes away."""
+"""`odradek groups` and `odradek consume` against a running or restarting broker."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from typing import IO
 import pytest
 from confluent_kafka import Producer
 
-from tests.harness import cli
-from tests.harness.broker import ROOT, BrokerFactory
-from tests.harness.raw import eventually
+from tests.support import cli
+from tests.support.broker import ROOT, BrokerFactory
+from tests.support.raw_client import eventually
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
-END_S = 30
+EXIT_TIMEOUT_S = 30
 
 
 def send(bootstrap: str, topic: str, *values: str, **config: str) -> None:
@@ -42,45 +42,45 @@ def consume(bootstrap: str, *arguments: str) -> list[str]:
     return cli.run("consume", *arguments, bootstrap=bootstrap).splitlines()
 
 
-class Consuming:
-    """`odradek consume` as a process of its own."""
+class ConsumeProcess:
+    """Runs `odradek consume` in a subprocess."""
 
     def __init__(self, bootstrap: str, *arguments: str) -> None:
-        command = [sys.executable, "-m", "broker", "consume", "--bootstrap-server", bootstrap, *arguments]
+        command = [sys.executable, "-m", "odradek", "consume", "--bootstrap-server", bootstrap, *arguments]
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         self._process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
         )
 
-    def lines(self, count: int) -> list[str]:
-        """Wait for so many records."""
+    def read_lines(self, count: int) -> list[str]:
+        """Read `count` lines from standard output."""
         out: IO[str] = self._process.stdout  # type: ignore[assignment]
         return [out.readline().rstrip("\n") for _ in range(count)]
 
-    def complaint(self) -> str:
+    def read_error_line(self) -> str:
         """Wait for a line on standard error."""
         err: IO[str] = self._process.stderr  # type: ignore[assignment]
         return err.readline()
 
-    def end(self, number: signal.Signals) -> tuple[int, str]:
-        """Ask for the end: the exit status and what was said."""
-        self._process.send_signal(number)
-        _, err = self._process.communicate(timeout=END_S)
+    def stop(self, signum: signal.Signals) -> tuple[int, str]:
+        """Send a signal and return the exit status and standard error."""
+        self._process.send_signal(signum)
+        _, err = self._process.communicate(timeout=EXIT_TIMEOUT_S)
         return self._process.returncode, err
 
     def close(self) -> None:
-        """Let nothing be left."""
+        """Kill the process if it is still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.communicate()
 
 
 @pytest.fixture
-def consuming() -> Iterator[list[Consuming]]:
-    started: list[Consuming] = []
+def consume_processes() -> Iterator[list[ConsumeProcess]]:
+    started: list[ConsumeProcess] = []
     yield started
-    for one in started:
-        one.close()
+    for process in started:
+        process.close()
 
 
 def test_every_codec_is_read(bootstrap: str, unique: str):
@@ -90,7 +90,7 @@ def test_every_codec_is_read(bootstrap: str, unique: str):
     assert read == [f"{codec} {number}" for codec in CODECS for number in range(3)]
 
 
-def test_what_was_aborted_is_read_only_by_those_who_read_all(bootstrap: str, unique: str):
+def test_aborted_records_are_visible_only_with_read_uncommitted(bootstrap: str, unique: str):
     send(bootstrap, unique, "first", **{"transactional.id": f"commit-{unique}"})
     send(bootstrap, unique, "second", "third", **{"transactional.id": f"abort-{unique}"})
     send(bootstrap, unique, "fourth", **{"transactional.id": f"commit-{unique}"})
@@ -99,17 +99,17 @@ def test_what_was_aborted_is_read_only_by_those_who_read_all(bootstrap: str, uni
     assert consume(bootstrap, *options, "read_uncommitted") == ["first", "second", "third", "fourth"]
 
 
-def test_a_group_goes_on_where_it_was(bootstrap: str, unique: str):
+def test_group_resumes_at_committed_offset(bootstrap: str, unique: str):
     send(bootstrap, unique, *(str(number) for number in range(10)))
     group = ("--topic", unique, "--group", f"{unique}-g", "--from-beginning")
     assert consume(bootstrap, *group, "--max-messages", "3") == ["0", "1", "2"]
-    (found,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", f"{unique}-g", "--json")]
-    assert (found["state"], found["type"]) == ("Empty", "Consumer")
-    assert [(row["currentOffset"], row["logEndOffset"], row["lag"]) for row in found["offsets"]] == [(3, 10, 7)]
+    (description,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", f"{unique}-g", "--json")]
+    assert (description["state"], description["type"]) == ("Empty", "Consumer")
+    assert [(row["currentOffset"], row["logEndOffset"], row["lag"]) for row in description["offsets"]] == [(3, 10, 7)]
     assert consume(bootstrap, *group, "--max-messages", "7") == [str(number) for number in range(3, 10)]
 
 
-def test_a_group_that_has_read_nothing_yet_misses_nothing_afterwards(bootstrap: str, unique: str):
+def test_initial_position_is_committed_without_records(bootstrap: str, unique: str):
     send(bootstrap, unique, "before")
     group = ("--topic", unique, "--group", f"{unique}-g", "--timeout-ms", "1000")
     assert consume(bootstrap, *group) == []
@@ -117,71 +117,75 @@ def test_a_group_that_has_read_nothing_yet_misses_nothing_afterwards(bootstrap: 
     assert consume(bootstrap, *group) == ["meanwhile"]
 
 
-def test_the_end_of_a_transaction_is_no_lag(bootstrap: str, unique: str):
+def test_transaction_markers_leave_no_lag(bootstrap: str, unique: str):
     group = ("--topic", unique, "--group", f"{unique}-g", "--from-beginning", "--timeout-ms", "1000")
     send(bootstrap, unique, "a", **{"transactional.id": f"commit-{unique}"})
     assert consume(bootstrap, *group) == ["a"]
     send(bootstrap, unique, "b", **{"transactional.id": f"abort-{unique}"})
     assert consume(bootstrap, *group, "--isolation-level", "read_committed") == []
-    (found,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", f"{unique}-g", "--json")]
-    assert [(row["currentOffset"], row["logEndOffset"], row["lag"]) for row in found["offsets"]] == [(4, 4, 0)]
+    (description,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", f"{unique}-g", "--json")]
+    assert [(row["currentOffset"], row["logEndOffset"], row["lag"]) for row in description["offsets"]] == [(4, 4, 0)]
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_a_signal_ends_it_with_what_was_written_committed(
-    bootstrap: str, unique: str, consuming: list[Consuming], number: signal.Signals, status: int
+def test_signal_commits_written_records_and_exits(
+    bootstrap: str, unique: str, consume_processes: list[ConsumeProcess], number: signal.Signals, status: int
 ):
     send(bootstrap, unique, "a", "b")
     group = f"{unique}-g"
-    consuming.append(Consuming(bootstrap, "--topic", unique, "--group", group, "--from-beginning"))
-    assert consuming[0].lines(2) == ["a", "b"]
-    assert consuming[0].end(number) == (status, "Processed a total of 2 messages\n")
-    (found,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", group, "--json")]
-    assert (found["state"], [row["currentOffset"] for row in found["offsets"]]) == ("Empty", [2])
+    consume_processes.append(ConsumeProcess(bootstrap, "--topic", unique, "--group", group, "--from-beginning"))
+    assert consume_processes[0].read_lines(2) == ["a", "b"]
+    assert consume_processes[0].stop(number) == (status, "Processed a total of 2 messages\n")
+    (description,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", group, "--json")]
+    assert (description["state"], [row["currentOffset"] for row in description["offsets"]]) == ("Empty", [2])
 
 
-def test_two_share_a_topic_and_one_takes_over(broker_factory: BrokerFactory, unique: str, consuming: list[Consuming]):
+def test_remaining_member_takes_over_partitions(
+    broker_factory: BrokerFactory, unique: str, consume_processes: list[ConsumeProcess]
+):
     prefix, period = "group.consumer.", "heartbeat.interval.ms"
     bootstrap = broker_factory({f"{prefix}{period}": "200", f"{prefix}min.{period}": "200"}).bootstrap
     cli.run("topics", "--create", "--topic", unique, "--partitions", "2", bootstrap=bootstrap)
     group = f"{unique}-g"
 
-    def held() -> list[int]:
-        (found,) = _groups(bootstrap, "--describe", "--group", group, "--members", "--json")
-        return sorted(len(member["partitions"]) for member in json.loads(found)["members"])
+    def assignment_sizes() -> list[int]:
+        (description,) = _groups(bootstrap, "--describe", "--group", group, "--members", "--json")
+        return sorted(len(member["partitions"]) for member in json.loads(description)["members"])
 
     for _ in range(2):
-        consuming.append(Consuming(bootstrap, "--topic", unique, "--group", group, "--from-beginning"))
-    eventually(lambda: cli.attempt("groups", "--describe", "--group", group, bootstrap=bootstrap).code == 0)
-    eventually(lambda: held() == [1, 1])
-    consuming[0].end(signal.SIGTERM)
-    eventually(lambda: held() == [2])
+        consume_processes.append(ConsumeProcess(bootstrap, "--topic", unique, "--group", group, "--from-beginning"))
+    eventually(lambda: cli.run_unchecked("groups", "--describe", "--group", group, bootstrap=bootstrap).code == 0)
+    eventually(lambda: assignment_sizes() == [1, 1])
+    consume_processes[0].stop(signal.SIGTERM)
+    eventually(lambda: assignment_sizes() == [2])
     send(bootstrap, unique, *(str(number) for number in range(20)))
-    assert len(consuming[1].lines(20)) == 20
+    assert len(consume_processes[1].read_lines(20)) == 20
 
 
-def test_it_waits_for_a_topic_and_outlives_a_restart(broker_factory: BrokerFactory, consuming: list[Consuming]):
+def test_consume_waits_for_topic_and_survives_broker_restart(
+    broker_factory: BrokerFactory, consume_processes: list[ConsumeProcess]
+):
     broker = broker_factory()
-    consuming.append(Consuming(broker.bootstrap, "--include", "late.*", "--from-beginning"))
+    consume_processes.append(ConsumeProcess(broker.bootstrap, "--include", "late.*", "--from-beginning"))
     send(broker.bootstrap, "later", "before")
-    assert consuming[0].lines(1) == ["before"]
+    assert consume_processes[0].read_lines(1) == ["before"]
     broker.stop()
-    assert "trying again" in consuming[0].complaint()
+    assert "retrying" in consume_processes[0].read_error_line()
     broker.start()
     send(broker.bootstrap, "later", "after")
-    assert consuming[0].lines(1) == ["after"]
+    assert consume_processes[0].read_lines(1) == ["after"]
 
 
-def test_records_that_cannot_be_read_end_it_or_are_passed_over(bootstrap: str, unique: str):
+def test_deserialization_error_fails_unless_skipped(bootstrap: str, unique: str):
     send(bootstrap, unique, "12345678", "short", "87654321")
-    numbers = ("--topic", unique, "--from-beginning", "--max-messages", "3", "--value-deserializer", "LongDeserializer")
-    done = cli.attempt("consume", *numbers, bootstrap=bootstrap)
-    assert done.code == 1 and len(done.out.splitlines()) == 1
-    assert f"cannot read a record of {unique}-0 at offset 1" in done.err
-    assert len(consume(bootstrap, *numbers, "--skip-message-on-error")) == 2
+    options = ("--topic", unique, "--from-beginning", "--max-messages", "3", "--value-deserializer", "LongDeserializer")
+    result = cli.run_unchecked("consume", *options, bootstrap=bootstrap)
+    assert result.code == 1 and len(result.out.splitlines()) == 1
+    assert f"cannot deserialize record in {unique}-0 at offset 1" in result.err
+    assert len(consume(bootstrap, *options, "--skip-message-on-error")) == 2
 
 
-def test_offsets_are_reset_from_what_was_exported(bootstrap: str, unique: str, tmp_path: Path):
+def test_reset_offsets_from_exported_file(bootstrap: str, unique: str, tmp_path: Path):
     send(bootstrap, unique, *"abcde")
     group = ("--group", f"{unique}-g")
     topic = ("--topic", unique)
@@ -204,13 +208,13 @@ def test_offsets_are_reset_from_what_was_exported(bootstrap: str, unique: str, t
     )
 
 
-def test_a_group_that_is_not_there_is_one_line_and_the_others_are_shown(bootstrap: str, unique: str):
+def test_describe_continues_after_unknown_group(bootstrap: str, unique: str):
     send(bootstrap, unique, "a")
     _groups(bootstrap, "--reset-offsets", "--group", f"{unique}-g", "--topic", unique, "--to-latest", "--execute")
     groups = ("--group", f"{unique}-a", "--group", f"{unique}-g")
-    done = cli.attempt("groups", "--describe", *groups, bootstrap=bootstrap)
-    assert done.code == 1 and f"odradek: Group {unique}-a not found.\n" in done.err
-    assert f"{unique}-g" in done.out
+    result = cli.run_unchecked("groups", "--describe", *groups, bootstrap=bootstrap)
+    assert result.code == 1 and f"odradek: Group {unique}-a not found.\n" in result.err
+    assert f"{unique}-g" in result.out
 
 
 def _groups(bootstrap: str, *arguments: str) -> list[str]:

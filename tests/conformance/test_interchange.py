@@ -1,7 +1,7 @@
-"""A log directory goes from Apache Kafka to us and back, whole: everybody serves what the other has written.
+"""Log directories are interchangeable between Apache Kafka and Odradek.
 
-Kafka writes one with all kinds of topics. We start on a copy, show the same, compact, retain and append to it, and add
-topics of our own. Kafka's tool reads what we wrote, and Kafka starts on it and shows the same as we did.
+Kafka writes a variety of topics. Odradek starts on a copy, serves the same data, compacts, applies retention, appends
+and adds topics. Kafka's dump tool then reads the result, and Kafka starts on it and serves the same data as Odradek.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.harness import batches, tool_host
-from tests.harness.admin import delete_records, described, set_configs
-from tests.harness.batches import Record
-from tests.harness.broker import BrokerProcess, KafkaProcess
-from tests.harness.disk import active_base, checkpointed, wait_until_cleaned
-from tests.harness.filled import NOW, START, some_batches
-from tests.harness.offsets import commit, committed
-from tests.harness.pair import PROPERTIES
-from tests.harness.raw import RawClient, eventually
-from tests.harness.transactions import read_committed, write_transactions
+from tests.support import batches, tool_host
+from tests.support.admin import delete_records, describe_configs, set_configs
+from tests.support.batches import Record
+from tests.support.broker import BrokerProcess, KafkaProcess
+from tests.support.broker_pair import PROPERTIES
+from tests.support.disk import active_base_offset, checkpointed_offset, wait_until_cleaned
+from tests.support.offsets import commit, fetch_committed
+from tests.support.raw_client import RawClient, eventually
+from tests.support.sample_data import NOW, START, random_batches
+from tests.support.transactions import read_committed, write_transactions
 
 pytestmark = pytest.mark.jvm
 
 # Small segments with entries in their indexes.
-KEEP = {"retention_ms": "-1", "index_interval_bytes": "200"}
+RETAIN_FOREVER = {"retention_ms": "-1", "index_interval_bytes": "200"}
 COMPACT = {
     "cleanup_policy": "compact",
     "min_cleanable_dirty_ratio": "0",
@@ -36,30 +36,30 @@ COMPACT = {
     "index_interval_bytes": "200",
 }
 TOPICS: dict[str, dict[str, str]] = {
-    "codecs": {**KEEP, "internal_segment_bytes": "4096"},
-    "append-time": {**KEEP, "message_timestamp_type": "LogAppendTime", "internal_segment_bytes": "4096"},
+    "codecs": {**RETAIN_FOREVER, "internal_segment_bytes": "4096"},
+    "append-time": {**RETAIN_FOREVER, "message_timestamp_type": "LogAppendTime", "internal_segment_bytes": "4096"},
     "compacted": {**COMPACT, "delete_retention_ms": "3600000"},
-    "transactional": {**KEEP, "internal_segment_bytes": "2500"},
+    "transactional": {**RETAIN_FOREVER, "internal_segment_bytes": "2500"},
     "compacted-transactional": {**COMPACT, "internal_segment_bytes": "2500"},
-    "preallocated": {**KEEP, "preallocate": "true", "segment_bytes": str(1 << 20)},
-    "one-codec": {**KEEP, "compression_type": "lz4", "internal_segment_bytes": "4096"},
-    "shortened": {**KEEP, "internal_segment_bytes": "4096"},
+    "preallocated": {**RETAIN_FOREVER, "preallocate": "true", "segment_bytes": str(1 << 20)},
+    "one-codec": {**RETAIN_FOREVER, "compression_type": "lz4", "internal_segment_bytes": "4096"},
+    "shortened": {**RETAIN_FOREVER, "internal_segment_bytes": "4096"},
     "empty": {},
 }
 
 
 def _fill(broker: BrokerProcess, client: RawClient, prefix: str = "") -> None:
-    """Create and fill the topics; transactions only where somebody coordinates them."""
+    """Create the topics and write the non-transactional data."""
     for topic, configs in TOPICS.items():
         client.create_topic(prefix + topic, **configs)
     for topic in ("codecs", "append-time", "one-codec", "shortened", "preallocated"):
-        for batch in some_batches(1, 60):
+        for batch in random_batches(1, 60):
             client.append(prefix + topic, batch)
     for number in range(3):  # more than a segment
         client.append(
             prefix + "preallocated", batches.build([Record(random.Random(number).randbytes(500_000), timestamp=NOW)])
         )
-    for batch in some_batches(2, 80, tombstones=True):
+    for batch in random_batches(2, 80, tombstones=True):
         client.append(prefix + "compacted", batch)
     _roll_and_clean(broker, client, prefix + "compacted")
     assert delete_records(client, prefix + "shortened", 100).low_watermark == 100
@@ -69,11 +69,11 @@ def _fill(broker: BrokerProcess, client: RawClient, prefix: str = "") -> None:
 def _roll_and_clean(broker: BrokerProcess, client: RawClient, topic: str) -> None:
     client.append(topic, batches.build([Record(bytes(2000), b"roll", timestamp=NOW)]))
     client.append(topic, batches.build([Record(bytes(2400), b"roll", timestamp=NOW)]))
-    wait_until_cleaned(broker, topic, active_base(broker, topic))
+    wait_until_cleaned(broker, topic, active_base_offset(broker, topic))
 
 
-class Shown(NamedTuple):
-    """What clients see of a topic."""
+class TopicView(NamedTuple):
+    """The client-visible state of a topic."""
 
     start: int
     end: int
@@ -85,53 +85,53 @@ class Shown(NamedTuple):
     overrides: dict[str, str | None]
 
 
-def _look(client: RawClient, topic: str) -> Shown:
+def _capture_topic(client: RawClient, topic: str) -> TopicView:
     client.wait_for_topic(topic, 1)
     end = client.end_offset(topic)
     stable = client.list_offset(topic, -1, isolation=1).offset
     start = client.start_offset(topic)
     data = client.fetch_all(topic, offset=start)
-    records = batches.records_of(data)
-    asked = {record.timestamp for record in records[::17]} | {0}
-    found = [client.list_offset(topic, timestamp) for timestamp in sorted(asked)]
-    overrides = {key: value for key, (value, source) in described(client, topic).items() if source == 1}
-    return Shown(
+    records = batches.parse_records(data)
+    timestamps = {record.timestamp for record in records[::17]} | {0}
+    lookups = [client.list_offset(topic, timestamp) for timestamp in sorted(timestamps)]
+    overrides = {key: value for key, (value, source) in describe_configs(client, topic).items() if source == 1}
+    return TopicView(
         start,
         end,
         stable,
         [batch.raw for batch in batches.parse(data)],
         records,
         read_committed(client, topic, start),
-        [(row.offset, row.timestamp) for row in found],
+        [(row.offset, row.timestamp) for row in lookups],
         overrides,
     )
 
 
-def _look_at_all(broker: BrokerProcess, *prefixes: str) -> dict[str, Any]:
+def _capture_all(broker: BrokerProcess, *prefixes: str) -> dict[str, Any]:
     with RawClient((broker.host, broker.port)) as client:
-        shown: dict[str, Any] = {
-            prefix + topic: _look(client, prefix + topic) for prefix in prefixes for topic in TOPICS
+        views: dict[str, Any] = {
+            prefix + topic: _capture_topic(client, prefix + topic) for prefix in prefixes for topic in TOPICS
         }
         for prefix in prefixes:
-            shown[f"{prefix}group"] = committed(client, prefix + "group", prefix + "codecs")
-        return shown
+            views[f"{prefix}group"] = fetch_committed(client, prefix + "group", prefix + "codecs")
+        return views
 
 
-class Journey(NamedTuple):
-    """The directory at every station, and what was seen there."""
+class RoundTrip(NamedTuple):
+    """The client-visible state at each stage of the round trip."""
 
-    by_kafka: dict[str, Any]
-    by_us: dict[str, Any]
-    by_us_after_a_crash: dict[str, Any]
-    our_work: dict[str, Any]
-    our_files: Path
-    by_kafka_again: dict[str, Any]
-
-
-OURS = "ours-"
+    kafka_initial: dict[str, Any]
+    odradek_initial: dict[str, Any]
+    odradek_after_crash: dict[str, Any]
+    odradek_final: dict[str, Any]
+    odradek_data_dir: Path
+    kafka_final: dict[str, Any]
 
 
-def _on(broker: BrokerProcess, data: Path) -> BrokerProcess:
+ODRADEK_PREFIX = "ours-"
+
+
+def _start_on_copy(broker: BrokerProcess, data: Path) -> BrokerProcess:
     """Start a broker on a copy of a data directory."""
     shutil.copytree(data, broker.data_directory, ignore=shutil.ignore_patterns(".lock"))
     broker.start()
@@ -139,17 +139,17 @@ def _on(broker: BrokerProcess, data: Path) -> BrokerProcess:
 
 
 @pytest.fixture(scope="module")
-def journey(tmp_path_factory: pytest.TempPathFactory) -> Journey:
-    place = tmp_path_factory.mktemp("interchange")
+def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
+    root = tmp_path_factory.mktemp("interchange")
     brokers: list[BrokerProcess] = []
 
-    def begin(broker: BrokerProcess) -> BrokerProcess:
+    def track(broker: BrokerProcess) -> BrokerProcess:
         brokers.append(broker)
         return broker
 
     try:
-        quickly = {"log.flush.start.offset.checkpoint.interval.ms": "200"}
-        kafka = begin(KafkaProcess(place / "kafka", PROPERTIES | quickly))
+        frequent_checkpoints = {"log.flush.start.offset.checkpoint.interval.ms": "200"}
+        kafka = track(KafkaProcess(root / "kafka", PROPERTIES | frequent_checkpoints))
         kafka.start()
         with RawClient((kafka.host, kafka.port)) as client:
             _fill(kafka, client)
@@ -159,38 +159,40 @@ def journey(tmp_path_factory: pytest.TempPathFactory) -> Journey:
                     lambda topic=topic: client.list_offset(topic, -1, isolation=1).offset == client.end_offset(topic)
                 )
             _roll_and_clean(kafka, client, "compacted-transactional")
-        by_kafka = _look_at_all(kafka, "")
-        # As a crash would leave it: indexes of full size, no marker of a clean stop, checkpoints a minute old.
-        eventually(lambda: checkpointed(kafka, "log-start-offset-checkpoint", "shortened") == 100)
-        crashed = place / "crashed"
+        kafka_initial = _capture_all(kafka, "")
+        # A live copy simulates a crash: preallocated indexes, no clean shutdown marker and stale checkpoints.
+        eventually(lambda: checkpointed_offset(kafka, "log-start-offset-checkpoint", "shortened") == 100)
+        crashed = root / "crashed"
         shutil.copytree(kafka.data_directory, crashed)
         kafka.stop()
 
-        ours = _on(begin(BrokerProcess(place / "after-crash", PROPERTIES)), crashed)
-        by_us_after_a_crash = _look_at_all(ours, "")
+        ours = _start_on_copy(track(BrokerProcess(root / "after-crash", PROPERTIES)), crashed)
+        odradek_after_crash = _capture_all(ours, "")
         ours.stop()
-        ours = _on(begin(BrokerProcess(place / "ours", PROPERTIES)), kafka.data_directory)
-        by_us = _look_at_all(ours, "")
+        ours = _start_on_copy(track(BrokerProcess(root / "ours", PROPERTIES)), kafka.data_directory)
+        odradek_initial = _capture_all(ours, "")
         with RawClient((ours.host, ours.port)) as client:
-            _work_on(ours, client)
-            _fill(ours, client, OURS)
-        our_work = _look_at_all(ours, "", OURS)
+            _modify_topics(ours, client)
+            _fill(ours, client, ODRADEK_PREFIX)
+        odradek_final = _capture_all(ours, "", ODRADEK_PREFIX)
         ours.stop()
 
-        kafka = _on(begin(KafkaProcess(place / "kafka-again", PROPERTIES)), ours.data_directory)
-        by_kafka_again = _look_at_all(kafka, "", OURS)
+        kafka = _start_on_copy(track(KafkaProcess(root / "kafka-again", PROPERTIES)), ours.data_directory)
+        kafka_final = _capture_all(kafka, "", ODRADEK_PREFIX)
         kafka.stop()
     finally:
         for broker in brokers:
             broker.close()
-    assert not [line for broker in brokers for line in broker.trouble()]
-    return Journey(by_kafka, by_us, by_us_after_a_crash, our_work, ours.data_directory, by_kafka_again)
+    assert not [line for broker in brokers for line in broker.logged_errors()]
+    return RoundTrip(
+        kafka_initial, odradek_initial, odradek_after_crash, odradek_final, ours.data_directory, kafka_final
+    )
 
 
-def _work_on(ours: BrokerProcess, client: RawClient) -> None:
-    """Continue what Kafka has begun: append everywhere, compact further, compact transactions, retain."""
+def _modify_topics(ours: BrokerProcess, client: RawClient) -> None:
+    """Append to, compact and apply retention to the topics that Kafka wrote."""
     for topic in TOPICS:
-        for batch in some_batches(3, 10):
+        for batch in random_batches(3, 10):
             client.append(topic, batch)
     for topic in ("compacted", "compacted-transactional"):
         _roll_and_clean(ours, client, topic)
@@ -203,69 +205,69 @@ def _work_on(ours: BrokerProcess, client: RawClient) -> None:
 
 
 def _compare(ours: dict[str, Any], kafka: dict[str, Any], topic: str) -> None:
-    for field in Shown._fields:
+    for field in TopicView._fields:
         if field == "times" and "compacted" in topic:
-            # Kafka looks into one segment only, which cleaning may have left without a record.
+            # Kafka searches only one segment, which compaction may have emptied.
             pairs = zip(ours[topic].times, kafka[topic].times, strict=True)
-            assert all(theirs in (mine, (-1, -1)) for mine, theirs in pairs)
+            assert all(kafka_result in (odradek_result, (-1, -1)) for odradek_result, kafka_result in pairs)
         else:
             assert getattr(ours[topic], field) == getattr(kafka[topic], field), (topic, field)
 
 
 @pytest.mark.parametrize("topic", TOPICS)
-def test_we_serve_what_kafka_wrote(journey: Journey, topic: str) -> None:
-    _compare(journey.by_us, journey.by_kafka, topic)
-    assert len(journey.by_us[topic].records) > 5 or topic == "empty"
+def test_odradek_serves_kafka_data(round_trip: RoundTrip, topic: str) -> None:
+    _compare(round_trip.odradek_initial, round_trip.kafka_initial, topic)
+    assert len(round_trip.odradek_initial[topic].records) > 5 or topic == "empty"
 
 
 @pytest.mark.parametrize("topic", TOPICS)
-def test_we_serve_what_kafka_wrote_before_it_crashed(journey: Journey, topic: str) -> None:
-    _compare(journey.by_us_after_a_crash, journey.by_kafka, topic)
+def test_odradek_recovers_crashed_kafka_data(round_trip: RoundTrip, topic: str) -> None:
+    _compare(round_trip.odradek_after_crash, round_trip.kafka_initial, topic)
 
 
-@pytest.mark.parametrize("topic", [*TOPICS, *(OURS + topic for topic in TOPICS)])
-def test_kafka_serves_what_we_wrote(journey: Journey, topic: str) -> None:
-    _compare(journey.our_work, journey.by_kafka_again, topic)
+@pytest.mark.parametrize("topic", [*TOPICS, *(ODRADEK_PREFIX + topic for topic in TOPICS)])
+def test_kafka_serves_odradek_data(round_trip: RoundTrip, topic: str) -> None:
+    _compare(round_trip.odradek_final, round_trip.kafka_final, topic)
 
 
-def test_committed_offsets_are_kept_on_the_way(journey: Journey) -> None:
-    wanted = (17, -1, "seventeen")
-    for shown in (journey.by_kafka, journey.by_us, journey.by_us_after_a_crash):
-        assert shown["group"] == wanted
-    for shown in (journey.our_work, journey.by_kafka_again):
-        assert (shown["group"], shown[f"{OURS}group"]) == (wanted, wanted)
+def test_committed_offsets_survive_round_trip(round_trip: RoundTrip) -> None:
+    expected = (17, -1, "seventeen")
+    for views in (round_trip.kafka_initial, round_trip.odradek_initial, round_trip.odradek_after_crash):
+        assert views["group"] == expected
+    for views in (round_trip.odradek_final, round_trip.kafka_final):
+        assert (views["group"], views[f"{ODRADEK_PREFIX}group"]) == (expected, expected)
 
 
-# Gaps between offsets are what compaction makes.
-COMPLAINTS = re.compile(r"Mismatches in|should be less than|not valid|isvalid: false|Exception|Index timestamp")
+# Offset gaps are expected after compaction.
+ERROR_PATTERN = re.compile(r"Mismatches in|should be less than|not valid|isvalid: false|Exception|Index timestamp")
 
 
 def _dump(directory: Path, suffix: str, *options: str) -> str:
-    """Let Kafka's tool read all files of a kind at once."""
+    """Run kafka-dump-log on all files with a suffix."""
     files = sorted(
         str(path)
         for path in directory.glob(f"*-0/*{suffix}")
         if path.stat().st_size and not path.parent.name.startswith("__")
     )
     assert len(files) > 10 or suffix == ".txnindex"
-    printed = tool_host.run("kafka-dump-log", *options, "--files", ",".join(files))
-    assert not COMPLAINTS.search(printed), [line for line in printed.splitlines() if COMPLAINTS.search(line)]
-    return printed
+    output = tool_host.run("kafka-dump-log", *options, "--files", ",".join(files))
+    assert not ERROR_PATTERN.search(output), [line for line in output.splitlines() if ERROR_PATTERN.search(line)]
+    return output
 
 
-def test_kafkas_tool_reads_every_segment(journey: Journey) -> None:
-    printed = _dump(journey.our_files, ".log", "--deep-iteration")
-    assert set(re.findall(r"isvalid: (\w+)", printed)) == {"true"}
-    assert set(re.findall(r"compresscodec: (\w+)", printed)) == {"none", "gzip", "snappy", "lz4", "zstd"}
-    assert "deleteHorizonMs: OptionalLong[" in printed
+def test_kafka_dump_log_reads_every_segment(round_trip: RoundTrip) -> None:
+    output = _dump(round_trip.odradek_data_dir, ".log", "--deep-iteration")
+    assert set(re.findall(r"isvalid: (\w+)", output)) == {"true"}
+    assert set(re.findall(r"compresscodec: (\w+)", output)) == {"none", "gzip", "snappy", "lz4", "zstd"}
+    assert "deleteHorizonMs: OptionalLong[" in output
 
 
 @pytest.mark.parametrize("suffix", [".index", ".timeindex"])
-def test_kafkas_tool_finds_no_fault_in_the_indexes(journey: Journey, suffix: str) -> None:
-    _dump(journey.our_files, suffix, "--index-sanity-check")
-    _dump(journey.our_files, suffix, "--verify-index-only")
+def test_kafka_dump_log_verifies_indexes(round_trip: RoundTrip, suffix: str) -> None:
+    _dump(round_trip.odradek_data_dir, suffix, "--index-sanity-check")
+    _dump(round_trip.odradek_data_dir, suffix, "--verify-index-only")
 
 
-def test_kafkas_tool_lists_aborted_transactions(journey: Journey) -> None:
-    printed = _dump(journey.our_files, ".txnindex")
-    assert re.search(r"version: 0 producerId: \d+ firstOffset: \d+ lastOffset: \d+ lastStableOffset: \d+", printed)
+def test_kafka_dump_log_lists_aborted_transactions(round_trip: RoundTrip) -> None:
+    output = _dump(round_trip.odradek_data_dir, ".txnindex")
+    assert re.search(r"version: 0 producerId: \d+ firstOffset: \d+ lastOffset: \d+ lastStableOffset: \d+", output)

@@ -1,8 +1,8 @@
-"""Groups and transactions go from one broker to another with their directory: both read what the other has stored.
+"""Group and transaction state is interchangeable between Apache Kafka and Odradek.
 
-One broker makes groups of both protocols, with members, offsets and regular expressions, and transactional ids in
-several states, with an offset that is committed in a transaction that is still open. The other shows the same, and the
-members and producers go on there as if nothing had happened; then the first one has the directory again.
+One broker creates groups of both protocols and transactions in several states, including a pending transactional offset
+commit. The other takes over the log directories, must report the same state, and must let the members and producers
+continue. The directories are then handed back.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from tests.harness import batches
-from tests.harness.broker import BrokerProcess, KafkaProcess, TakeOver
-from tests.harness.consumer_groups import ConsumerMember
-from tests.harness.groups import Member, subscription
-from tests.harness.log_dirs import wait_for_leaders
-from tests.harness.offsets import commit
-from tests.harness.raw import RawClient, eventually
-from tests.harness.transacting import RawProducer
+from tests.support import batches
+from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.consumer_groups import RawConsumerMember
+from tests.support.groups import RawClassicMember, subscription
+from tests.support.log_dirs import wait_for_leaders
+from tests.support.offsets import commit
+from tests.support.raw_client import RawClient, eventually
+from tests.support.transactional_producer import RawProducer
 
 pytestmark = pytest.mark.jvm
 
@@ -34,26 +34,26 @@ GROUPS = ("classic", "consumer", "simple", "emptied")
 TRANSACTIONAL_IDS = ("idle", "open", "aborted", "done")
 
 
-class World:
-    """Clients, over whichever broker has the directory."""
+class CoordinatorWorkload:
+    """Group members and producers that keep their state across broker switches."""
 
     def __init__(self, broker: BrokerProcess) -> None:
         self.client = connect(broker)
         self.topic_id = self.client.create_topic("t", 4)
         self.client.create_topic("topic-a", 2)
         protocols = [("range", subscription("t"))]
-        self.classic = Member(connect(broker), "classic", protocols=protocols, session_timeout_ms=120_000)
-        self.one = ConsumerMember(connect(broker), "consumer", "member-1")
-        self.static = ConsumerMember(connect(broker), "consumer", "member-2", instance="instance")
+        self.classic = RawClassicMember(connect(broker), "classic", protocols=protocols, session_timeout_ms=120_000)
+        self.dynamic = RawConsumerMember(connect(broker), "consumer", "member-1")
+        self.static = RawConsumerMember(connect(broker), "consumer", "member-2", instance="instance")
         # A partition of the transaction that is open.
         self.open_partition = 0
         self.producers = {name: RawProducer(connect(broker), name, timeout_ms=600_000) for name in TRANSACTIONAL_IDS}
 
     def move_to(self, broker: BrokerProcess) -> None:
-        """Connect everybody to another broker, once that serves them."""
+        """Reconnect all clients to another broker and wait for its coordinators to load."""
         self.client = connect(broker)
-        for holder in (self.classic, self.one, self.static, *self.producers.values()):
-            holder.client = connect(broker)
+        for participant in (self.classic, self.dynamic, self.static, *self.producers.values()):
+            participant.client = connect(broker)
         for topic, partitions in (("t", 4), ("topic-a", 2)):
             wait_for_leaders(broker, topic, partitions)
         for name in GROUPS:
@@ -63,42 +63,42 @@ class World:
             self._wait(lambda name=name: self.client.request("find_coordinator", 1, key=name, key_type=1))
             self._wait(lambda name=name: self._transactions([name])[0])
 
-    def _wait(self, ask: Callable[[], Any]) -> None:
-        eventually(lambda: ask().error_code not in NOT_READY, what="coordinators")
+    def _wait(self, send_request: Callable[[], Any]) -> None:
+        eventually(lambda: send_request().error_code not in NOT_READY, what="coordinators")
 
-    # --- what there is
+    # --- setup
 
     def fill(self) -> None:
-        """Make groups and transactions of all kinds."""
+        """Create groups and transactions in various states."""
         commit(self.client, "simple", "t", 17, metadata="seventeen")
         self.classic.join()
         self.classic.sync({self.classic.member_id: b"an assignment"})
         assert self.classic.commit("t", 5) == 0
-        gone = Member(self.client, "emptied", protocols=self.classic.protocols)
-        gone.join()
-        gone.sync({gone.member_id: b""})
-        assert gone.commit("t", 6) == 0
-        assert gone.leave() == 0
-        assert self.one.join(subscribed_topic_names=["t"], subscribed_topic_regex="topic-.*").error_code == 0
+        leaver = RawClassicMember(self.client, "emptied", protocols=self.classic.protocols)
+        leaver.join()
+        leaver.sync({leaver.member_id: b""})
+        assert leaver.commit("t", 6) == 0
+        assert leaver.leave() == 0
+        assert self.dynamic.join(subscribed_topic_names=["t"], subscribed_topic_regex="topic-.*").error_code == 0
         assert self.static.join("t", server_assignor="range").error_code == 0
-        eventually(self.has_settled, what="a stable consumer group", every_s=0.2)
+        eventually(self.is_stable, what="a stable consumer group", interval_s=0.2)
         for name, producer in self.producers.items():
             producer.init()
             if name != "idle":
-                assert producer.add("t", 0, 1) == [0, 0]
+                assert producer.add_partitions("t", 0, 1) == [0, 0]
                 producer.send("t", f"by {name}")
-        open_one = self.producers["open"]
-        assert open_one.add_group("simple") == 0
-        assert open_one.commit_offsets("simple", [("t", 1, 99)]) == [0]
+        open_producer = self.producers["open"]
+        assert open_producer.add_group("simple") == 0
+        assert open_producer.commit_offsets("simple", [("t", 1, 99)]) == [0]
         assert self.producers["aborted"].finish(commit=False) == 0
         assert self.producers["done"].finish(commit=True) == 0
         eventually(lambda: self._states() == {"idle": "Empty", "open": "Ongoing", "aborted": "CompleteAbort",
                                               "done": "CompleteCommit"}, what="markers")  # fmt: skip
 
-    def has_settled(self) -> bool:
-        """Have the members of the consumer group heartbeat; tell whether it is stable and the expression resolved."""
-        for member in (self.one, self.static):
-            assert member.own().error_code == 0
+    def is_stable(self) -> bool:
+        """Send heartbeats and return whether the group is stable with its regex resolved."""
+        for member in (self.dynamic, self.static):
+            assert member.report_owned().error_code == 0
         [group] = self.client.request("consumer_group_describe", 1, group_ids=["consumer"]).groups
         topics = {part.topic_name for row in group.members for part in row.assignment.topic_partitions}
         return bool(group.group_state == "Stable" and topics == {"t", "topic-a"})
@@ -109,10 +109,10 @@ class World:
     def _states(self) -> dict[str, str]:
         return {row.transactional_id: row.transaction_state for row in self._transactions(list(TRANSACTIONAL_IDS))}
 
-    # --- what is seen of it
+    # --- observation
 
-    def seen(self) -> dict[str, Any]:
-        """Show everything that must be the same whoever serves it."""
+    def snapshot(self) -> dict[str, Any]:
+        """Return the state that must be identical on both brokers."""
         listed = self.client.request("list_groups", 5, states_filter=[], types_filter=[])
         transactions = self.client.request("list_transactions", 1, duration_filter=-1)
         assert listed.error_code == transactions.error_code == 0
@@ -147,8 +147,8 @@ class World:
         return group.error_code, group.group_state, group.group_epoch, group.assignment_epoch, members
 
     def _offsets(self, name: str) -> Any:
-        asked = {"group_id": name, "member_id": None, "member_epoch": -1, "topics": None}
-        [group] = self.client.request("offset_fetch", 9, groups=[asked], require_stable=False).groups
+        group_request = {"group_id": name, "member_id": None, "member_epoch": -1, "topics": None}
+        [group] = self.client.request("offset_fetch", 9, groups=[group_request], require_stable=False).groups
         assert group.error_code == 0, group
         return sorted(
             (topic.name, row.partition_index, row.committed_offset, row.committed_leader_epoch, row.metadata)
@@ -163,26 +163,26 @@ class World:
             row.transaction_start_time_ms, row.producer_id, row.producer_epoch, topics,
         )  # fmt: skip
 
-    # --- going on
+    # --- continued activity
 
-    def go_on(self, offset: int) -> None:
-        """Everybody does what comes next."""
+    def resume(self, offset: int) -> None:
+        """Heartbeat, commit offsets, complete the open transaction and start another."""
         assert self.classic.heartbeat() == 0
         assert self.classic.commit("t", offset) == 0
-        for member in (self.one, self.static):
+        for member in (self.dynamic, self.static):
             before = member.assigned
-            assert member.own().error_code == 0
+            assert member.report_owned().error_code == 0
             assert member.assigned == before
-        assert _unstable(self.client, "simple", "t", 1)
-        open_one = self.producers["open"]
-        open_one.send("t", "later", partition=self.open_partition)
-        assert open_one.finish(commit=True) == 0
-        eventually(lambda: not _unstable(self.client, "simple", "t", 1), what="the marker of the offset")
+        assert _has_pending_commit(self.client, "simple", "t", 1)
+        open_producer = self.producers["open"]
+        open_producer.send("t", "later", partition=self.open_partition)
+        assert open_producer.finish(commit=True) == 0
+        eventually(lambda: not _has_pending_commit(self.client, "simple", "t", 1), what="the marker of the offset")
         assert (1, offset + 1) not in [(row[1], row[2]) for row in self._offsets("simple")]
         self.open_partition = 2
-        assert open_one.add("t", 2) == [0]
-        assert open_one.add_group("simple") == 0
-        assert open_one.commit_offsets("simple", [("t", 1, offset + 1)]) == [0]
+        assert open_producer.add_partitions("t", 2) == [0]
+        assert open_producer.add_group("simple") == 0
+        assert open_producer.commit_offsets("simple", [("t", 1, offset + 1)]) == [0]
         self.producers["idle"].init()
         assert self.producers["idle"].epoch > 0
 
@@ -195,27 +195,27 @@ def _partitions(assignment: Any) -> list[Any]:
     return sorted((part.topic_name, sorted(part.partitions)) for part in assignment.topic_partitions)
 
 
-def _unstable(client: RawClient, group: str, topic: str, partition: int) -> bool:
-    """Tell whether an open transaction holds a commit of the partition."""
-    wanted = [{"name": topic, "partition_indexes": [partition]}]
-    answer = client.request("offset_fetch", 7, group_id=group, topics=wanted, require_stable=True)
-    return bool(answer.topics[0].partitions[0].error_code == 88)
+def _has_pending_commit(client: RawClient, group: str, topic: str, partition: int) -> bool:
+    """Return whether an open transaction has a pending offset commit for the partition."""
+    topics = [{"name": topic, "partition_indexes": [partition]}]
+    response = client.request("offset_fetch", 7, group_id=group, topics=topics, require_stable=True)
+    return bool(response.topics[0].partitions[0].error_code == 88)
 
 
 @pytest.mark.parametrize(
     ("first", "second"), [(BrokerProcess, KafkaProcess), (KafkaProcess, BrokerProcess)], ids=["ours", "theirs"]
 )
-def test_groups_and_transactions_go_to_the_other_broker_and_back(
-    take_over: TakeOver, first: type[BrokerProcess], second: type[BrokerProcess]
+def test_groups_and_transactions_survive_broker_switch(
+    take_over: BrokerSwitcher, first: type[BrokerProcess], second: type[BrokerProcess]
 ) -> None:
     broker = take_over(first)
-    world = World(broker)
-    world.fill()
-    for number, kind in enumerate((second, first, second)):
-        before = world.seen()
+    workload = CoordinatorWorkload(broker)
+    workload.fill()
+    for number, broker_type in enumerate((second, first, second)):
+        before = workload.snapshot()
         assert broker.stop() in (0, 143)
-        broker = take_over(kind)
-        world.move_to(broker)
-        assert world.seen() == before
-        world.go_on(100 * (number + 1))
-    assert batches.records_of(world.client.fetch_all("t"))
+        broker = take_over(broker_type)
+        workload.move_to(broker)
+        assert workload.snapshot() == before
+        workload.resume(100 * (number + 1))
+    assert batches.parse_records(workload.client.fetch_all("t"))

@@ -1,4 +1,4 @@
-"""A broker is stopped while a partition moves between directories; the other one takes them over and finishes it."""
+"""A log directory move interrupted on one broker implementation is completed by the other."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import batches
-from tests.harness.batches import Record
-from tests.harness.broker import BrokerProcess, KafkaProcess, TakeOver
-from tests.harness.disk import Idempotent
-from tests.harness.log_dirs import (
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.disk import IdempotentProducer
+from tests.support.log_dirs import (
     create_in,
-    folders,
-    future_folders,
-    future_in,
+    future_dir_names,
+    future_log_in,
     move,
-    places,
-    throttle,
+    partition_dir_names,
+    replica_locations,
+    set_move_throttle,
     wait_for_leaders,
     wait_until_only_in,
 )
-from tests.harness.raw import RawClient, eventually
+from tests.support.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.jvm
 
 MIB = 1 << 20
 SIZE_MIB = 8
-# The reference lets the first ten seconds' worth through at once.
-SLOW = MIB // 4
+# Kafka's throttle allows an initial burst of ten seconds' worth of data.
+THROTTLE_BYTES_PER_S = MIB // 4
 PROPERTIES = {
     "log.segment.bytes": str(MIB),
     "log.retention.ms": "-1",
@@ -41,16 +41,16 @@ PROPERTIES = {
     "broker.session.timeout.ms": "1000",
     "broker.heartbeat.interval.ms": "200",
 }
-KINDS = {"Kafka": KafkaProcess, "Odradek": BrokerProcess}
+BROKER_TYPES = {"Kafka": KafkaProcess, "Odradek": BrokerProcess}
 
 
 def connect(broker: BrokerProcess) -> RawClient:
     return RawClient((broker.host, broker.port))
 
 
-def fill(client: RawClient, topic: str) -> Idempotent:
-    """Append plain batches of a MiB, and some of a producer with numbers."""
-    producer = Idempotent(client, topic)
+def fill(client: RawClient, topic: str) -> IdempotentProducer:
+    """Append 1 MiB batches interleaved with batches from an idempotent producer."""
+    producer = IdempotentProducer(client, topic)
     batch = batches.build([Record(b"%04d" % number + bytes(1000)) for number in range(1024)])
     for number in range(SIZE_MIB):
         client.append(topic, batch)
@@ -58,80 +58,82 @@ def fill(client: RawClient, topic: str) -> Idempotent:
     return producer
 
 
-def check(broker: BrokerProcess, data: bytes, producer: Idempotent) -> None:
-    """Assert that all is there, that the producer is known, and that the directories hold one log."""
-    a, b = broker.log_directories
+def assert_move_completed(broker: BrokerProcess, data: bytes, producer: IdempotentProducer) -> None:
+    """Assert that the data and producer state are intact and only one copy of the log remains."""
+    dir_a, dir_b = broker.log_directories
     with connect(broker) as client:
         assert client.fetch_all("t") == data
         last = (SIZE_MIB - 1) * 3
         code, offset = producer.send(client, last, 3)
         assert (code, offset) == (0, offset), "a repeated batch is recognised"
         assert client.fetch_all("t") == data
-        assert list(places(client, "t")) == [str(b)]
-    eventually(lambda: not folders(a, "t"), what="the source is deleted")
-    assert folders(b, "t") == ["t-0"]
+        assert list(replica_locations(client, "t")) == [str(dir_b)]
+    eventually(lambda: not partition_dir_names(dir_a, "t"), what="the source is deleted")
+    assert partition_dir_names(dir_b, "t") == ["t-0"]
 
 
 @pytest.mark.parametrize("clean", [True, False], ids=["SIGTERM", "SIGKILL"])
 @pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
-def test_a_move_that_one_began_is_finished_by_the_other(
-    take_over: TakeOver, first: str, second: str, clean: bool
+def test_interrupted_move_completes_after_broker_switch(
+    take_over: BrokerSwitcher, first: str, second: str, clean: bool
 ) -> None:
-    broker = take_over(KINDS[first])
-    a, b = broker.log_directories
+    broker = take_over(BROKER_TYPES[first])
+    dir_a, dir_b = broker.log_directories
     with connect(broker) as client:
-        create_in(client, "t", a)
+        create_in(client, "t", dir_a)
         producer = fill(client, "t")
-        throttle(client, SLOW)
-        assert move(client, b, "t") == 0
-        eventually(lambda: (found := future_in(client, b, "t")) and found.size > 0, what="the copy has begun")
-        client.append("t", batches.simple("while it moves"))
+        set_move_throttle(client, THROTTLE_BYTES_PER_S)
+        assert move(client, dir_b, "t") == 0
+        eventually(
+            lambda: (future_log := future_log_in(client, dir_b, "t")) and future_log.size > 0, what="the copy has begun"
+        )
+        client.append("t", batches.from_values("while it moves"))
         data = client.fetch_all("t")
     broker.stop() if clean else broker.kill()
-    assert (folders(a, "t"), len(future_folders(b, "t"))) == (["t-0"], 1)
+    assert (partition_dir_names(dir_a, "t"), len(future_dir_names(dir_b, "t"))) == (["t-0"], 1)
 
-    broker = take_over(KINDS[second])
+    broker = take_over(BROKER_TYPES[second])
     wait_for_leaders(broker, "t")
     with connect(broker) as client:
         assert client.fetch_all("t") == data
-        throttle(client, None)
-        wait_until_only_in(client, b, "t")
-    check(broker, data, producer)
+        set_move_throttle(client, None)
+        wait_until_only_in(client, dir_b, "t")
+    assert_move_completed(broker, data, producer)
     broker.restart()
     wait_for_leaders(broker, "t")
-    check(broker, data, producer)
+    assert_move_completed(broker, data, producer)
 
 
-def _only_the_copy(a: Path, b: Path) -> None:
-    """As between the two renames of a swap of ours: the source has gone, the copy waits for its name."""
-    (b / "t-0").rename(b / f"t-0.{uuid.uuid4().hex}-future")
+def _crash_between_renames(dir_a: Path, dir_b: Path) -> None:
+    """Simulate a crash between Odradek's two renames: only the future log exists."""
+    (dir_b / "t-0").rename(dir_b / f"t-0.{uuid.uuid4().hex}-future")
 
 
-def _both(a: Path, b: Path) -> None:
-    """As before the renames: the metadata names the destination already, and the copy is complete."""
-    shutil.copytree(b / "t-0", a / "t-0")
-    _only_the_copy(a, b)
+def _crash_before_renames(dir_a: Path, dir_b: Path) -> None:
+    """Simulate a crash before the renames: the future log is complete and the metadata is updated."""
+    shutil.copytree(dir_b / "t-0", dir_a / "t-0")
+    _crash_between_renames(dir_a, dir_b)
 
 
-@pytest.mark.parametrize("state", [_only_the_copy, _both])
+@pytest.mark.parametrize("state", [_crash_between_renames, _crash_before_renames])
 @pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
-def test_a_swap_that_one_was_killed_in_is_finished_by_the_other(
-    take_over: TakeOver, first: str, second: str, state: Callable[[Path, Path], None]
+def test_interrupted_swap_completes_after_broker_switch(
+    take_over: BrokerSwitcher, first: str, second: str, state: Callable[[Path, Path], None]
 ) -> None:
-    broker = take_over(KINDS[first])
-    a, b = broker.log_directories
+    broker = take_over(BROKER_TYPES[first])
+    dir_a, dir_b = broker.log_directories
     with connect(broker) as client:
-        create_in(client, "t", a)
+        create_in(client, "t", dir_a)
         producer = fill(client, "t")
-        assert move(client, b, "t") == 0
-        wait_until_only_in(client, b, "t")
+        assert move(client, dir_b, "t") == 0
+        wait_until_only_in(client, dir_b, "t")
         data = client.fetch_all("t")
-    eventually(lambda: not folders(a, "t"))
+    eventually(lambda: not partition_dir_names(dir_a, "t"))
     broker.kill()
-    state(a, b)
+    state(dir_a, dir_b)
 
-    broker = take_over(KINDS[second])
+    broker = take_over(BROKER_TYPES[second])
     wait_for_leaders(broker, "t")
     with connect(broker) as client:
-        wait_until_only_in(client, b, "t")
-    check(broker, data, producer)
+        wait_until_only_in(client, dir_b, "t")
+    assert_move_completed(broker, data, producer)

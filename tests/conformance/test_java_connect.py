@@ -1,4 +1,4 @@
-"""Kafka Connect with the file connectors: standalone through restarts, distributed exactly once under kills."""
+"""Kafka Connect file connectors: standalone across restarts, distributed exactly-once across kills."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from tests.harness import java
-from tests.harness.broker import BrokerFactory
-from tests.harness.ports import free_port
-from tests.harness.raw import RawClient, eventually
-from tests.harness.tool_host import ToolHost, Tools
-from tests.harness.transacting import committed
+from tests.support import java
+from tests.support.broker import BrokerFactory
+from tests.support.ports import free_port
+from tests.support.raw_client import RawClient, eventually
+from tests.support.tool_host import KafkaTools, ToolHost
+from tests.support.transactional_producer import committed_records
 
 pytestmark = pytest.mark.jvm
 
@@ -33,7 +33,7 @@ SLICE = 10
 class Worker:
     """One worker process."""
 
-    def __init__(self, directory: Path, mode: str, settings: Mapping[str, str], *connectors: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, mode: str, config: Mapping[str, str], *connectors: Mapping[str, str]) -> None:
         self.url = f"http://127.0.0.1:{free_port()}"
         defaults = {
             "listeners": self.url,
@@ -44,7 +44,7 @@ class Worker:
         }
         directory.mkdir()
         files = [directory / f"{number}.properties" for number in range(1 + len(connectors))]
-        for path, values in zip(files, ({**defaults, **settings}, *connectors), strict=True):
+        for path, values in zip(files, ({**defaults, **config}, *connectors), strict=True):
             path.write_text("".join(f"{key}={value}\n" for key, value in values.items()))
         main_class = f"org.apache.kafka.connect.cli.{CLASSES[mode]}"
         options = (*java.TOOL_OPTIONS, *java.QUIET)
@@ -58,17 +58,17 @@ class Worker:
             )
 
     def stop(self) -> None:
-        """Let it commit what it has done and leave."""
+        """Shut down gracefully so that the worker commits its offsets."""
         self.process.send_signal(signal.SIGTERM)
         self.process.wait(TIMEOUT_S)
 
-    def ask(self, method: str, path: str, body: object = None) -> Any:
-        """Send a request to the worker's own interface; None while it cannot answer."""
+    def rest_request(self, method: str, path: str, body: object = None) -> Any:
+        """Call the worker's REST API. Return None if it is unavailable."""
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"{self.url}{path}", data, {"Content-Type": "application/json"}, method=method)
         try:
-            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
-                return json.load(answer)
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+                return json.load(response)
         except (urllib.error.URLError, ConnectionError):
             assert self.process.poll() is None, self._log.read_text(encoding="utf-8")
             return None
@@ -81,8 +81,8 @@ StartWorker = Callable[..., Worker]
 def start(tmp_path: Path) -> Iterator[StartWorker]:
     running: list[Worker] = []
 
-    def start(mode: str, settings: Mapping[str, str], *connectors: Mapping[str, str]) -> Worker:
-        running.append(Worker(tmp_path / f"worker-{len(running)}", mode, settings, *connectors))
+    def start(mode: str, config: Mapping[str, str], *connectors: Mapping[str, str]) -> Worker:
+        running.append(Worker(tmp_path / f"worker-{len(running)}", mode, config, *connectors))
         return running[-1]
 
     yield start
@@ -91,12 +91,12 @@ def start(tmp_path: Path) -> Iterator[StartWorker]:
         worker.process.wait()
 
 
-def source_of(name: str, path: Path, topic: str) -> dict[str, str]:
+def source_config(name: str, path: Path, topic: str) -> dict[str, str]:
     connector = {"name": f"{name}-source", "connector.class": f"{CONNECTORS}SourceConnector", "tasks.max": "1"}
     return connector | {"file": str(path), "topic": topic}
 
 
-def sink_of(name: str, path: Path, topic: str) -> dict[str, str]:
+def sink_config(name: str, path: Path, topic: str) -> dict[str, str]:
     connector = {"name": f"{name}-sink", "connector.class": f"{CONNECTORS}SinkConnector", "tasks.max": "1"}
     return connector | {"file": str(path), "topics": topic}
 
@@ -110,47 +110,47 @@ def append(path: Path, numbers: range) -> None:
         file.write("".join(f"{line}\n" for line in lines(numbers)))
 
 
-def test_lines_go_from_file_to_file_through_restarts(
+def test_standalone_worker_copies_file_across_restarts(
     broker_factory: BrokerFactory, start: StartWorker, tmp_path: Path, unique: str
 ) -> None:
     broker = broker_factory()
     source, sink = tmp_path / "in.txt", tmp_path / "out.txt"
     sink.touch()
-    settings = {
+    config = {
         "bootstrap.servers": broker.bootstrap,
         "offset.storage.file.filename": str(tmp_path / "offsets"),
         "consumer.auto.offset.reset": "earliest",
     }
-    connectors = (source_of(unique, source, unique), sink_of(unique, sink, unique))
+    connectors = (source_config(unique, source, unique), sink_config(unique, sink, unique))
 
     def written() -> list[str]:
         return sink.read_text().splitlines()
 
     append(source, range(COUNT))
-    first = start("standalone", settings, *connectors)
-    eventually(lambda: len(written()) == COUNT, within_s=TIMEOUT_S, what="the first lines")
+    first = start("standalone", config, *connectors)
+    eventually(lambda: len(written()) == COUNT, timeout_s=TIMEOUT_S, what="the first lines")
     first.stop()
     broker.kill()
     broker.start()
     append(source, range(COUNT, 2 * COUNT))
-    start("standalone", settings, *connectors)
-    eventually(lambda: len(written()) >= 2 * COUNT, within_s=TIMEOUT_S, what="the lines of the second worker")
-    assert written() == lines(range(2 * COUNT)), "a worker that has left in peace loses and repeats nothing"
+    start("standalone", config, *connectors)
+    eventually(lambda: len(written()) >= 2 * COUNT, timeout_s=TIMEOUT_S, what="the lines of the second worker")
+    assert written() == lines(range(2 * COUNT)), "a graceful restart causes no loss or duplicates"
     broker.kill()
     append(source, range(2 * COUNT, 3 * COUNT))
     broker.start()
     expected = lines(range(3 * COUNT))
-    eventually(lambda: set(written()) == set(expected), within_s=TIMEOUT_S, what="the lines of a broker that came back")
-    # Standalone workers promise each line at least once, so what was under way may be there twice.
+    eventually(lambda: set(written()) == set(expected), timeout_s=TIMEOUT_S, what="the lines after the broker restart")
+    # Standalone workers are at-least-once, so in-flight lines may be duplicated.
     assert list(dict.fromkeys(written())) == expected
 
 
-def test_a_distributed_worker_brings_each_line_once_under_kills(
+def test_distributed_worker_delivers_exactly_once_across_kills(
     broker_factory: BrokerFactory, start: StartWorker, tool_host: ToolHost, tmp_path: Path, unique: str
 ) -> None:
     broker = broker_factory()
     source = tmp_path / "in.txt"
-    settings = {
+    config = {
         "bootstrap.servers": broker.bootstrap,
         "group.id": unique,
         "exactly.once.source.support": "enabled",
@@ -158,30 +158,32 @@ def test_a_distributed_worker_brings_each_line_once_under_kills(
         "session.timeout.ms": "6000",
         "heartbeat.interval.ms": "500",
         "offset.storage.partitions": "3",
-        **{f"{what}.storage.topic": f"{unique}-{what}" for what in ("config", "offset", "status")},
-        **{f"{what}.storage.replication.factor": "1" for what in ("config", "offset", "status")},
+        **{f"{store}.storage.topic": f"{unique}-{store}" for store in ("config", "offset", "status")},
+        **{f"{store}.storage.replication.factor": "1" for store in ("config", "offset", "status")},
     }
-    connector = source_of(unique, source, unique)
+    connector = source_config(unique, source, unique)
     name = connector.pop("name")
 
-    def arrived() -> list[str]:
+    def committed_lines() -> list[str]:
         with RawClient((broker.host, broker.port)) as client:
-            return [str(record.value, "ascii") for record in committed(client, unique)]
+            return [str(record.value, "ascii") for record in committed_records(client, unique)]
 
     slices = (range(first, first + SLICE) for first in itertools.count(0, SLICE))
 
     def has_grown_to(count: int) -> bool:
-        """Append another slice, which mostly makes another transaction, and look how far the worker has come."""
+        """Append more lines, usually starting a new transaction, and check the worker's progress."""
         append(source, next(slices))
-        return len(arrived()) >= count
+        return len(committed_lines()) >= count
 
-    first = start("distributed", settings)
-    eventually(lambda: first.ask("PUT", f"/connectors/{name}/config", connector), within_s=TIMEOUT_S, every_s=0.2)
-    eventually(lambda: has_grown_to(COUNT), within_s=TIMEOUT_S, every_s=0.05, what="some lines")
+    first = start("distributed", config)
+    eventually(
+        lambda: first.rest_request("PUT", f"/connectors/{name}/config", connector), timeout_s=TIMEOUT_S, interval_s=0.2
+    )
+    eventually(lambda: has_grown_to(COUNT), timeout_s=TIMEOUT_S, interval_s=0.05, what="some lines")
     first.process.kill()
-    second = start("distributed", settings)
-    done = len(arrived())
-    eventually(lambda: has_grown_to(done + COUNT), within_s=TIMEOUT_S, every_s=0.05, what="more lines")
+    second = start("distributed", config)
+    delivered = len(committed_lines())
+    eventually(lambda: has_grown_to(delivered + COUNT), timeout_s=TIMEOUT_S, interval_s=0.05, what="more lines")
     broker.kill()
     append(source, next(slices))
     broker.start()
@@ -189,15 +191,15 @@ def test_a_distributed_worker_brings_each_line_once_under_kills(
     append(source, last)
 
     def is_complete() -> bool:
-        status = second.ask("GET", f"/connectors/{name}/status")
+        status = second.rest_request("GET", f"/connectors/{name}/status")
         if status and status["tasks"] and status["tasks"][0]["state"] == "FAILED":
-            second.ask("POST", f"/connectors/{name}/restart?includeTasks=true&onlyFailed=true")
-        return len(arrived()) >= last.stop
+            second.rest_request("POST", f"/connectors/{name}/restart?includeTasks=true&onlyFailed=true")
+        return len(committed_lines()) >= last.stop
 
-    eventually(is_complete, within_s=TIMEOUT_S, every_s=0.5, what="all lines")
-    assert arrived() == lines(range(last.stop))
+    eventually(is_complete, timeout_s=TIMEOUT_S, interval_s=0.5, what="all lines")
+    assert committed_lines() == lines(range(last.stop))
 
-    tools = Tools(tool_host, broker.bootstrap)
-    for what, partitions in (("config", 1), ("offset", 3), ("status", 5)):
-        described = tools.run("kafka-topics", "--describe", "--topic", f"{unique}-{what}")
+    tools = KafkaTools(tool_host, broker.bootstrap)
+    for store, partitions in (("config", 1), ("offset", 3), ("status", 5)):
+        described = tools.run("kafka-topics", "--describe", "--topic", f"{unique}-{store}")
         assert f"PartitionCount: {partitions}\t" in described and "cleanup.policy=compact" in described

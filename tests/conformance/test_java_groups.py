@@ -9,28 +9,28 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from tests.harness.broker import BrokerProcess
-from tests.harness.group_members import LiveMember
-from tests.harness.raw import RawClient, eventually
-from tests.harness.tool_host import Tools
+from tests.support.broker import BrokerProcess
+from tests.support.group_members import BackgroundConsumer
+from tests.support.raw_client import RawClient, eventually
+from tests.support.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
 
 GROUPS = "kafka-consumer-groups"
-KINDS = ["classic", "consumer"]
+GROUP_PROTOCOLS = ["classic", "consumer"]
 PER_PARTITION = 5
 FIRST_MS = 1_000_000
 STEP_MS = 1_000
 
 
-def rows(printed: str, group: str) -> list[list[str]]:
-    """Give the cells of the lines about a group, sorted."""
-    return sorted(line.split() for line in printed.splitlines() if line.split()[:1] == [group])
+def rows(output: str, group: str) -> list[list[str]]:
+    """Return the sorted table rows for a group."""
+    return sorted(line.split() for line in output.splitlines() if line.split()[:1] == [group])
 
 
 @pytest.fixture
 def topic(shared_broker: BrokerProcess, unique: str) -> str:
-    """Give a topic with two partitions of five records each, a second between one and the next."""
+    """A topic with two partitions of five records each, one second apart."""
     with RawClient((shared_broker.host, shared_broker.port)) as client:
         client.create_topic(unique, 2)
     producer = Producer({"bootstrap.servers": shared_broker.bootstrap, "log_level": 0})
@@ -41,86 +41,90 @@ def topic(shared_broker: BrokerProcess, unique: str) -> str:
     return unique
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=GROUP_PROTOCOLS)
 def member_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> Iterator[tuple[str, str]]:
-    """Give a group with one member that has read everything, and its protocol."""
+    """The id and protocol of a group whose only member has consumed all records."""
     group = f"{request.param}-{topic}"
-    member = LiveMember(bootstrap, group, [topic], request.param)
+    member = BackgroundConsumer(bootstrap, group, [topic], request.param)
     eventually(lambda: member.committed_count == 2 * PER_PARTITION, what="everything read and committed")
     yield group, request.param
     member.stop()
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=GROUP_PROTOCOLS)
 def empty_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> str:
-    """Give a group whose member has read everything and left."""
+    """A group whose member has consumed all records and left."""
     group = f"{request.param}-{topic}"
-    member = LiveMember(bootstrap, group, [topic], request.param)
+    member = BackgroundConsumer(bootstrap, group, [topic], request.param)
     eventually(lambda: member.committed_count == 2 * PER_PARTITION, what="everything read and committed")
     member.stop()
     return group
 
 
-def test_a_group_with_a_member_is_listed_and_described(tools: Tools, topic: str, member_group: tuple[str, str]) -> None:
+def test_list_and_describe_active_group(tools: KafkaTools, topic: str, member_group: tuple[str, str]) -> None:
     group, protocol = member_group
-    kind, other = protocol.capitalize(), next(kind for kind in KINDS if kind != protocol)
+    kind, other = protocol.capitalize(), next(kind for kind in GROUP_PROTOCOLS if kind != protocol)
 
-    def listed(*options: str, tool: str = GROUPS) -> list[list[str]]:
+    def list_groups(*options: str, tool: str = GROUPS) -> list[list[str]]:
         return rows(tools.run(tool, "--list", *options), group)
 
-    assert listed() == [[group]]
-    assert listed("--state") == listed("--state", "stable") == [[group, "Stable"]]
-    assert listed("--state", "Empty,Dead") == []
-    assert listed("--type") == listed("--type", protocol) == [[group, kind]]
-    assert listed("--type", other) == []
-    assert listed("--type", protocol, "--state", "Stable") == [[group, kind, "Stable"]]
-    assert "Invalid state list 'asleep'" in tools.refusal(GROUPS, "--list", "--state", "asleep")
-    assert listed(tool="kafka-groups") == listed("--consumer", tool="kafka-groups") == [[group, kind, "consumer"]]
-    assert listed("--group-type", protocol, "--protocol", "consumer", tool="kafka-groups")
-    assert listed("--group-type", other, tool="kafka-groups") == listed("--share", tool="kafka-groups") == []
+    assert list_groups() == [[group]]
+    assert list_groups("--state") == list_groups("--state", "stable") == [[group, "Stable"]]
+    assert list_groups("--state", "Empty,Dead") == []
+    assert list_groups("--type") == list_groups("--type", protocol) == [[group, kind]]
+    assert list_groups("--type", other) == []
+    assert list_groups("--type", protocol, "--state", "Stable") == [[group, kind, "Stable"]]
+    assert "Invalid state list 'asleep'" in tools.run_expecting_error(GROUPS, "--list", "--state", "asleep")
+    assert (
+        list_groups(tool="kafka-groups")
+        == list_groups("--consumer", tool="kafka-groups")
+        == [[group, kind, "consumer"]]
+    )
+    assert list_groups("--group-type", protocol, "--protocol", "consumer", tool="kafka-groups")
+    assert list_groups("--group-type", other, tool="kafka-groups") == list_groups("--share", tool="kafka-groups") == []
 
-    def described(*options: str) -> list[list[str]]:
+    def describe(*options: str) -> list[list[str]]:
         return rows(tools.run(GROUPS, "--describe", "--group", group, *options), group)
 
-    first, second = described()
+    first, second = describe()
     member_id, host, client_id = first[6:]
     assert host == "/127.0.0.1" and client_id == f"client-of-{group}"
     assert [first[:6], second[:6]] == [[group, topic, number, "5", "5", "0"] for number in ("0", "1")]
-    assert described("--offsets", "--verbose")[0] == [group, topic, "0", "0", "5", "5", "0", *first[6:]]
-    assert described("--members") == [[group, member_id, host, client_id, "2"]]
+    assert describe("--offsets", "--verbose")[0] == [group, topic, "0", "0", "5", "5", "0", *first[6:]]
+    assert describe("--members") == [[group, member_id, host, client_id, "2"]]
     has_epochs = protocol == "consumer"
-    [verbose] = described("--members", "--verbose")
+    [verbose] = describe("--members", "--verbose")
     epoch, assigned, target_epoch, target = verbose[5:]
     assert assigned == f"{topic}:0,1" and target == (assigned if has_epochs else "-")
     assert epoch == target_epoch and epoch.isdigit() == has_epochs
-    [state] = described("--state", "--verbose")
+    [state] = describe("--state", "--verbose")
     assert state[2:4] == ["(1)", "uniform" if has_epochs else "range"] and state[4] == "Stable" and state[-1] == "1"
     assert state[5:7] == [epoch, epoch]
-    everybody = tools.run(GROUPS, "--describe", "--all-groups", "--state")
-    assert rows(everybody, group) == [[*state[:5], "1"]]
+    all_groups = tools.run(GROUPS, "--describe", "--all-groups", "--state")
+    assert rows(all_groups, group) == [[*state[:5], "1"]]
 
 
-def test_a_group_with_a_member_is_not_touched(tools: Tools, topic: str, member_group: tuple[str, str]) -> None:
+def test_active_group_rejects_delete_and_reset(tools: KafkaTools, topic: str, member_group: tuple[str, str]) -> None:
     group, _ = member_group
-    named = ("--group", group)
-    assert "The group is not empty." in tools.run(GROUPS, "--delete", *named)
-    assert tools.run(GROUPS, "--delete-offsets", *named, "--topic", topic).count("actively subscribed to it") == 2
-    reset = tools.run(GROUPS, "--reset-offsets", *named, "--topic", topic, "--to-earliest", "--execute")
+    group_args = ("--group", group)
+    assert "The group is not empty." in tools.run(GROUPS, "--delete", *group_args)
+    assert tools.run(GROUPS, "--delete-offsets", *group_args, "--topic", topic).count("actively subscribed to it") == 2
+    reset = tools.run(GROUPS, "--reset-offsets", *group_args, "--topic", topic, "--to-earliest", "--execute")
     assert f"the group '{group}' is inactive, but the current state is Stable" in reset
-    shown = rows(tools.run(GROUPS, "--describe", *named), group)
-    assert [row[3] for row in shown] == ["5", "5"]
+    table = rows(tools.run(GROUPS, "--describe", *group_args), group)
+    assert [row[3] for row in table] == ["5", "5"]
 
 
-def test_offsets_are_reset_by_every_strategy(tools: Tools, topic: str, empty_group: str, tmp_path: Path) -> None:
+def test_offsets_are_reset_by_every_strategy(tools: KafkaTools, topic: str, empty_group: str, tmp_path: Path) -> None:
     group = empty_group
 
     def committed() -> dict[int, int]:
-        shown = rows(tools.run(GROUPS, "--describe", "--group", group), group)
-        return {int(row[2]): int(row[3]) for row in shown if row[3] != "-"}
+        table = rows(tools.run(GROUPS, "--describe", "--group", group), group)
+        return {int(row[2]): int(row[3]) for row in table if row[3] != "-"}
 
     def reset(*options: str, topics: str = topic) -> dict[int, int]:
-        asked = ("--reset-offsets", "--group", group, "--topic", topics)
-        return {int(row[2]): int(row[3]) for row in rows(tools.run(GROUPS, *asked, *options), group)}
+        arguments = ("--reset-offsets", "--group", group, "--topic", topics)
+        return {int(row[2]): int(row[3]) for row in rows(tools.run(GROUPS, *arguments, *options), group)}
 
     assert reset("--to-earliest", "--dry-run") == reset("--to-earliest") == {0: 0, 1: 0}
     assert committed() == {0: 5, 1: 5}, "nothing happens without --execute"
@@ -150,45 +154,45 @@ def test_offsets_are_reset_by_every_strategy(tools: Tools, topic: str, empty_gro
     assert committed() == {0: 3, 1: 3}
     assert (
         "does not host this topic-partition"
-        in tools.attempt(
+        in tools.run_unchecked(
             *(GROUPS, "--reset-offsets", "--group", group, "--topic", f"{topic}-missing", "--to-earliest", "--execute")
         ).text
     )
     assert committed() == {0: 3, 1: 3}
 
 
-def test_an_empty_group_is_described_trimmed_and_deleted(tools: Tools, topic: str, empty_group: str) -> None:
+def test_empty_group_describe_delete_offsets_and_delete(tools: KafkaTools, topic: str, empty_group: str) -> None:
     group = empty_group
 
-    def ask(*options: str) -> str:
-        return tools.attempt(GROUPS, *options, "--group", group).text
+    def run_tool(*options: str) -> str:
+        return tools.run_unchecked(GROUPS, *options, "--group", group).text
 
-    for what in ("--members", "--offsets", "--state"):
-        assert f"Consumer group '{group}' has no active members." in ask("--describe", what)
-    [state] = rows(ask("--describe", "--state"), group)
+    for mode in ("--members", "--offsets", "--state"):
+        assert f"Consumer group '{group}' has no active members." in run_tool("--describe", mode)
+    [state] = rows(run_tool("--describe", "--state"), group)
     assert state[-2:] == ["Empty", "0"]
-    trimmed = ask("--delete-offsets", "--topic", f"{topic}:0")
+    trimmed = run_tool("--delete-offsets", "--topic", f"{topic}:0")
     assert "Request succeeded" in trimmed and re.search(rf"^{topic}\s+0\s+Successful", trimmed, re.MULTILINE)
-    assert [row[2] for row in rows(ask("--describe"), group)] == ["1"]
-    assert "was successful" in ask("--delete")
+    assert [row[2] for row in rows(run_tool("--describe"), group)] == ["1"]
+    assert "was successful" in run_tool("--delete")
     assert rows(tools.run(GROUPS, "--list"), group) == []
-    assert f"Group {group} not found." in ask("--describe")
-    assert "The group id does not exist." in ask("--delete")
-    assert "The group id does not exist." in ask("--delete-offsets", "--topic", topic)
+    assert f"Group {group} not found." in run_tool("--describe")
+    assert "The group id does not exist." in run_tool("--delete")
+    assert "The group id does not exist." in run_tool("--delete-offsets", "--topic", topic)
 
 
-def test_all_groups_are_reset_and_deleted_at_once(tools: Tools, bootstrap: str, topic: str, tmp_path: Path) -> None:
+def test_reset_and_delete_multiple_groups(tools: KafkaTools, bootstrap: str, topic: str, tmp_path: Path) -> None:
     names = [f"{topic}-{number}" for number in range(2)]
     for name in names:
         tools.run(GROUPS, "--reset-offsets", "--group", name, "--topic", topic, "--to-latest", "--execute")
-    several = tuple(option for name in names for option in ("--group", name))
+    group_args = tuple(option for name in names for option in ("--group", name))
     exported = tools.run(
-        *(GROUPS, "--reset-offsets", *several, "--all-topics", "--to-earliest", "--dry-run", "--export")
+        *(GROUPS, "--reset-offsets", *group_args, "--all-topics", "--to-earliest", "--dry-run", "--export")
     )
     assert sorted(exported.split()) == [f"{name},{topic},{number},0" for name in names for number in (0, 1)]
     plan = tmp_path / "plan.csv"
     plan.write_text(exported.replace(",0\n", ",1\n"))
-    tools.run(GROUPS, "--reset-offsets", *several, "--from-file", str(plan), "--execute")
+    tools.run(GROUPS, "--reset-offsets", *group_args, "--from-file", str(plan), "--execute")
     planned = tools.run(
         *(GROUPS, "--reset-offsets", "--all-groups", "--topic", topic, "--to-current", "--dry-run", "--export")
     )
@@ -196,9 +200,9 @@ def test_all_groups_are_reset_and_deleted_at_once(tools: Tools, bootstrap: str, 
         f"{name},{topic},{number},1" for name in names for number in (0, 1)
     }
     reader = Consumer({"bootstrap.servers": bootstrap, "group.id": names[0], "log_level": 0})
-    assert [one.offset for one in reader.committed([TopicPartition(topic, number) for number in (0, 1)])] == [1, 1]
+    assert [tp.offset for tp in reader.committed([TopicPartition(topic, number) for number in (0, 1)])] == [1, 1]
     reader.close()
-    deleted = tools.run(GROUPS, "--delete", *several, "--group", f"{topic}-missing")
+    deleted = tools.run(GROUPS, "--delete", *group_args, "--group", f"{topic}-missing")
     assert f"Group '{topic}-missing' could not be deleted" in deleted
     assert all(f"'{name}'" in deleted.split("deleted successfully:")[1] for name in names)
     assert "is valid" in tools.run(GROUPS, "--validate-regex", "t.*[0-9]+")

@@ -1,4 +1,4 @@
-"""A Kafka Streams application that processes exactly once, through kills of itself and of the broker."""
+"""A Kafka Streams application stays exactly-once when it or the broker is killed."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import batches, java
-from tests.harness.broker import BrokerFactory, BrokerProcess
-from tests.harness.raw import RawClient, eventually
-from tests.harness.tool_host import ToolHost, Tools
-from tests.harness.transacting import committed, wait_until_decided
+from tests.support import batches, java
+from tests.support.broker import BrokerFactory, BrokerProcess
+from tests.support.raw_client import RawClient, eventually
+from tests.support.tool_host import KafkaTools, ToolHost
+from tests.support.transactional_producer import committed_records, wait_for_markers
 
 pytestmark = pytest.mark.jvm
 
-SOURCE = Path(__file__).resolve().parents[1] / "jvm" / "CountingStreams.java"
+SOURCE = Path(__file__).resolve().parents[1] / "support" / "jvm" / "CountingStreams.java"
 COUNT = 6_000
 PARTITIONS = 2
 TIMEOUT_S = 90
@@ -32,7 +32,7 @@ class Application:
         self._output = output
         with output.open("wb") as sink:
             self.process = subprocess.Popen(
-                java.program(SOURCE, *arguments),
+                java.program_command(SOURCE, *arguments),
                 stdin=subprocess.DEVNULL,
                 stdout=sink,
                 stderr=subprocess.STDOUT,
@@ -44,7 +44,7 @@ class Application:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[[BrokerProcess, str], Application]]:
-    """Give a function that starts the application; each has its state where the one before had it."""
+    """Return a function that starts the application. All instances share one state directory."""
     running: list[Application] = []
 
     def start(broker: BrokerProcess, name: str) -> Application:
@@ -58,7 +58,7 @@ def start(tmp_path: Path) -> Iterator[Callable[[BrokerProcess, str], Application
         application.process.wait()
 
 
-def test_sums_are_exact_whoever_is_killed(
+def test_sums_are_exact_after_application_and_broker_kills(
     broker_factory: BrokerFactory,
     start: Callable[[BrokerProcess, str], Application],
     tool_host: ToolHost,
@@ -72,32 +72,32 @@ def test_sums_are_exact_whoever_is_killed(
     def feed(numbers: range) -> None:
         with RawClient((broker.host, broker.port)) as client:
             for partition in range(PARTITIONS):
-                client.append(f"{unique}-in", batches.simple(*map(str, numbers[partition::PARTITIONS])), partition)
+                client.append(f"{unique}-in", batches.from_values(*map(str, numbers[partition::PARTITIONS])), partition)
 
     def results() -> list[tuple[str, str]]:
         with RawClient((broker.host, broker.port)) as client:
             return [
                 (str(record.key, "ascii"), str(record.value, "ascii"))
                 for partition in range(PARTITIONS)
-                for record in committed(client, f"{unique}-out", partition)
+                for record in committed_records(client, f"{unique}-out", partition)
             ]
 
-    def counted() -> int:
+    def processed_count() -> int:
         last = dict(results())
         return sum(int(value.split()[0]) for value in last.values())
 
     feed(range(COUNT // 2))
     first = start(broker, unique)
-    eventually(lambda: counted() > COUNT // 6, within_s=TIMEOUT_S, every_s=0.2, what="the first sums")
+    eventually(lambda: processed_count() > COUNT // 6, timeout_s=TIMEOUT_S, interval_s=0.2, what="the first sums")
     first.process.send_signal(signal.SIGKILL)
     second = start(broker, unique)
     feed(range(COUNT // 2, COUNT))
-    eventually(lambda: counted() > COUNT // 2, within_s=TIMEOUT_S, every_s=0.2, what="sums of the second")
+    eventually(lambda: processed_count() > COUNT // 2, timeout_s=TIMEOUT_S, interval_s=0.2, what="sums of the second")
     broker.kill()
     broker.start()
-    eventually(lambda: counted() >= COUNT, within_s=TIMEOUT_S, every_s=0.2, what="all is counted")
+    eventually(lambda: processed_count() >= COUNT, timeout_s=TIMEOUT_S, interval_s=0.2, what="all is counted")
 
-    tools = Tools(tool_host, broker.bootstrap)
+    tools = KafkaTools(tool_host, broker.bootstrap)
     state = tools.run("kafka-consumer-groups", "--describe", "--group", unique, "--state")
     [row] = [line.split() for line in state.splitlines() if line.startswith(unique)]
     assert row[3:] == ["stream", "Stable", "1"]
@@ -107,22 +107,22 @@ def test_sums_are_exact_whoever_is_killed(
     changes = results()
     expected = {str(digit): range(digit, COUNT, 10) for digit in range(10)}
     assert dict(changes) == {digit: f"{len(numbers)} {sum(numbers)}" for digit, numbers in expected.items()}
-    # Each record has changed its sum once: every count from 1 on is there, and none twice.
+    # Each record updated its sum exactly once, so every count appears exactly once.
     assert Counter((digit, int(value.split()[0])) for digit, value in changes) == Counter(
         (digit, number) for digit, numbers in expected.items() for number in range(1, len(numbers) + 1)
     )
     with RawClient((broker.host, broker.port)) as client:
         for topic in (f"{unique}-out", f"{unique}-sums-changelog", f"{unique}-digits-repartition"):
             for partition in range(PARTITIONS):
-                wait_until_decided(client, topic, partition)
+                wait_for_markers(client, topic, partition)
     changelog = tools.run("kafka-configs", "--topic", f"{unique}-sums-changelog", "--describe")
     assert "cleanup.policy=compact " in changelog
     repartition = tools.run("kafka-configs", "--topic", f"{unique}-digits-repartition", "--describe")
     assert "cleanup.policy=delete " in repartition and "retention.ms=-1 " in repartition
 
 
-def test_the_protocol_of_streams_groups_is_not_offered(tools: Tools, *, is_reference: bool) -> None:
+def test_streams_group_protocol_is_not_advertised(tools: KafkaTools, *, is_reference: bool) -> None:
     if is_reference:
-        pytest.skip("the reference offers it")
+        pytest.skip("Kafka supports streams groups")
     assert "streams.version" not in tools.run("kafka-features", "describe")
     assert not re.search(r"StreamsGroup\w+\(\d+\): \d", tools.run("kafka-broker-api-versions"))

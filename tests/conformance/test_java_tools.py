@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.broker import BrokerProcess
-from tests.harness.raw import RawClient
-from tests.harness.tool_host import Tools
+from tests.support.broker import BrokerProcess
+from tests.support.raw_client import RawClient
+from tests.support.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
 
-# The APIs that a broker serving these tools offers, by the name the tool prints.
+# APIs that these tools require, named as in kafka-broker-api-versions output.
 NEEDED_APIS = {
     *("Produce", "Fetch", "ListOffsets", "Metadata", "ApiVersions", "InitProducerId", "OffsetForLeaderEpoch"),
     *("FindCoordinator", "JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup", "DescribeGroups", "ListGroups"),
@@ -24,34 +24,36 @@ NEEDED_APIS = {
 }
 
 
-def fill(tools: Tools, broker: BrokerProcess, topic: str, count: int) -> None:
+def fill(tools: KafkaTools, broker: BrokerProcess, topic: str, count: int) -> None:
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic(topic)
     lines = "".join(f"line {number}\n" for number in range(count))
     tools.run("kafka-console-producer", "--topic", topic, stdin=lines)
 
 
-def test_a_topic_is_created_described_and_deleted(tools: Tools, unique: str) -> None:
+def test_create_describe_and_delete_topic(tools: KafkaTools, unique: str) -> None:
     created = tools.run(
         *("kafka-topics", "--create", "--topic", unique, "--partitions", "3"),
         *("--config", "retention.ms=3600000"),
     )
     assert created.strip() == f"Created topic {unique}."
 
-    head, *partitions = tools.run("kafka-topics", "--describe", "--topic", unique).splitlines()
-    assert re.search(rf"Topic: {unique}\s+TopicId: [-\w]{{22}}\s+PartitionCount: 3\s+ReplicationFactor: 1\s", head), (
-        head
-    )
-    assert "retention.ms=3600000" in head
-    found = [re.search(r"Partition: (\d+)\s+Leader: (\d+)\s+Replicas: (\d+)\s+Isr: (\d+)", line) for line in partitions]
-    assert [row.groups() for row in found if row] == [(str(number), "1", "1", "1") for number in range(3)]
+    summary, *partitions = tools.run("kafka-topics", "--describe", "--topic", unique).splitlines()
+    assert re.search(
+        rf"Topic: {unique}\s+TopicId: [-\w]{{22}}\s+PartitionCount: 3\s+ReplicationFactor: 1\s", summary
+    ), summary
+    assert "retention.ms=3600000" in summary
+    matches = [
+        re.search(r"Partition: (\d+)\s+Leader: (\d+)\s+Replicas: (\d+)\s+Isr: (\d+)", line) for line in partitions
+    ]
+    assert [row.groups() for row in matches if row] == [(str(number), "1", "1", "1") for number in range(3)]
 
     tools.run("kafka-topics", "--delete", "--topic", unique)
     assert unique not in tools.run("kafka-topics", "--list").split()
 
 
-def test_console_producer_and_consumer_agree_and_the_group_tool_sees_and_resets_offsets(
-    tools: Tools, shared_broker: BrokerProcess, unique: str
+def test_console_round_trip_then_describe_and_reset_offsets(
+    tools: KafkaTools, shared_broker: BrokerProcess, unique: str
 ) -> None:
     group = f"group-{unique}"
     fill(tools, shared_broker, unique, 20)
@@ -61,22 +63,22 @@ def test_console_producer_and_consumer_agree_and_the_group_tool_sees_and_resets_
     )
     assert read.splitlines() == [f"line {number}" for number in range(15)]
 
-    def described() -> list[str]:
+    def describe_group() -> list[str]:
         lines = tools.run("kafka-consumer-groups", "--describe", "--group", group).splitlines()
         row = next(line for line in lines if line.startswith(group))
         return row.split()[:6]
 
-    assert described() == [group, unique, "0", "15", "20", "5"]
+    assert describe_group() == [group, unique, "0", "15", "20", "5"]
     assert group in tools.run("kafka-consumer-groups", "--list").split()
 
     reset = ("kafka-consumer-groups", "--reset-offsets", "--group", group, "--topic", unique)
     tools.run(*reset, "--to-earliest", "--execute")
-    assert described() == [group, unique, "0", "0", "20", "20"]
+    assert describe_group() == [group, unique, "0", "0", "20", "20"]
     tools.run(*reset, "--shift-by", "7", "--execute")
-    assert described() == [group, unique, "0", "7", "20", "13"]
+    assert describe_group() == [group, unique, "0", "7", "20", "13"]
 
 
-def test_the_performance_tools_move_all_records(tools: Tools, unique: str) -> None:
+def test_perf_tools_transfer_all_records(tools: KafkaTools, unique: str) -> None:
     sent = tools.run(
         *("kafka-producer-perf-test", "--topic", unique),
         *("--num-records", "20000", "--record-size", "200", "--throughput", "-1"),
@@ -90,8 +92,8 @@ def test_the_performance_tools_move_all_records(tools: Tools, unique: str) -> No
     assert int(count) == 20000
 
 
-def test_get_offsets_answers_for_both_ends_and_the_greatest_time(
-    tools: Tools, shared_broker: BrokerProcess, unique: str
+def test_get_offsets_earliest_latest_and_max_timestamp(
+    tools: KafkaTools, shared_broker: BrokerProcess, unique: str
 ) -> None:
     fill(tools, shared_broker, unique, 12)
 
@@ -103,16 +105,16 @@ def test_get_offsets_answers_for_both_ends_and_the_greatest_time(
     assert re.fullmatch(rf"{unique}:0:\d+", offset("max-timestamp"))
 
 
-def test_records_are_deleted_up_to_the_offsets_of_a_file(
-    tools: Tools, shared_broker: BrokerProcess, unique: str, tmp_path: Path
+def test_delete_records_from_offset_file(
+    tools: KafkaTools, shared_broker: BrokerProcess, unique: str, tmp_path: Path
 ) -> None:
     fill(tools, shared_broker, unique, 12)
-    wanted = tmp_path / "offsets.json"
+    offsets_file = tmp_path / "offsets.json"
 
     def delete(offset: int, partition: int = 0) -> str:
         entry = {"topic": unique, "partition": partition, "offset": offset}
-        wanted.write_text(json.dumps({"version": 1, "partitions": [entry]}))
-        return tools.run("kafka-delete-records", "--offset-json-file", str(wanted))
+        offsets_file.write_text(json.dumps({"version": 1, "partitions": [entry]}))
+        return tools.run("kafka-delete-records", "--offset-json-file", str(offsets_file))
 
     def earliest() -> str:
         return tools.run("kafka-get-offsets", "--topic", unique, "--time", "earliest").strip()
@@ -125,8 +127,8 @@ def test_records_are_deleted_up_to_the_offsets_of_a_file(
     assert earliest() == f"{unique}:0:12"
 
 
-def test_every_api_the_tools_need_is_offered_and_usable(tools: Tools) -> None:
-    printed = tools.run("kafka-broker-api-versions")
-    assert "UNKNOWN" not in printed
-    usable = set(re.findall(r"^\s*(\w+)\(\d+\): \d+(?: to \d+)? \[usable: \d+\]", printed, re.MULTILINE))
+def test_required_apis_are_advertised_and_usable(tools: KafkaTools) -> None:
+    output = tools.run("kafka-broker-api-versions")
+    assert "UNKNOWN" not in output
+    usable = set(re.findall(r"^\s*(\w+)\(\d+\): \d+(?: to \d+)? \[usable: \d+\]", output, re.MULTILINE))
     assert usable >= NEEDED_APIS

@@ -1,6 +1,6 @@
-"""Java's transactional producer in Apache Kafka's own tools: copies under kills, and transactions by the clock.
+"""Java's transactional producer, driven by TransactionalMessageCopier and ProducerPerformance.
 
-VerifiableProducer begins no transactions; TransactionalMessageCopier is what the same tests of Apache Kafka use.
+VerifiableProducer does not use transactions, so these tests use the copier, as Kafka's own do.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import batches, java
-from tests.harness.broker import BrokerFactory, BrokerProcess
-from tests.harness.raw import RawClient, eventually
-from tests.harness.tool_host import Tools
-from tests.harness.transacting import committed, wait_until_decided
-from tests.harness.transactions import is_abort
+from tests.support import batches, java
+from tests.support.broker import BrokerFactory, BrokerProcess
+from tests.support.raw_client import RawClient, eventually
+from tests.support.tool_host import KafkaTools
+from tests.support.transactional_producer import committed_records, wait_for_markers
+from tests.support.transactions import is_abort
 
 pytestmark = pytest.mark.jvm
 
@@ -27,7 +27,7 @@ TIMEOUT_S = 90
 
 @pytest.fixture
 def copier(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
-    """Give a function that starts a copier; all end with the test."""
+    """Return a function that starts a copier. All copiers are killed at teardown."""
     running: list[subprocess.Popen[bytes]] = []
 
     def start(broker: BrokerProcess, source: str, target: str) -> subprocess.Popen[bytes]:
@@ -59,10 +59,10 @@ def copier(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
         process.wait()
 
 
-def test_a_copier_under_kills_copies_each_record_once(
+def test_copier_is_exactly_once_across_kills(
     broker_factory: BrokerFactory, copier: Callable[..., subprocess.Popen[bytes]], unique: str
 ) -> None:
-    """Members of a group, transactions that abort by chance, a copier that dies and a broker that does."""
+    """Uses group mode and random aborts, and kills both the copier and the broker."""
     broker = broker_factory()
     source, target = f"{unique}-in", f"{unique}-out"
     expected = [f"{number:05}" for number in range(COUNT)]
@@ -70,27 +70,27 @@ def test_a_copier_under_kills_copies_each_record_once(
         client.create_topic(source)
         client.create_topic(target)
         for first in range(0, COUNT, PER_BATCH):
-            client.append(source, batches.simple(*expected[first : first + PER_BATCH]))
+            client.append(source, batches.from_values(*expected[first : first + PER_BATCH]))
 
     def has_copied(count: int) -> bool:
         with RawClient((broker.host, broker.port)) as client:
             return client.list_offset(target, -1, isolation=1).offset > count
 
     first_copier = copier(broker, source, target)
-    eventually(lambda: has_copied(COUNT // 5), within_s=TIMEOUT_S, what="some are copied")
+    eventually(lambda: has_copied(COUNT // 5), timeout_s=TIMEOUT_S, what="some are copied")
     first_copier.kill()
     second = copier(broker, source, target)
-    eventually(lambda: has_copied(COUNT // 2), within_s=TIMEOUT_S, what="more are copied")
+    eventually(lambda: has_copied(COUNT // 2), timeout_s=TIMEOUT_S, what="more are copied")
     broker.kill()
     broker.start()
-    assert second.wait(TIMEOUT_S) == 0, "the client lives through a restart of the broker"
+    assert second.wait(TIMEOUT_S) == 0, "the client survives a restart of the broker"
     with RawClient((broker.host, broker.port)) as client:
-        wait_until_decided(client, target)
-        assert [str(record.value, "ascii") for record in committed(client, target)] == expected
+        wait_for_markers(client, target)
+        assert [str(record.value, "ascii") for record in committed_records(client, target)] == expected
 
 
-def test_a_performance_test_in_transactions_commits_all_it_sends(
-    tools: Tools, shared_broker: BrokerProcess, unique: str
+def test_transactional_perf_producer_commits_all_records(
+    tools: KafkaTools, shared_broker: BrokerProcess, unique: str
 ) -> None:
     sent = tools.run(
         *("kafka-producer-perf-test", "--topic", unique, "--num-records", "5000", "--record-size", "100"),
@@ -98,10 +98,10 @@ def test_a_performance_test_in_transactions_commits_all_it_sends(
     )
     assert "5000 records sent" in sent
     with RawClient((shared_broker.host, shared_broker.port)) as client:
-        wait_until_decided(client, unique)
+        wait_for_markers(client, unique)
         all_batches = batches.parse(client.fetch_all(unique))
         markers = [batch for batch in all_batches if batch.attributes & batches.CONTROL]
         assert len(markers) >= 2 and not any(is_abort(marker) for marker in markers)
         assert sum(batch.count for batch in all_batches) - len(markers) == 5000
-        # Each transaction of a Java client of this release has an epoch of its own (KIP-890).
+        # This Java client bumps the producer epoch for every transaction (KIP-890).
         assert len({marker.producer_epoch for marker in markers}) == len(markers)

@@ -19,9 +19,9 @@ from tests.conformance.samples import (
     TIMESTAMP_STEP_MS,
     Sample,
 )
-from tests.harness.broker import BrokerProcess
-from tests.harness.raw import eventually
-from tests.harness.stored import CODECS, stored_batches, stored_codecs
+from tests.support.broker import BrokerProcess
+from tests.support.raw_client import eventually
+from tests.support.segment_files import CODECS, stored_batches, stored_codecs
 
 MakeConsumer = Callable[..., KafkaConsumer]
 
@@ -44,11 +44,11 @@ def make_consumer(bootstrap: str, unique: str) -> Iterator[MakeConsumer]:
     consumers: list[KafkaConsumer] = []
 
     def make(*topics: str, **options: Any) -> KafkaConsumer:
-        settings = {"bootstrap_servers": bootstrap, "group_id": f"group-{unique}", "auto_offset_reset": "earliest"}
-        consumer = KafkaConsumer(*topics, **{**settings, **options})
+        config = {"bootstrap_servers": bootstrap, "group_id": f"group-{unique}", "auto_offset_reset": "earliest"}
+        consumer = KafkaConsumer(*topics, **{**config, **options})
         consumers.append(consumer)
         for topic in topics:
-            # A leader that joins before its first metadata answer assigns nothing, for good: the client's own race.
+            # Avoids a kafka-python race: a group leader that joins before it has metadata never assigns partitions.
             consumer.partitions_for_topic(topic)
         return consumer
 
@@ -81,11 +81,11 @@ def read(consumer: KafkaConsumer, count: int) -> list[Any]:
     records: list[Any] = []
 
     def poll() -> bool:
-        for some in consumer.poll(timeout_ms=200, max_records=count - len(records)).values():
-            records.extend(some)
+        for batch in consumer.poll(timeout_ms=200, max_records=count - len(records)).values():
+            records.extend(batch)
         return len(records) == count
 
-    eventually(poll, within_s=REBALANCE_TIMEOUT_S)
+    eventually(poll, timeout_s=REBALANCE_TIMEOUT_S)
     return records
 
 
@@ -93,7 +93,7 @@ def as_sample(record: Any) -> Sample:
     return Sample(record.key, record.value, list(record.headers), record.timestamp)
 
 
-def test_a_topic_is_created_described_and_deleted(admin: KafkaAdminClient, topic: str) -> None:
+def test_create_describe_and_delete_topic(admin: KafkaAdminClient, topic: str) -> None:
     (described,) = admin.describe_topics([topic])
     (partition,) = described["partitions"]
     assert partition["leader_id"] == 1
@@ -117,26 +117,26 @@ def test_every_codec_is_stored_as_sent_and_read_back(
     assert stored_codecs(shared_broker.data_directory, topic) == {codec}
 
 
-def test_an_idempotent_producer_numbers_its_batches(bootstrap: str, topic: str, shared_broker: BrokerProcess) -> None:
+def test_idempotent_producer_assigns_sequence_numbers(bootstrap: str, topic: str, shared_broker: BrokerProcess) -> None:
     assert produce(bootstrap, topic, enable_idempotence=True) == list(range(100))
     stored = stored_batches(shared_broker.data_directory, topic)
     assert all(batch.producer_id >= 0 for batch in stored)
     assert [batch.base_sequence for batch in stored] == [batch.base_offset for batch in stored]
 
 
-def test_a_group_resumes_at_its_committed_offset(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
+def test_group_resumes_at_committed_offset(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
     produce(bootstrap, topic)
     partition = TopicPartition(topic, 0)
     first = make_consumer(topic, enable_auto_commit=False)
     assert read(first, 30)[-1].offset == 29
     first.commit({partition: OffsetAndMetadata(30, "as far as this", -1)})
     first.close()
-    then = make_consumer(topic)
-    assert [record.offset for record in read(then, 70)] == list(range(30, 100))
-    assert then.committed(partition, metadata=True).metadata == "as far as this"
+    second = make_consumer(topic)
+    assert [record.offset for record in read(second, 70)] == list(range(30, 100))
+    assert second.committed(partition, metadata=True).metadata == "as far as this"
 
 
-def test_offsets_are_found_by_time_and_at_both_ends(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
+def test_list_offsets_by_timestamp_earliest_and_latest(bootstrap: str, topic: str, make_consumer: MakeConsumer) -> None:
     produce(bootstrap, topic)
     consumer = make_consumer()
     partition = TopicPartition(topic, 0)
@@ -145,18 +145,19 @@ def test_offsets_are_found_by_time_and_at_both_ends(bootstrap: str, topic: str, 
         found = consumer.offsets_for_times({partition: timestamp_ms})[partition]
         return None if found is None else (found.offset, found.timestamp)
 
-    stamp = FIRST_TIMESTAMP_MS + 41 * TIMESTAMP_STEP_MS
+    timestamp = FIRST_TIMESTAMP_MS + 41 * TIMESTAMP_STEP_MS
     assert offset_at(FIRST_TIMESTAMP_MS - 1) == (0, FIRST_TIMESTAMP_MS)
-    assert offset_at(stamp) == (41, stamp)
-    assert offset_at(stamp + 1) == (42, stamp + TIMESTAMP_STEP_MS)
+    assert offset_at(timestamp) == (41, timestamp)
+    assert offset_at(timestamp + 1) == (42, timestamp + TIMESTAMP_STEP_MS)
     assert offset_at(FIRST_TIMESTAMP_MS + 100 * TIMESTAMP_STEP_MS) is None
     assert consumer.beginning_offsets([partition]) == {partition: 0}
     assert consumer.end_offsets([partition]) == {partition: 100}
 
 
-class Polled:
-    """A consumer that polls all the time: one that pauses does not look at a join that is answered meanwhile, and joins
-    again, for ever if the other member does so too.
+class PollingConsumer:
+    """Polls continuously in a thread.
+
+    A consumer that stops polling misses its JoinGroup response and rejoins. Two such members can rebalance forever.
     """
 
     def __init__(self, consumer: KafkaConsumer) -> None:
@@ -172,25 +173,25 @@ class Polled:
             self.assigned = {row.partition for row in self._consumer.assignment()}
 
     def leave(self) -> None:
-        """Stop to poll, and leave the group."""
+        """Stop polling and leave the group."""
         self._is_leaving.set()
         self._thread.join()
         self._consumer.close()
 
 
-def test_two_members_share_the_partitions_until_one_leaves(four_partitions: str, make_consumer: MakeConsumer) -> None:
-    stays = Polled(make_consumer(four_partitions))
-    eventually(lambda: stays.assigned == PARTITIONS, within_s=REBALANCE_TIMEOUT_S)
-    leaves = Polled(make_consumer(four_partitions))
+def test_group_rebalances_on_join_and_leave(four_partition_topic: str, make_consumer: MakeConsumer) -> None:
+    survivor = PollingConsumer(make_consumer(four_partition_topic))
+    eventually(lambda: survivor.assigned == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    leaver = PollingConsumer(make_consumer(four_partition_topic))
 
     def is_shared() -> bool:
-        mine, theirs = stays.assigned, leaves.assigned
-        return len(mine) == len(theirs) == 2 and mine | theirs == PARTITIONS
+        first, second = survivor.assigned, leaver.assigned
+        return len(first) == len(second) == 2 and first | second == PARTITIONS
 
-    eventually(is_shared, within_s=REBALANCE_TIMEOUT_S)
-    leaves.leave()
-    eventually(lambda: stays.assigned == PARTITIONS, within_s=REBALANCE_TIMEOUT_S)
-    stays.leave()
+    eventually(is_shared, timeout_s=REBALANCE_TIMEOUT_S)
+    leaver.leave()
+    eventually(lambda: survivor.assigned == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    survivor.leave()
 
 
 def test_partitions_are_added(admin: KafkaAdminClient, topic: str) -> None:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.broker import BrokerProcess
-from tests.harness.raw import eventually
-from tests.harness.stored import CODECS, stored_codecs
+from tests.support.broker import BrokerProcess
+from tests.support.raw_client import eventually
+from tests.support.segment_files import CODECS, stored_codecs
 
 RECORDS = [(f"key-{i}", f"value-{i} " + "x" * (200 + i)) for i in range(100)]
 TIMEOUT_S = 60
@@ -24,11 +24,11 @@ Run = Callable[..., str]
 @pytest.fixture
 def run(kcat: str, bootstrap: str) -> Run:
     def run(*arguments: str, stdin: str = "") -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             [kcat, "-b", bootstrap, *arguments], input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     return run
 
@@ -37,9 +37,7 @@ def produce(run: Run, topic: str, *arguments: str) -> None:
     run("-P", "-t", topic, "-K", ":", *arguments, stdin="".join(f"{key}:{value}\n" for key, value in RECORDS))
 
 
-def test_it_lists_the_broker_and_a_topic_it_created_by_producing(
-    run: Run, unique: str, shared_broker: BrokerProcess
-) -> None:
+def test_metadata_lists_broker_and_auto_created_topic(run: Run, unique: str, shared_broker: BrokerProcess) -> None:
     produce(run, unique)
     listing = json.loads(run("-L", "-J"))
     assert [(row["id"], row["name"]) for row in listing["brokers"]] == [(1, shared_broker.bootstrap)]
@@ -64,23 +62,23 @@ def test_headers_and_null_values_arrive(run: Run, unique: str) -> None:
     assert run("-C", "-t", unique, "-e", "-q", "-f", "%k %S %h\n") == "gone -1 a=1,b=two\n"
 
 
-def test_a_group_resumes_at_its_committed_offset(run: Run, unique: str) -> None:
+def test_group_resumes_at_committed_offset(run: Run, unique: str) -> None:
     produce(run, unique)
     options = ("-q", "-X", "auto.offset.reset=earliest", "-f", "%o\n")
     first = run("-G", f"group-{unique}", unique, "-c", "30", *options).split()
-    then = run("-G", f"group-{unique}", unique, "-e", *options).split()
-    assert [int(offset) for offset in first + then] == list(range(100))
+    second = run("-G", f"group-{unique}", unique, "-e", *options).split()
+    assert [int(offset) for offset in first + second] == list(range(100))
 
 
 def test_offsets_are_found_by_time(run: Run, unique: str) -> None:
     run("-P", "-t", unique, stdin="one\n")
-    stamp = int(run("-C", "-t", unique, "-e", "-q", "-f", "%T\n"))
-    assert run("-Q", "-t", f"{unique}:0:{stamp}") == f"{unique} [0] offset 0\n"
+    timestamp = int(run("-C", "-t", unique, "-e", "-q", "-f", "%T\n"))
+    assert run("-Q", "-t", f"{unique}:0:{timestamp}") == f"{unique} [0] offset 0\n"
     assert run("-Q", "-t", f"{unique}:0:-1") == f"{unique} [0] offset 1\n"
 
 
 class Member:
-    """A kcat in group mode whose assignments are read from what it says on standard error."""
+    """A kcat group consumer whose assignments are parsed from standard error."""
 
     def __init__(self, kcat: str, bootstrap: str, group: str, topic: str, log: Path) -> None:
         self._log = log
@@ -112,11 +110,14 @@ def join(kcat: str, bootstrap: str, unique: str, tmp_path: Path) -> Iterator[Cal
         member.process.wait()
 
 
-def test_two_members_share_the_partitions_until_one_leaves(join: Callable[[], Member], four_partitions: str) -> None:
-    everything = {0, 1, 2, 3}
-    stays = join()
-    eventually(lambda: stays.assigned() == everything, within_s=60)
-    leaves = join()
-    eventually(lambda: len(stays.assigned()) == 2 and stays.assigned() | leaves.assigned() == everything, within_s=60)
-    leaves.process.send_signal(signal.SIGTERM)
-    eventually(lambda: stays.assigned() == everything, within_s=60)
+def test_group_rebalances_on_join_and_leave(join: Callable[[], Member], four_partition_topic: str) -> None:
+    all_partitions = {0, 1, 2, 3}
+    survivor = join()
+    eventually(lambda: survivor.assigned() == all_partitions, timeout_s=60)
+    leaver = join()
+    eventually(
+        lambda: len(survivor.assigned()) == 2 and survivor.assigned() | leaver.assigned() == all_partitions,
+        timeout_s=60,
+    )
+    leaver.process.send_signal(signal.SIGTERM)
+    eventually(lambda: survivor.assigned() == all_partitions, timeout_s=60)

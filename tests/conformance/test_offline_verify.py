@@ -1,4 +1,4 @@
-"""odradek verify finds what was planted in a copy of log directories, and nothing in those a broker has left."""
+"""`odradek verify` detects injected corruption and reports nothing for intact log directories."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Any
 
 import pytest
 
-from broker.cli import main
-from tests.harness.planting import FAULTS, Fault, files, folder, starts
+from odradek.broker.tools.cli import main
+from tests.support.corruption import FAULTS, Fault, batch_positions, files, find_partition_dir
 
-FLIPS = 80
-CUTS = 60
+BIT_FLIP_COUNT = 80
+CORRUPTION_COUNT = 60
 
 
 def verify(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> tuple[int, list[dict[str, Any]]]:
-    """Run it; return the exit status and what it says, the summary last."""
+    """Run `odradek verify` and return its exit status and findings, followed by the summary."""
     status = main(["verify", "--json", "--jobs", "1", *map(str, arguments)])
-    printed = capsys.readouterr()
-    assert not printed.err
-    said = [json.loads(line) for line in printed.out.splitlines()]
-    # Files of what was deleted go later, if nobody stops the broker before.
-    return status, [row for row in said if row.get("kind") != "leftover"]
+    output = capsys.readouterr()
+    assert not output.err
+    report = [json.loads(line) for line in output.out.splitlines()]
+    # Files are deleted asynchronously, so some may remain at shutdown.
+    return status, [row for row in report if row.get("kind") != "leftover"]
 
 
 def disks(root: Path) -> list[Path]:
@@ -32,76 +32,78 @@ def disks(root: Path) -> list[Path]:
 
 
 @pytest.fixture
-def copy(our_files: Path, tmp_path: Path) -> Path:
-    """Give a copy that may be damaged."""
-    for disk in disks(our_files):
+def copy(odradek_files: Path, tmp_path: Path) -> Path:
+    """A copy of the log directories that a test may corrupt."""
+    for disk in disks(odradek_files):
         shutil.copytree(disk, tmp_path / disk.name)
     return tmp_path
 
 
-def test_nothing_is_wrong_with_what_we_leave(our_files: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    status, said = verify(capsys, *disks(our_files))
-    assert (status, said[:-1]) == (0, [])
-    assert said[-1]["logs"] > 10
-    assert said[-1]["records"] > 1000
+def test_odradek_files_have_no_findings(odradek_files: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    status, report = verify(capsys, *disks(odradek_files))
+    assert (status, report[:-1]) == (0, [])
+    assert report[-1]["logs"] > 10
+    assert report[-1]["records"] > 1000
 
 
 @pytest.mark.jvm
-def test_nothing_is_wrong_with_what_the_reference_leaves(their_files: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    status, said = verify(capsys, *disks(their_files))
-    assert (status, said[:-1]) == (0, [])
+def test_kafka_files_have_no_findings(kafka_files: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    status, report = verify(capsys, *disks(kafka_files))
+    assert (status, report[:-1]) == (0, [])
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=[fault.name for fault in FAULTS])
-def test_a_planted_fault_is_found(fault: Fault, copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path = fault.plant(copy)
-    status, said = verify(capsys, *disks(copy))
-    assert [(row["kind"], row["path"]) for row in said if row["type"] == "fault"] == [(fault.kind, str(path))], said
+def test_injected_fault_is_detected(fault: Fault, copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = fault.inject(copy)
+    status, report = verify(capsys, *disks(copy))
+    assert [(row["kind"], row["path"]) for row in report if row["type"] == "fault"] == [(fault.kind, str(path))], report
     assert status == 1
 
 
-def test_any_bit_that_flips_in_a_log_is_found(
-    our_files: Path, tmp_path: Path, rng: random.Random, capsys: pytest.CaptureFixture[str]
+def test_random_bit_flips_are_detected(
+    odradek_files: Path, tmp_path: Path, rng: random.Random, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("codecs-0", "transactional-0", "compacted-0"):
         copied = tmp_path / name
-        shutil.copytree(folder(our_files, name), copied)
-        for _ in range(FLIPS // 3):
+        shutil.copytree(find_partition_dir(odradek_files, name), copied)
+        for _ in range(BIT_FLIP_COUNT // 3):
             path = rng.choice(sorted(path for path in copied.glob("*.log") if path.stat().st_size))
             content = path.read_bytes()
-            # A compacted log has gaps, so an offset or a length that no checksum covers may be as good as another.
-            place = rng.randrange(len(content)) if name != "compacted-0" else rng.choice(starts(content)) + 30
-            damaged = bytearray(content)
-            damaged[place] ^= 1 << rng.randrange(8)
-            path.write_bytes(damaged)
-            status, said = verify(capsys, copied)
-            assert status == 1, (path, place, said)
+            # A compacted log has gaps, so a flip in a field outside the CRC may be undetectable.
+            position = (
+                rng.randrange(len(content)) if name != "compacted-0" else rng.choice(batch_positions(content)) + 30
+            )
+            corrupted = bytearray(content)
+            corrupted[position] ^= 1 << rng.randrange(8)
+            path.write_bytes(corrupted)
+            status, report = verify(capsys, copied)
+            assert status == 1, (path, position, report)
             path.write_bytes(content)
 
 
-def test_files_that_are_cut_or_damaged_never_end_it(
-    our_files: Path, tmp_path: Path, rng: random.Random, capsys: pytest.CaptureFixture[str]
+def test_corrupt_files_never_crash_the_tools(
+    odradek_files: Path, tmp_path: Path, rng: random.Random, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = tmp_path / "copy"
-    shutil.copytree(our_files, root)
-    every = sorted(path for path in root.glob("disk-*/**/*") if path.is_file())
-    for number in range(CUTS):
-        path = rng.choice(every)
+    shutil.copytree(odradek_files, root)
+    all_files = sorted(path for path in root.glob("disk-*/**/*") if path.is_file())
+    for number in range(CORRUPTION_COUNT):
+        path = rng.choice(all_files)
         content = path.read_bytes()
         if number % 2:
             path.write_bytes(content[: rng.randrange(len(content) + 1)])
         else:
-            damaged = bytearray(content) or bytearray(8)
+            corrupted = bytearray(content) or bytearray(8)
             for _ in range(3):
-                damaged[rng.randrange(len(damaged))] = rng.randrange(256)
-            path.write_bytes(damaged)
+                corrupted[rng.randrange(len(corrupted))] = rng.randrange(256)
+            path.write_bytes(corrupted)
         main(["verify", "--jobs", "1", *map(str, disks(root))])
         main(["dump-log", "--print-data-log", "--files", str(path)])
         assert "Traceback" not in capsys.readouterr().err
         path.write_bytes(content)
 
 
-def test_what_an_unclean_stop_leaves_is_a_note(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unclean_shutdown_artifacts_are_notes(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for disk in disks(copy):
         (disk / ".kafka_cleanshutdown").unlink()
         (disk / "recovery-point-offset-checkpoint").write_text("0\n0\n")
@@ -109,6 +111,6 @@ def test_what_an_unclean_stop_leaves_is_a_note(copy: Path, capsys: pytest.Captur
     torn.write_bytes(torn.read_bytes()[:-7])
     index = files(copy, "spread-0", ".timeindex")[-1]
     index.write_bytes(index.read_bytes() + bytes(1200))
-    status, said = verify(capsys, *disks(copy))
+    status, report = verify(capsys, *disks(copy))
     assert status == 0
-    assert [(row["type"], row["kind"], row["path"]) for row in said[:-1]] == [("note", "batch-torn", str(torn))]
+    assert [(row["type"], row["kind"], row["path"]) for row in report[:-1]] == [("note", "batch-torn", str(torn))]

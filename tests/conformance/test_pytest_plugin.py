@@ -1,4 +1,4 @@
-"""The pytest plugin in runs of its own."""
+"""The pytest plugin, tested in separate pytest processes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.inner_pytest import run_pytest
+from tests.support.pytest_subprocess import run_pytest
 
 CONFTEST = """
 import pytest
@@ -58,31 +58,31 @@ NOTHING_LOADED = """
 import sys
 
 def test_without_a_broker():
-    assert "broker.pytest_plugin" in sys.modules
-    assert not {"broker.embedded", "broker.runtime", "config", "protocol", "storage", "uvloop"} & set(sys.modules)
+    assert "odradek.testing.pytest_plugin" in sys.modules
+    assert not {"odradek.testing.embedded", "odradek.broker", "odradek.config", "uvloop"} & set(sys.modules)
 """
 
 
-def test_fixtures_give_brokers_and_failures_show_their_log(tmp_path: Path):
+def test_fixtures_provide_brokers_and_failures_include_broker_log(tmp_path: Path):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_fixtures.py").write_text(FIXTURES)
-    done = run_pytest(tmp_path)
-    assert "1 failed, 3 passed" in done.stdout, done.stdout + done.stderr
-    report = done.stdout[done.stdout.index("Log of kafka_broker") :]
+    result = run_pytest(tmp_path)
+    assert "1 failed, 3 passed" in result.stdout, result.stdout + result.stderr
+    report = result.stdout[result.stdout.index("Log of kafka_broker") :]
     assert "Kafka Server started" in report
 
 
-def test_each_worker_of_xdist_has_a_broker(tmp_path: Path):
+def test_each_xdist_worker_has_its_own_broker(tmp_path: Path):
     pytest.importorskip("xdist")
     (tmp_path / "test_workers.py").write_text(TWO_WORKERS)
-    done = run_pytest(tmp_path, "-n", "2")
-    assert "4 passed" in done.stdout, done.stdout + done.stderr
-    places = [set(file.read_text().split()) for file in (tmp_path / "places").iterdir()]
-    assert all(len(place) == 1 for place in places)
-    assert len(set.union(*places)) == len(places)
+    result = run_pytest(tmp_path, "-n", "2")
+    assert "4 passed" in result.stdout, result.stdout + result.stderr
+    worker_addresses = [set(file.read_text().split()) for file in (tmp_path / "places").iterdir()]
+    assert all(len(addresses) == 1 for addresses in worker_addresses)
+    assert len(set.union(*worker_addresses)) == len(worker_addresses)
 
 
-def test_a_run_without_brokers_loads_nothing(tmp_path: Path):
+def test_unused_plugin_does_not_import_broker(tmp_path: Path):
     (tmp_path / "test_nothing.py").write_text(NOTHING_LOADED)
-    done = run_pytest(tmp_path)
-    assert "1 passed" in done.stdout, done.stdout + done.stderr
+    result = run_pytest(tmp_path)
+    assert "1 passed" in result.stdout, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""With the setting that docs/scheduled-delivery.md names, a client sends each record as a batch of its own."""
+"""The producer configs in docs/scheduled-delivery.md make each client send one record per batch."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from aiokafka import AIOKafkaProducer
 from confluent_kafka import Producer
 from kafka import KafkaProducer
 
-from tests.harness import batches
-from tests.harness.broker import ROOT, BrokerProcess
-from tests.harness.raw import RawClient
-from tests.harness.tool_host import Tools
+from tests.support import batches
+from tests.support.broker import ROOT, BrokerProcess
+from tests.support.raw_client import RawClient
+from tests.support.tool_host import KafkaTools
 
 TABLE = (ROOT / "docs" / "scheduled-delivery.md").read_text().partition("## Sending\n")[2].partition("\n**")[0]
 BURST = 500
 TIMEOUT_S = 60
 
 
-def send_by_java(bootstrap: str, topic: str, settings: dict[str, Any], tools: Tools) -> None:
+def send_by_java(bootstrap: str, topic: str, settings: dict[str, Any], tools: KafkaTools) -> None:
     pairs = [f"{name}={value}" for name, value in {"bootstrap.servers": bootstrap, **settings}.items()]
     size = ("--num-records", str(BURST), "--record-size", "20", "--throughput", "-1")
     tools.run("kafka-producer-perf-test", "--topic", topic, *size, "--command-property", *pairs)
@@ -49,7 +49,7 @@ async def send_by_aiokafka(bootstrap: str, topic: str, settings: dict[str, Any])
 @pytest.mark.parametrize(
     "client", [pytest.param("Java", marks=pytest.mark.jvm), "librdkafka", "kafka-python", "aiokafka"]
 )
-async def test_the_settings_of_the_table_give_each_record_a_batch(
+async def test_documented_config_sends_one_record_per_batch(
     client: str, shared_broker: BrokerProcess, unique: str, request: pytest.FixtureRequest
 ) -> None:
     [cell] = re.findall(rf"^\| {client}[ ,|].*\| ([^|]+) \|$", TABLE, re.MULTILINE)
@@ -61,5 +61,5 @@ async def test_the_settings_of_the_table_give_each_record_a_batch(
         await send_by_aiokafka(bootstrap, unique, settings)
     else:
         {"librdkafka": send_by_librdkafka, "kafka-python": send_by_kafka_python}[client](bootstrap, unique, settings)
-    with RawClient((shared_broker.host, shared_broker.port)) as client_of_ours:
-        assert [batch.count for batch in batches.parse(client_of_ours.fetch_all(unique))] == [1] * BURST
+    with RawClient((shared_broker.host, shared_broker.port)) as raw_client:
+        assert [batch.count for batch in batches.parse(raw_client.fetch_all(unique))] == [1] * BURST

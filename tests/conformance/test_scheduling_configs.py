@@ -1,4 +1,4 @@
-"""The keys of scheduled delivery by stock admin clients and Kafka's own tools: set, shown, refused and taken away."""
+"""Setting, describing, validating and deleting scheduled delivery configs with standard clients and tools."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from confluent_kafka import KafkaException
 from confluent_kafka import admin as confluent
 from kafka.errors import InvalidConfigurationError
 
-from protocol.errors import ErrorCode
-from tests.harness.admin import (
+from odradek.protocol.errors import ErrorCode
+from tests.support.admin import (
     BROKER,
     DEFAULT_SOURCE,
     SET,
@@ -22,128 +22,133 @@ from tests.harness.admin import (
     TOPIC,
     TOPIC_SOURCE,
     alter_configs,
-    change_configs,
+    incremental_alter_configs,
 )
-from tests.harness.broker import BrokerProcess, reference_wanted
-from tests.harness.raw import RawClient
-from tests.harness.tool_host import ToolHost, Tools
+from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.raw_client import RawClient
+from tests.support.tool_host import KafkaTools, ToolHost
 
-pytestmark = pytest.mark.skipif(reference_wanted(), reason="Kafka has no such keys")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such keys")
 
 MODE, MAX_DELAY, MONOTONIC = "delivery.mode", "delivery.max.delay.ms", "delivery.schedule.monotonic"
 UNCERTAINTY = "odradek.log.delivery.clock.uncertainty.ms"
 BOOLEAN, STRING, LONG = 1, 2, 5
-REFUSED = "delivery.mode=scheduled is unsupported"
-COMPACTED = f"{REFUSED} for compacted topics"
-STAMPED = f"{REFUSED} with message.timestamp.type=LogAppendTime"
+UNSUPPORTED_ERROR = "delivery.mode=scheduled is unsupported"
+COMPACTED_ERROR = f"{UNSUPPORTED_ERROR} for compacted topics"
+LOG_APPEND_TIME_ERROR = f"{UNSUPPORTED_ERROR} with message.timestamp.type=LogAppendTime"
 
 
 @pytest.fixture(scope="module")
-def own_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
-    """Give a broker whose defaults these tests try to change."""
+def dedicated_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
+    """A separate broker, because these tests change its defaults."""
     broker = BrokerProcess(tmp_path_factory.mktemp("scheduling"), {UNCERTAINTY: "100"})
     broker.start()
     yield broker
     broker.close()
-    assert not broker.trouble()
+    assert not broker.logged_errors()
 
 
 @pytest.fixture
-def client(own_broker: BrokerProcess) -> Iterator[RawClient]:
-    with RawClient((own_broker.host, own_broker.port)) as client:
+def client(dedicated_broker: BrokerProcess) -> Iterator[RawClient]:
+    with RawClient((dedicated_broker.host, dedicated_broker.port)) as client:
         yield client
 
 
 @pytest.fixture
 def scheduled(client: RawClient, unique: str) -> Iterator[str]:
-    """Give a scheduled topic that inherits all else; it goes with the test, so that it hinders no other."""
+    """A scheduled topic with default configs, deleted afterwards so that it cannot affect other tests."""
     client.create_topic(unique, **{MODE: "scheduled"})
     yield unique
     client.delete_topic(unique)
 
 
-def described(client: RawClient, kind: int, name: str, *keys: str) -> dict[str, Any]:
+def describe(client: RawClient, kind: int, name: str, *keys: str) -> dict[str, Any]:
     resource = {"resource_type": kind, "resource_name": name, "configuration_keys": list(keys)}
-    asked = {"resources": [resource], "include_synonyms": True, "include_documentation": True}
-    [result] = client.request("describe_configs", 4, **asked).results
+    request_fields = {"resources": [resource], "include_synonyms": True, "include_documentation": True}
+    [result] = client.request("describe_configs", 4, **request_fields).results
     assert result.error_code == ErrorCode.NONE
     return {row.name: row for row in result.configs}
 
 
-def altered(client: RawClient, kind: int, name: str, key: str, value: str, **options: Any) -> tuple[int, str | None]:
-    """Alter one value by the newer request; return error and message."""
-    result = change_configs(client, name, [(key, SET, value)], kind=kind, **options)
+def try_set_config(
+    client: RawClient, kind: int, name: str, key: str, value: str, **options: Any
+) -> tuple[int, str | None]:
+    """Set one config with IncrementalAlterConfigs; return the error code and message."""
+    result = incremental_alter_configs(client, name, [(key, SET, value)], resource_type=kind, **options)
     return result.error_code, result.error_message
 
 
-def replaced(client: RawClient, kind: int, name: str, **values: str) -> tuple[int, str | None]:
-    """Replace all values by the older request; return error and message."""
-    result = alter_configs(client, name, values, kind=kind)
+def try_replace_configs(client: RawClient, kind: int, name: str, **values: str) -> tuple[int, str | None]:
+    """Replace all configs with AlterConfigs; return the error code and message."""
+    result = alter_configs(client, name, values, resource_type=kind)
     return result.error_code, result.error_message
 
 
-def test_the_keys_are_described_with_type_documentation_and_where_they_come_from(
-    client: RawClient, scheduled: str
-) -> None:
-    rows = described(client, TOPIC, scheduled, MODE, MAX_DELAY, MONOTONIC)
+def test_configs_are_described_with_type_documentation_and_source(client: RawClient, scheduled: str) -> None:
+    rows = describe(client, TOPIC, scheduled, MODE, MAX_DELAY, MONOTONIC)
     assert {name: (row.value, row.config_type, row.config_source) for name, row in rows.items()} == {
         MODE: ("scheduled", STRING, TOPIC_SOURCE),
         MAX_DELAY: ("604800000", LONG, DEFAULT_SOURCE),
         MONOTONIC: ("false", BOOLEAN, DEFAULT_SOURCE),
     }
-    assert [(one.name, one.value, one.source) for one in rows[MODE].synonyms] == [(MODE, "scheduled", TOPIC_SOURCE)]
+    assert [(synonym.name, synonym.value, synonym.source) for synonym in rows[MODE].synonyms] == [
+        (MODE, "scheduled", TOPIC_SOURCE)
+    ]
     assert all(row.documentation and not row.read_only and not row.is_sensitive for row in rows.values())
-    [row] = described(client, BROKER, "1", UNCERTAINTY).values()
+    [row] = describe(client, BROKER, "1", UNCERTAINTY).values()
     assert (row.value, row.config_type, row.config_source, row.read_only) == ("100", LONG, STATIC_BROKER_SOURCE, True)
     assert row.documentation
-    assert [(one.value, one.source) for one in row.synonyms] == [("100", STATIC_BROKER_SOURCE), ("250", DEFAULT_SOURCE)]
-    code, message = altered(client, BROKER, "1", UNCERTAINTY, "50")
+    assert [(synonym.value, synonym.source) for synonym in row.synonyms] == [
+        ("100", STATIC_BROKER_SOURCE),
+        ("250", DEFAULT_SOURCE),
+    ]
+    code, message = try_set_config(client, BROKER, "1", UNCERTAINTY, "50")
     assert code == ErrorCode.INVALID_REQUEST
     assert message == f"Cannot update these configs dynamically: [{UNCERTAINTY}]"
 
 
 @pytest.mark.parametrize("broker", ["1", ""])
 @pytest.mark.parametrize(
-    ("key", "of_topic", "bad", "good", "reason"),
+    ("key", "topic_key", "bad", "good", "reason"),
     [
-        ("log.cleanup.policy", "cleanup.policy", "compact", "delete", COMPACTED),
-        ("log.message.timestamp.type", "message.timestamp.type", "LogAppendTime", "CreateTime", STAMPED),
+        ("log.cleanup.policy", "cleanup.policy", "compact", "delete", COMPACTED_ERROR),
+        ("log.message.timestamp.type", "message.timestamp.type", "LogAppendTime", "CreateTime", LOG_APPEND_TIME_ERROR),
     ],
 )
-def test_what_excludes_scheduling_is_refused_from_every_side(
-    client: RawClient, unique: str, broker: str, key: str, of_topic: str, bad: str, good: str, reason: str
+def test_conflicting_configs_are_rejected_at_topic_and_broker_level(
+    client: RawClient, unique: str, broker: str, key: str, topic_key: str, bad: str, good: str, reason: str
 ) -> None:
-    def refused(answer: tuple[int, str | None]) -> bool:
-        code, message = answer
+    def is_rejected(response: tuple[int, str | None]) -> bool:
+        code, message = response
         return code == ErrorCode.INVALID_CONFIG and reason in (message or "")
 
     client.create_topic(unique, **{MODE: "scheduled"})
-    assert refused(altered(client, TOPIC, unique, of_topic, bad))
-    assert refused(altered(client, TOPIC, unique, of_topic, bad, validate_only=True))
-    assert refused(replaced(client, TOPIC, unique, **{MODE: "scheduled", of_topic: bad}))
-    assert refused(altered(client, BROKER, broker, key, bad))
-    assert refused(altered(client, BROKER, broker, key, bad, validate_only=True))
-    assert refused(replaced(client, BROKER, broker, **{key: bad}))
-    # With a value of its own the topic does not care what the broker's is, until it gives that up.
-    assert altered(client, TOPIC, unique, of_topic, good)[0] == ErrorCode.NONE
-    assert altered(client, BROKER, broker, key, bad)[0] == ErrorCode.NONE
+    assert is_rejected(try_set_config(client, TOPIC, unique, topic_key, bad))
+    assert is_rejected(try_set_config(client, TOPIC, unique, topic_key, bad, validate_only=True))
+    assert is_rejected(try_replace_configs(client, TOPIC, unique, **{MODE: "scheduled", topic_key: bad}))
+    assert is_rejected(try_set_config(client, BROKER, broker, key, bad))
+    assert is_rejected(try_set_config(client, BROKER, broker, key, bad, validate_only=True))
+    assert is_rejected(try_replace_configs(client, BROKER, broker, **{key: bad}))
+    # A topic override permits the conflicting broker default, but then cannot be removed.
+    assert try_set_config(client, TOPIC, unique, topic_key, good)[0] == ErrorCode.NONE
+    assert try_set_config(client, BROKER, broker, key, bad)[0] == ErrorCode.NONE
     try:
-        assert refused(replaced(client, TOPIC, unique, **{MODE: "scheduled"}))
-        assert refused(created(client, f"{unique}-b", {MODE: "scheduled"}))
-        assert refused(created(client, f"{unique}-b", {MODE: "scheduled"}, validate_only=True))
-        assert created(client, f"{unique}-b", {MODE: "scheduled", of_topic: good}, validate_only=True)[0] == 0
+        assert is_rejected(try_replace_configs(client, TOPIC, unique, **{MODE: "scheduled"}))
+        assert is_rejected(try_create_topic(client, f"{unique}-b", {MODE: "scheduled"}))
+        assert is_rejected(try_create_topic(client, f"{unique}-b", {MODE: "scheduled"}, validate_only=True))
+        assert try_create_topic(client, f"{unique}-b", {MODE: "scheduled", topic_key: good}, validate_only=True)[0] == 0
     finally:
-        assert replaced(client, BROKER, broker)[0] == ErrorCode.NONE
+        assert try_replace_configs(client, BROKER, broker)[0] == ErrorCode.NONE
     client.delete_topic(unique)
 
 
-def created(
+def try_create_topic(
     client: RawClient, name: str, configs: dict[str, str], *, validate_only: bool = False
 ) -> tuple[int, str | None]:
     rows = [{"name": key, "value": value} for key, value in configs.items()]
     topic = {"name": name, "num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": rows}
-    answer = client.request("create_topics", 7, topics=[topic], timeout_ms=10_000, validate_only=validate_only)
-    [result] = answer.topics
+    response = client.request("create_topics", 7, topics=[topic], timeout_ms=10_000, validate_only=validate_only)
+    [result] = response.topics
     return result.error_code, result.error_message
 
 
@@ -164,14 +169,16 @@ def created(
         ),
     ],
 )
-def test_bad_values_are_refused_in_kafka_s_words(
+def test_invalid_values_are_rejected_with_kafka_error_messages(
     client: RawClient, unique: str, values: dict[str, str], message: str
 ) -> None:
-    assert created(client, unique, values) == (ErrorCode.INVALID_CONFIG, message)
+    assert try_create_topic(client, unique, values) == (ErrorCode.INVALID_CONFIG, message)
 
 
-def test_kafka_python_creates_alters_and_resets(own_broker: BrokerProcess, client: RawClient, unique: str) -> None:
-    admin = kafka_python.KafkaAdminClient(bootstrap_servers=own_broker.bootstrap)
+def test_kafka_python_creates_alters_and_resets(
+    dedicated_broker: BrokerProcess, client: RawClient, unique: str
+) -> None:
+    admin = kafka_python.KafkaAdminClient(bootstrap_servers=dedicated_broker.bootstrap)
     try:
         topic = kafka_python.NewTopic(unique, 1, 1, topic_configs={MODE: "scheduled", MAX_DELAY: "1000"})
         admin.create_topics([topic], validate_only=True)
@@ -180,20 +187,20 @@ def test_kafka_python_creates_alters_and_resets(own_broker: BrokerProcess, clien
         with pytest.raises(InvalidConfigurationError, match="for compacted topics"):
             admin.create_topics([bad])
         admin.alter_configs([kafka_python.ConfigResource("TOPIC", unique, configs={MONOTONIC: "true"})])
-        rows = described(client, TOPIC, unique, MODE, MAX_DELAY, MONOTONIC)
+        rows = describe(client, TOPIC, unique, MODE, MAX_DELAY, MONOTONIC)
         assert [rows[key].value for key in (MODE, MAX_DELAY, MONOTONIC)] == ["scheduled", "1000", "true"]
         admin.reset_configs([kafka_python.ConfigResource("TOPIC", unique, configs=[MODE, MAX_DELAY])])
-        assert described(client, TOPIC, unique, MODE)[MODE].value == "immediate"
+        assert describe(client, TOPIC, unique, MODE)[MODE].value == "immediate"
     finally:
         admin.close()
 
 
 @pytest.fixture
-def librdkafka(own_broker: BrokerProcess) -> confluent.AdminClient:
-    return confluent.AdminClient({"bootstrap.servers": own_broker.bootstrap})
+def librdkafka(dedicated_broker: BrokerProcess) -> confluent.AdminClient:
+    return confluent.AdminClient({"bootstrap.servers": dedicated_broker.bootstrap})
 
 
-def test_librdkafka_creates_and_alters_and_is_told_why_not(
+def test_librdkafka_creates_alters_and_receives_error_message(
     librdkafka: confluent.AdminClient, client: RawClient, unique: str
 ) -> None:
     [future] = librdkafka.create_topics([confluent.NewTopic(unique, 1, 1, config={MODE: "scheduled"})]).values()
@@ -207,41 +214,41 @@ def test_librdkafka_creates_and_alters_and_is_told_why_not(
         future.result(timeout=20)
 
     alter(MAX_DELAY, "-1")
-    assert described(client, TOPIC, unique, MAX_DELAY)[MAX_DELAY].value == "-1"
-    with pytest.raises(KafkaException) as refusal:
+    assert describe(client, TOPIC, unique, MAX_DELAY)[MAX_DELAY].value == "-1"
+    with pytest.raises(KafkaException) as exc_info:
         alter("message.timestamp.type", "LogAppendTime")
-    assert refusal.value.args[0].name() == "INVALID_CONFIG"
-    assert STAMPED in refusal.value.args[0].str()
+    assert exc_info.value.args[0].name() == "INVALID_CONFIG"
+    assert LOG_APPEND_TIME_ERROR in exc_info.value.args[0].str()
     client.delete_topic(unique)
 
 
-async def test_aiokafka_creates_and_describes(own_broker: BrokerProcess, unique: str) -> None:
-    admin = aiokafka.AIOKafkaAdminClient(bootstrap_servers=own_broker.bootstrap)
+async def test_aiokafka_creates_and_describes(dedicated_broker: BrokerProcess, unique: str) -> None:
+    admin = aiokafka.AIOKafkaAdminClient(bootstrap_servers=dedicated_broker.bootstrap)
     await admin.start()
     keys = {MODE: "scheduled", MAX_DELAY: "7200000", MONOTONIC: "true"}
     await admin.create_topics([aiokafka.NewTopic(unique, 1, 1, topic_configs=keys)])
-    [answer] = await admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, unique)])
-    [resource] = answer.resources
+    [response] = await admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, unique)])
+    [resource] = response.resources
     assert keys.items() <= {entry[0]: entry[1] for entry in resource[4]}.items()
     await admin.delete_topics([unique])
     await admin.close()
 
 
 @pytest.mark.jvm
-def test_of_kafka_s_tools_the_one_for_configs_sets_them_and_the_one_for_topics_knows_only_its_own(
-    own_broker: BrokerProcess, tool_host: ToolHost, unique: str
+def test_kafka_configs_tool_sets_configs_that_kafka_topics_tool_rejects(
+    dedicated_broker: BrokerProcess, tool_host: ToolHost, unique: str
 ) -> None:
-    tools = Tools(tool_host, own_broker.bootstrap)
+    tools = KafkaTools(tool_host, dedicated_broker.bootstrap)
     scheduled = f"{MODE}=scheduled"
-    told = tools.refusal("kafka-topics", "--create", "--topic", unique, "--config", scheduled)
-    assert f"Unknown topic config name: {MODE}" in told
+    error_output = tools.run_expecting_error("kafka-topics", "--create", "--topic", unique, "--config", scheduled)
+    assert f"Unknown topic config name: {MODE}" in error_output
     tools.run("kafka-topics", "--create", "--topic", unique)
     topic = ("kafka-configs", "--entity-type", "topics", "--entity-name", unique)
     tools.run(*topic, "--alter", "--add-config", f"{scheduled},{MAX_DELAY}=5000")
     assert f"Configs: {MAX_DELAY}=5000,{scheduled}" in tools.run("kafka-topics", "--describe", "--topic", unique)
     assert f"synonyms={{DYNAMIC_TOPIC_CONFIG:{scheduled}}}" in tools.run(*topic, "--describe")
-    assert COMPACTED in tools.refusal(*topic, "--alter", "--add-config", "cleanup.policy=compact")
+    assert COMPACTED_ERROR in tools.run_expecting_error(*topic, "--alter", "--add-config", "cleanup.policy=compact")
     defaults = ("kafka-configs", "--broker-defaults", "--alter", "--add-config", "log.cleanup.policy=compact")
-    assert f"Topic {unique} would inherit this: {COMPACTED}" in tools.refusal(*defaults)
+    assert f"Topic {unique} would inherit this: {COMPACTED_ERROR}" in tools.run_expecting_error(*defaults)
     tools.run(*topic, "--alter", "--delete-config", f"{MODE},{MAX_DELAY}")
     assert MODE not in tools.run(*topic, "--describe")

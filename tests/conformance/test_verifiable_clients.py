@@ -1,4 +1,4 @@
-"""Apache Kafka's VerifiableProducer and VerifiableConsumer: what was acknowledged is consumed once, in order."""
+"""VerifiableProducer and VerifiableConsumer: acknowledged records are consumed once, in order."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Any
 import pytest
 
 from tests.conformance.samples import PARTITIONS
-from tests.harness import java
-from tests.harness.raw import eventually
+from tests.support import java
+from tests.support.raw_client import eventually
 
 pytestmark = pytest.mark.jvm
 
 TIMEOUT_S = 60
 
 
-class Verifiable:
-    """One of the two tools running in the background; it prints one JSON event a line."""
+class VerifiableClient:
+    """A verifiable client process, which prints one JSON event per line."""
 
     def __init__(self, name: str, output: Path, *arguments: str) -> None:
         self._output = output
@@ -40,21 +40,21 @@ class Verifiable:
         return [event for line in lines if line.startswith("{") and (event := json.loads(line))["name"] == name]
 
     def stop(self) -> None:
-        """Ask it to leave, as an operator would."""
+        """Shut down gracefully with SIGTERM."""
         self.process.send_signal(signal.SIGTERM)
         self.process.wait(TIMEOUT_S)
 
 
-Start = Callable[..., Verifiable]
+StartClient = Callable[..., VerifiableClient]
 
 
 @pytest.fixture
-def start(tmp_path: Path, bootstrap: str) -> Iterator[Start]:
-    running: list[Verifiable] = []
+def start(tmp_path: Path, bootstrap: str) -> Iterator[StartClient]:
+    running: list[VerifiableClient] = []
 
-    def start(name: str, *arguments: str) -> Verifiable:
+    def start(name: str, *arguments: str) -> VerifiableClient:
         output = tmp_path / f"{name}-{len(running)}.log"
-        running.append(Verifiable(name, output, "--bootstrap-server", bootstrap, *arguments))
+        running.append(VerifiableClient(name, output, "--bootstrap-server", bootstrap, *arguments))
         return running[-1]
 
     yield start
@@ -64,42 +64,42 @@ def start(tmp_path: Path, bootstrap: str) -> Iterator[Start]:
 
 
 @pytest.mark.parametrize("protocol", ["CLASSIC", "CONSUMER"])
-def test_a_group_that_gains_and_loses_a_member_consumes_each_acknowledged_record_once(
-    start: Start, four_partitions: str, protocol: str
+def test_records_are_consumed_once_across_rebalances(
+    start: StartClient, four_partition_topic: str, protocol: str
 ) -> None:
-    group = f"group-{four_partitions}"
+    group = f"group-{four_partition_topic}"
 
-    def consumer() -> Verifiable:
-        wanted = ("--topic", four_partitions, "--group-id", group, "--group-protocol", protocol)
-        return start("kafka-verifiable-consumer", *wanted, "--verbose")
+    def consumer() -> VerifiableClient:
+        arguments = ("--topic", four_partition_topic, "--group-id", group, "--group-protocol", protocol)
+        return start("kafka-verifiable-consumer", *arguments, "--verbose")
 
-    stays = consumer()
-    eventually(lambda: stays.events("partitions_assigned"), within_s=TIMEOUT_S)
-    # It goes on until it is stopped: how long the second consumer takes to start is nobody's to know.
-    producer = start("kafka-verifiable-producer", *("--topic", four_partitions, "--throughput", "2500"))
-    leaves = consumer()
-    eventually(lambda: len(leaves.events("record_data")) > 100, within_s=TIMEOUT_S)
-    leaves.stop()
+    survivor = consumer()
+    eventually(lambda: survivor.events("partitions_assigned"), timeout_s=TIMEOUT_S)
+    # Produce until stopped, because the second consumer's startup time is unpredictable.
+    producer = start("kafka-verifiable-producer", *("--topic", four_partition_topic, "--throughput", "2500"))
+    leaver = consumer()
+    eventually(lambda: len(leaver.events("record_data")) > 100, timeout_s=TIMEOUT_S)
+    leaver.stop()
     sent = len(producer.events("producer_send_success"))
-    eventually(lambda: len(producer.events("producer_send_success")) > sent + 1000, within_s=TIMEOUT_S)
-    # Chance takes it from one partition to another; where batches are large it may be late in taking the last.
-    eventually(lambda: {one["partition"] for one in producer.events("producer_send_success")} == PARTITIONS)
+    eventually(lambda: len(producer.events("producer_send_success")) > sent + 1000, timeout_s=TIMEOUT_S)
+    # The producer switches partitions at random, so with large batches it may take a while to use all of them.
+    eventually(lambda: {event["partition"] for event in producer.events("producer_send_success")} == PARTITIONS)
     producer.stop()
     acknowledged = producer.events("producer_send_success")
     count = len(acknowledged)
 
     def consumed() -> list[dict[str, Any]]:
-        return stays.events("record_data") + leaves.events("record_data")
+        return survivor.events("record_data") + leaver.events("record_data")
 
-    eventually(lambda: len(consumed()) >= count, within_s=TIMEOUT_S, every_s=0.2)
-    stays.stop()
+    eventually(lambda: len(consumed()) >= count, timeout_s=TIMEOUT_S, interval_s=0.2)
+    survivor.stop()
 
     assert sorted(int(event["value"]) for event in acknowledged) == list(range(count))
     assert Counter(int(event["value"]) for event in consumed()) == Counter(range(count))
-    places = {(event["partition"], event["offset"]): event["value"] for event in acknowledged}
-    assert {(event["partition"], event["offset"]): event["value"] for event in consumed()} == places
-    assert {partition for partition, _ in places} == PARTITIONS
-    for consumer_events in (stays.events("record_data"), leaves.events("record_data")):
+    values_by_offset = {(event["partition"], event["offset"]): event["value"] for event in acknowledged}
+    assert {(event["partition"], event["offset"]): event["value"] for event in consumed()} == values_by_offset
+    assert {partition for partition, _ in values_by_offset} == PARTITIONS
+    for consumer_events in (survivor.events("record_data"), leaver.events("record_data")):
         for partition in PARTITIONS:
             offsets = [event["offset"] for event in consumer_events if event["partition"] == partition]
             assert offsets == sorted(offsets)

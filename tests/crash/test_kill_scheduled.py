@@ -1,4 +1,4 @@
-"""SIGKILL with records pending and coming due: after each start none is early, none lost, none there twice."""
+"""SIGKILL with pending records must not cause early delivery, loss or duplication."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ import random
 
 import pytest
 
-from broker.offline.verify.run import Verification
-from storage.env.posix import PosixFileSystem
-from tests.crash.kills import Kills, connect
-from tests.crash.load import Load, all_of
-from tests.crash.scheduled_load import (
+from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.storage.env.posix import PosixFileSystem
+from tests.crash.random_kills import KillSchedule, connect
+from tests.crash.scheduled_workloads import (
     DELAYS_MS,
-    Promises,
+    AcknowledgedRecords,
     ScheduledConsumer,
     ScheduledMember,
     ScheduledProducer,
     ScheduledTransactions,
 )
-from tests.harness.broker import BrokerFactory, reference_wanted
-from tests.harness.raw import eventually
+from tests.crash.workloads import Workload, apply_to_all
+from tests.support.broker import BrokerFactory, is_reference_run
+from tests.support.raw_client import eventually
 
-pytestmark = pytest.mark.skipif(reference_wanted(), reason="Apache Kafka has no scheduled topics")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
-TOPICS = {"later": "false", "later-direct": "true"}  # whether they are preallocated, and written past the page cache
+TOPICS = {"later": "false", "later-direct": "true"}  # values of the preallocate config
 PARTITIONS = 6
-PLACES = [(topic, partition) for topic in TOPICS for partition in range(PARTITIONS)]
+TOPIC_PARTITIONS = [(topic, partition) for topic in TOPICS for partition in range(PARTITIONS)]
 UNCERTAINTY_MS = 60
 ROUNDS = int(os.environ.get("ODRADEK_TEST_KILLS", "50")) // 12
-KILLS = Kills(life_s=(0.1, 0.5), recovery_s=0.3, while_starting=0.25)
+KILLS = KillSchedule(uptime_range_s=(0.1, 0.5), max_startup_s=0.3, startup_kill_probability=0.25)
 PROPERTIES = {
     "odradek.log.delivery.clock.uncertainty.ms": str(UNCERTAINTY_MS),
     "transaction.state.log.num.partitions": "2",
@@ -38,7 +38,7 @@ PROPERTIES = {
 
 
 @pytest.mark.timeout(300)
-def test_scheduled_records_survive_kills_and_come_once_and_in_time(
+def test_scheduled_records_survive_kills_and_are_delivered_once_when_due(
     broker_factory: BrokerFactory, rng: random.Random
 ) -> None:
     broker = broker_factory(PROPERTIES)
@@ -46,40 +46,43 @@ def test_scheduled_records_survive_kills_and_come_once_and_in_time(
         for topic, preallocate in TOPICS.items():
             options = {"preallocate": preallocate, "segment_ms": "1500"}  # a few segments
             client.create_topic(topic, PARTITIONS, delivery_mode="scheduled", **options)
-    promises = Promises()
-    producer = ScheduledProducer(broker, PLACES, promises)
-    transactions = ScheduledTransactions(broker, PLACES, promises)
-    follower = ScheduledConsumer(broker, PLACES, UNCERTAINTY_MS)
-    member = ScheduledMember(broker, PLACES, UNCERTAINTY_MS)
-    loads: list[Load] = [producer, transactions, follower, member]
-    all_of(loads, Load.start)
+    acknowledged = AcknowledgedRecords()
+    producer = ScheduledProducer(broker, TOPIC_PARTITIONS, acknowledged)
+    transactions = ScheduledTransactions(broker, TOPIC_PARTITIONS, acknowledged)
+    assigned_consumer = ScheduledConsumer(broker, TOPIC_PARTITIONS, UNCERTAINTY_MS)
+    member = ScheduledMember(broker, TOPIC_PARTITIONS, UNCERTAINTY_MS)
+    workloads: list[Workload] = [producer, transactions, assigned_consumer, member]
+    apply_to_all(workloads, Workload.start)
     try:
-        eventually(lambda: sum(member.committed.values()) > 0 and transactions.committed > 0, within_s=30)
+        eventually(lambda: sum(member.committed.values()) > 0 and transactions.committed > 0, timeout_s=30)
         for _ in range(ROUNDS):
-            before = len(promises.kept)
+            before = len(acknowledged.records)
             eventually(
-                lambda before=before: (len(promises.kept) > before and promises.pending_count() > 0) or broken(loads),
-                within_s=30,
+                lambda before=before: (
+                    (len(acknowledged.records) > before and acknowledged.pending_count() > 0)
+                    or collect_failures(workloads)
+                ),
+                timeout_s=30,
             )
             KILLS.kill_and_start(broker, rng)
-            assert not broken(loads)
-        all_of([producer, transactions], Load.stop)
-        for reader in (follower, member):
+            assert not collect_failures(workloads)
+        apply_to_all([producer, transactions], Workload.stop)
+        for reader in (assigned_consumer, member):
             eventually(
-                lambda reader=reader: reader.failure is not None or promises.kept.items() <= reader.seen.items(),
-                within_s=max(DELAYS_MS) / 1000 + 30,
+                lambda reader=reader: reader.failure is not None or acknowledged.records.items() <= reader.seen.items(),
+                timeout_s=max(DELAYS_MS) / 1000 + 30,
             )
     finally:
-        all_of([producer, transactions], Load.stop)
-        all_of([follower, member], Load.stop)
-    for reader in (follower, member):
-        assert not promises.void & set(reader.seen.values()), "aborted records were read"
-        assert len(set(reader.seen.values())) == len(reader.seen), "a record is there twice"
-    assert producer.count <= len(promises.kept)
+        apply_to_all([producer, transactions], Workload.stop)
+        apply_to_all([assigned_consumer, member], Workload.stop)
+    for reader in (assigned_consumer, member):
+        assert not acknowledged.aborted_values & set(reader.seen.values()), "aborted records were read"
+        assert len(set(reader.seen.values())) == len(reader.seen), "a record is duplicated"
+    assert producer.count <= len(acknowledged.records)
     assert broker.stop() == 0
-    findings = Verification(PosixFileSystem(), list(map(str, broker.log_directories))).run().findings
-    assert not [one for one in findings if one.is_fault]
+    findings = LogDirVerifier(PosixFileSystem(), list(map(str, broker.log_directories))).run().findings
+    assert not [finding for finding in findings if finding.is_fault]
 
 
-def broken(loads: list[Load]) -> list[BaseException]:
-    return [load.failure for load in loads if load.failure is not None]
+def collect_failures(workloads: list[Workload]) -> list[BaseException]:
+    return [workload.failure for workload in workloads if workload.failure is not None]

@@ -1,8 +1,7 @@
-"""Sweep every mutating call of a metadata log that lets old parts go: no committed command is ever lost.
+"""Crashes the metadata log at every mutating file system call during snapshots and retention.
 
-Promises checked after each crash: what is left passes for whole; it loads, from some snapshot and the log behind it;
-every topic whose creation was committed is there, and none that was never written; the log takes a further command and
-loads once more.
+After each crash the log must pass its integrity check and load from a snapshot and the records after it. It must
+contain every committed topic and no topic that was never written, accept a new command, and load again.
 """
 
 import os
@@ -11,42 +10,42 @@ from pathlib import Path
 
 import pytest
 
-from broker.metadata.apply import MetadataDraft
-from broker.metadata.controller.features import bootstrap_records
-from broker.metadata.damage import ensure_whole
-from broker.metadata.image import ClusterImage
-from broker.metadata.log import ClusterLog, Voter, format_metadata_dir
-from broker.metadata.retention import MetadataRetention, reason_to_go
-from config.views import LogConfig
-from protocol.stored.cluster import TopicRecord
-from storage.env.clock import SeededRng
-from storage.env.posix import PosixFileSystem
-from storage.log.partition_log import PartitionLog
-from storage.types import TopicPartition
-from tests.harness.hosted import ManualClock
-from tests.sim.crash_fs import Crashed, CrashFS
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller.features import bootstrap_records
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.loader import check_log_integrity
+from odradek.broker.metadata.log import MetadataLog, Voter, format_metadata_dir
+from odradek.broker.metadata.snapshot import MetadataRetention, snapshot_deletion_reason
+from odradek.config.views import LogConfig
+from odradek.protocol.stored.cluster import TopicRecord
+from odradek.storage.env.clock import SeededRng
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+from tests.support.partition_host import ManualClock
+from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 
 VOTER = Voter(1, b"directory of one")
 TP = TopicPartition("__cluster_metadata", 0)
 CONFIG = LogConfig(segment_bytes=700, segment_index_bytes=1200, retention_ms=-1, file_delete_delay_ms=0)
-EVERYTHING = MetadataRetention(max_bytes=0, max_ms=-1)
+RETAIN_NOTHING = MetadataRetention(max_bytes=0, max_ms=-1)
 SEEDS_PER_CALL = 2
-ROUNDS, TOPICS_A_ROUND = 4, 5
+ROUNDS, TOPICS_PER_ROUND = 4, 5
 
 
 @pytest.fixture(autouse=True)
-def _without_waiting_for_the_disk(monkeypatch):
-    """The simulated crash knows what was synced; the machine's own disk need not."""
+def _disable_fsync(monkeypatch):
+    """Skip real fsyncs; CrashFS tracks durability itself."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
-class Life:
-    """A metadata log in use, and what was promised of it."""
+class MetadataSimulation:
+    """An open metadata log, with the topics written and committed so far."""
 
     def __init__(self, fs, root: str) -> None:
         log = PartitionLog.open(fs, ManualClock(), SeededRng(1), os.path.join(root, str(TP)), TP, CONFIG)
-        self.log = ClusterLog(fs, ManualClock(), log, VOTER, "cluster")
+        self.log = MetadataLog(fs, ManualClock(), log, VOTER, "cluster")
         self.written: set[str] = set()
         self.committed: set[str] = set()
         self.image, _ = self.log.load()
@@ -55,87 +54,87 @@ class Life:
             self.execute(*bootstrap_records())
 
     def execute(self, *records: object) -> None:
-        """Run one command to its end."""
+        """Append, flush and apply one command."""
         self.written |= {record.name for record in records if isinstance(record, TopicRecord)}
         base_offset = self.log.append(records)
-        plan, end_offset = self.log.flush_plan(), self.log.end_offset
+        plan, end_offset = self.log.plan_flush(), self.log.end_offset
         assert plan is not None
         plan.run()
-        self.log.committed(plan, end_offset)
+        self.log.on_committed(plan, end_offset)
         self.committed |= self.written
-        draft = MetadataDraft(self.image)
+        draft = MetadataImageBuilder(self.image)
         for offset, record in enumerate(records, base_offset):
             draft.replay(record, offset)
-        self.image, _ = draft.finish(end_offset=end_offset, epoch=self.log.epoch, timestamp_ms=0)
+        self.image, _ = draft.build(end_offset=end_offset, epoch=self.log.epoch, timestamp_ms=0)
 
     def create(self, number: int) -> None:
         self.execute(TopicRecord(name=f"topic-{number}", topic_id=number.to_bytes(16, "big")))
 
-    def housekeep(self) -> None:
-        """Let everything go that a snapshot covers, as the controller does it."""
-        log, snapshots = self.log, self.log.snapshot_files()
-        while reason_to_go(snapshots, EVERYTHING, log_size_bytes=log.size_bytes, now_ms=0):
-            log.remove_snapshot(snapshots.pop(0).id)
-            log.start_at(snapshots[0].id)
-            while (removal := log.let_go()) is not None:
+    def apply_retention(self) -> None:
+        """Delete all snapshots and segments covered by the latest snapshot, as the controller does."""
+        log, snapshots = self.log, self.log.list_snapshot_files()
+        while snapshot_deletion_reason(snapshots, RETAIN_NOTHING, log_size_bytes=log.size_bytes, now_ms=0):
+            log.delete_snapshot(snapshots.pop(0).id)
+            log.advance_log_start(snapshots[0].id)
+            while (removal := log.delete_old_segments()) is not None:
                 removal.rename()
-                log.removed(removal)
+                log.on_segments_renamed(removal)
         unlink = log.take_due_deletions()
         if unlink is not None:
             unlink()
 
 
-def live(fs, root: str, lives: list[Life]) -> None:
-    life = Life(fs, root)
-    lives.append(life)
+def run_scenario(fs, root: str, simulations: list[MetadataSimulation]) -> None:
+    simulation = MetadataSimulation(fs, root)
+    simulations.append(simulation)
     for round_ in range(ROUNDS):
-        for number in range(TOPICS_A_ROUND):
-            life.create(round_ * TOPICS_A_ROUND + number)
-        life.log.snapshot(life.image)
-        life.log.snapshot_written(life.image)
+        for number in range(TOPICS_PER_ROUND):
+            simulation.create(round_ * TOPICS_PER_ROUND + number)
+        simulation.log.create_snapshot(simulation.image)
+        simulation.log.on_snapshot_created(simulation.image)
         if round_ % 2:
-            life.housekeep()
-    life.log.close()
+            simulation.apply_retention()
+    simulation.log.close()
 
 
-def check(root: str, lives: list[Life], context: str) -> None:
+def check(root: str, simulations: list[MetadataSimulation], context: str) -> None:
     fs = PosixFileSystem()
-    ensure_whole(fs, os.path.join(root, str(TP)))
-    committed = lives[0].committed if lives else set()
-    written = lives[0].written if lives else set()
-    again = Life(fs, root)
-    assert committed <= set(again.image.topics_by_name), context
-    assert set(again.image.topics_by_name) <= written, context
-    again.create(999)
-    again.log.close()
-    loaded: ClusterImage = Life(fs, root).image
-    assert set(loaded.topics_by_name) == set(again.image.topics_by_name), context
+    check_log_integrity(fs, os.path.join(root, str(TP)))
+    committed = simulations[0].committed if simulations else set()
+    written = simulations[0].written if simulations else set()
+    reopened = MetadataSimulation(fs, root)
+    assert committed <= set(reopened.image.topics_by_name), context
+    assert set(reopened.image.topics_by_name) <= written, context
+    reopened.create(999)
+    reopened.log.close()
+    loaded: MetadataImage = MetadataSimulation(fs, root).image
+    assert set(loaded.topics_by_name) == set(reopened.image.topics_by_name), context
 
 
-def test_every_crash_point_of_housekeeping_leaves_a_log_that_loads(tmp_path: Path) -> None:
+def test_metadata_log_loads_after_crash_at_any_call(tmp_path: Path) -> None:
     formatted = tmp_path / "formatted"
     posix = PosixFileSystem()
     formatted.mkdir()
     format_metadata_dir(posix, ManualClock(), str(formatted), str(formatted / str(TP)), VOTER)
-    whole = tmp_path / "whole"
-    shutil.copytree(formatted, whole)
-    fs = CrashFS(str(whole))
-    live(fs, str(whole), [])
-    left = {path.name for path in (whole / str(TP)).iterdir()}
-    assert sum(name.endswith(".checkpoint") for name in left) == 1
-    assert 0 < sum(name.endswith(".log") for name in left) < 4
-    assert not any(name.endswith(".deleted") for name in left)
+    baseline = tmp_path / "whole"
+    shutil.copytree(formatted, baseline)
+    fs = CrashFS(str(baseline))
+    run_scenario(fs, str(baseline), [])
+    remaining = {path.name for path in (baseline / str(TP)).iterdir()}
+    assert sum(name.endswith(".checkpoint") for name in remaining) == 1
+    assert 0 < sum(name.endswith(".log") for name in remaining) < 4
+    assert not any(name.endswith(".deleted") for name in remaining)
     assert fs.calls > 100
     first_seed = int(os.environ.get("SEED", "1"))
     for crash_at in range(fs.calls):
         root = tmp_path / f"run-{crash_at}"
         shutil.copytree(formatted, root)
         crashing = CrashFS(str(root), crash_at=crash_at)
-        lives: list[Life] = []
-        with pytest.raises(Crashed):
-            live(crashing, str(root), lives)
+        simulations: list[MetadataSimulation] = []
+        with pytest.raises(SimulatedCrash):
+            run_scenario(crashing, str(root), simulations)
         for seed in range(first_seed, first_seed + SEEDS_PER_CALL):
             after = str(tmp_path / "after")
-            crashing.aftermath(after, seed)
-            check(after, lives, f"crash_at={crash_at} SEED={seed}")
+            crashing.write_crash_image(after, seed)
+            check(after, simulations, f"crash_at={crash_at} SEED={seed}")
         shutil.rmtree(root)

@@ -1,8 +1,8 @@
-"""Sweep every mutating call of moves between directories, as storage makes them.
+"""Crashes the storage layer at every mutating file system call of a log directory move.
 
-Whenever the power fails, a restart finds one log that is whole, under the partition's name or as a copy that the
-metadata names; never two logs under the partition's name, nor two copies. The move can then go on and comes to its end.
-The metadata is a value here: what is assigned is committed. STRIDE=1 stops at every call, else at every third.
+A restart must find one complete log, either under the partition's name or as a future log in the assigned directory,
+and never two current or two future logs. The move must then be able to complete. Metadata assignments are modeled as
+immediately committed. By default every third call is tested; STRIDE=1 tests all.
 """
 
 from __future__ import annotations
@@ -16,69 +16,69 @@ from pathlib import Path
 
 import pytest
 
-from config.views import LogConfig
-from storage.dirs.manager import LogManager
-from storage.env.clock import SeededRng
-from storage.env.fs import FileSystem
-from storage.env.posix import PosixFileSystem
-from storage.errors import StorageFailure
-from storage.log.partition_log import PartitionLog
-from storage.types import TopicPartition
-from tests.sim.crash_fs import Crashed, CrashFS
-from tests.sim.log_life import Clock
-from tests.sim.logs import append, batch, batches_of
-from tests.sim.moves import begin, catch_up
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import SeededRng
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
+from tests.support.sim.log_simulation import SimulatedClock
+from tests.support.sim.logs import append, batch, batch_headers
+from tests.support.sim.moves import begin_move, catch_up
 
 STRIDE = int(os.environ.get("STRIDE", "3"))
 SEEDS = range(4)
 TP = TopicPartition("t", 0)
 TOPIC_ID = bytes(range(16))
 CONFIG = LogConfig(segment_bytes=3 * len(batch()), segment_index_bytes=120, file_delete_delay_ms=0)
-PLACES = ("a", "b", "c")
-PLAIN, FUTURE = "t-0", "-future"
+DIR_NAMES = ("a", "b", "c")
+CURRENT, FUTURE = "t-0", "-future"
 
 
 @pytest.fixture(autouse=True)
-def _without_waiting_for_the_disk(monkeypatch):
-    """The simulated crash knows what was synced; the machine's own disk need not."""
+def _disable_fsync(monkeypatch):
+    """Skip real fsyncs; CrashFS tracks durability itself."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class FailingPromotion(CrashFS):
-    """Refuses to give a copy the partition's name."""
+    """Fails the rename that promotes a future log."""
 
     def rename(self, source: str, target: str) -> None:
-        if source.endswith(FUTURE) and os.path.basename(target) == PLAIN:
-            raise OSError(errno.EIO, "as if the disk were broken", source)
+        if source.endswith(FUTURE) and os.path.basename(target) == CURRENT:
+            raise OSError(errno.EIO, "injected I/O error", source)
         super().rename(source, target)
 
 
 class Broker:
-    """One run of the storage side of a broker, and what outlives it: the metadata and what was promised."""
+    """A broker's storage layer, with the directory assignment and flushed offset that survive a crash."""
 
-    def __init__(self, root: Path, named: str, *, flushed: int, fs: FileSystem) -> None:
+    def __init__(self, root: Path, assigned_dir: str, *, flushed: int, fs: FileSystem) -> None:
         self.root = root
-        self.named = named  # the directory that the metadata names
-        self.flushed = flushed  # below this everything must be there after a crash
+        self.assigned_dir = assigned_dir  # according to the metadata
+        self.flushed = flushed  # all records below this offset must survive a crash
         self.fs = fs
-        self.manager = LogManager(fs, Clock(), SeededRng(1), [str(root / place) for place in PLACES])
+        self.manager = LogManager(fs, SimulatedClock(), SeededRng(1), [str(root / dir_name) for dir_name in DIR_NAMES])
         self.manager.open_dirs(1)
 
     def load(self) -> None:
-        """Start, and correct the metadata where the log lies elsewhere."""
+        """Load the logs and update the assignment to the log's actual directory."""
         self.manager.load_all(lambda tp: CONFIG)
         is_current = lambda tp, topic_id: topic_id in (None, TOPIC_ID)  # noqa: E731
-        self.manager.settle_rivals(is_current)
-        self.manager.settle_futures(is_current, lambda tp: self._id_of(self.named))
-        self.named = self.place
+        self.manager.resolve_topic_id_conflicts(is_current)
+        self.manager.reconcile_future_logs(is_current, lambda tp: self._directory_id(self.assigned_dir))
+        self.assigned_dir = self.current_dir
 
-    def _id_of(self, place: str) -> bytes:
-        return self.manager.dirs[PLACES.index(place)].directory_id
+    def _directory_id(self, dir_name: str) -> bytes:
+        return self.manager.dirs[DIR_NAMES.index(dir_name)].directory_id
 
     @property
-    def place(self) -> str:
-        log_dir = self.manager.dir_of(TP)
+    def current_dir(self) -> str:
+        log_dir = self.manager.dir_for_partition(TP)
         assert log_dir is not None, "there is no log"
         return os.path.basename(log_dir.path)
 
@@ -92,10 +92,10 @@ class Broker:
         self.log.flush()
         self.flushed = self.log.log_end_offset
 
-    def move(self, place: str) -> None:
+    def move(self, dir_name: str) -> None:
         """Begin or resume a move, and swap."""
-        self.begin(place)
-        self.named = place
+        self.begin(dir_name)
+        self.assigned_dir = dir_name
         retired = self.manager.retire(TP)
         retired.log_dir.sync()
         try:
@@ -103,24 +103,24 @@ class Broker:
         except StorageFailure:
             self.manager.restore(TP, retired)
             retired.log_dir.sync()
-            self.named = self.place
+            self.assigned_dir = self.current_dir
             return
-        self.fs.sync_dir(str(self.root / place))
+        self.fs.sync_dir(str(self.root / dir_name))
         self.checkpoint()
 
-    def begin(self, place: str) -> None:
-        future = self.manager.futures.get(TP)
-        if future is not None and future.log_dir.path != str(self.root / place):
+    def begin(self, dir_name: str) -> None:
+        future = self.manager.future_logs.get(TP)
+        if future is not None and future.log_dir.path != str(self.root / dir_name):
             self.manager.drop_future(TP)
             future = None
         if future is None:
-            future = begin(self.manager, TP, str(self.root / place))
+            future = begin_move(self.manager, TP, str(self.root / dir_name))
         catch_up(self.manager, future)
 
     def checkpoint(self) -> None:
         for write in (
             self.manager.checkpoint_recovery_points,
-            self.manager.checkpoint_log_starts,
+            self.manager.checkpoint_log_start_offsets,
             self.manager.checkpoint_high_watermarks,
             self.manager.checkpoint_cleaner_offsets,
         ):
@@ -149,7 +149,7 @@ def redirect(broker: Broker) -> None:
     broker.purge()
 
 
-def give_up_and_begin_again(broker: Broker) -> None:
+def cancel_and_restart(broker: Broker) -> None:
     broker.begin("b")
     broker.manager.drop_future(TP)
     broker.put(2)
@@ -166,11 +166,11 @@ def delete(broker: Broker) -> None:
     broker.purge()
 
 
-SCRIPTS = [move_and_move_back, redirect, give_up_and_begin_again]
+SCRIPTS = [move_and_move_back, redirect, cancel_and_restart]
 
 
 def prepare(path: Path) -> None:
-    """Leave a log of four batches in a, after a clean stop."""
+    """Create a four-batch log in directory a and shut down cleanly."""
     broker = Broker(path, "a", flushed=0, fs=PosixFileSystem())
     broker.manager.load_all(lambda tp: CONFIG)
     broker.manager.create(TP, TOPIC_ID, CONFIG)
@@ -178,56 +178,56 @@ def prepare(path: Path) -> None:
     broker.manager.close()
 
 
-def offsets_of(log: PartitionLog) -> list[int]:
+def read_offsets(log: PartitionLog) -> list[int]:
     offsets: list[int] = []
     while (offset := offsets[-1] + 1 if offsets else log.log_start_offset) < log.log_end_offset:
-        found = log.read(offset, max_bytes=1 << 20, bound=log.log_end_offset, min_one_batch=True)
+        found = log.read(offset, max_bytes=1 << 20, max_offset=log.log_end_offset, min_one_batch=True)
         assert found.region is not None, offset
-        offsets += [header.base_offset for header in batches_of(found.region.read())]
+        offsets += [header.base_offset for header in batch_headers(found.region.read())]
         found.region.release()
     return offsets
 
 
-def check_holes(log: PartitionLog, offsets: list[int], flushed: int) -> None:
-    """See that offsets are missing nowhere but at the end of a segment that was not flushed when the power failed."""
-    after_a_hole = [after for before, after in pairwise([-1, *offsets]) if after != before + 1]
-    assert set(after_a_hole) <= {int(path.stem) for path in Path(log.path).glob("*.log")}, offsets
-    assert all(hole > flushed for hole in after_a_hole), (offsets, flushed)
+def check_gaps(log: PartitionLog, offsets: list[int], flushed: int) -> None:
+    """Verify that offset gaps occur only at the end of unflushed segments."""
+    after_gap = [after for before, after in pairwise([-1, *offsets]) if after != before + 1]
+    assert set(after_gap) <= {int(path.stem) for path in Path(log.path).glob("*.log")}, offsets
+    assert all(hole > flushed for hole in after_gap), (offsets, flushed)
     assert offsets[:flushed] == list(range(flushed)), (offsets, flushed)
 
 
-def names_in(root: Path) -> list[str]:
-    return [name for place in PLACES for name in os.listdir(root / place) if name.startswith("t-0")]
+def partition_dir_names(root: Path) -> list[str]:
+    return [name for dir_name in DIR_NAMES for name in os.listdir(root / dir_name) if name.startswith("t-0")]
 
 
 def check_restart(root: Path, crashed: Broker) -> None:
-    """Start after the crash: one log, whole; then the move comes to its end, and another start finds one log alone."""
-    names = names_in(root)
-    assert names.count(PLAIN) <= 1, names
+    """Verify that a restart finds one complete log, can complete a move, and can restart again."""
+    names = partition_dir_names(root)
+    assert names.count(CURRENT) <= 1, names
     assert sum(name.endswith(FUTURE) for name in names) <= 1, names
-    broker = Broker(root, crashed.named, flushed=crashed.flushed, fs=PosixFileSystem())
+    broker = Broker(root, crashed.assigned_dir, flushed=crashed.flushed, fs=PosixFileSystem())
     try:
         broker.load()
         end = broker.log.log_end_offset
         assert end >= crashed.flushed, (end, crashed.flushed)
-        kept = offsets_of(broker.log)
-        check_holes(broker.log, kept, crashed.flushed)
+        retained = read_offsets(broker.log)
+        check_gaps(broker.log, retained, crashed.flushed)
         broker.put(1)
-        broker.move("b" if broker.place != "b" else "c")
+        broker.move("b" if broker.current_dir != "b" else "c")
         broker.purge()
-        assert offsets_of(broker.log) == [*kept, end]
+        assert read_offsets(broker.log) == [*retained, end]
     finally:
         broker.manager.close(clean=False)
-    assert names_in(root) == [PLAIN]
-    again = Broker(root, broker.named, flushed=end + 1, fs=PosixFileSystem())
+    assert partition_dir_names(root) == [CURRENT]
+    reopened = Broker(root, broker.assigned_dir, flushed=end + 1, fs=PosixFileSystem())
     try:
-        again.load()
-        assert (again.place, again.log.log_end_offset) == (broker.named, end + 1)
+        reopened.load()
+        assert (reopened.current_dir, reopened.log.log_end_offset) == (broker.assigned_dir, end + 1)
     finally:
-        again.manager.close(clean=False)
+        reopened.manager.close(clean=False)
 
 
-def sweep(
+def crash_at_each_call(
     tmp_path: Path,
     script: Callable[[Broker], None],
     seed: int,
@@ -235,7 +235,7 @@ def sweep(
     check: Callable[[Path, Broker], None] = check_restart,
     disk: type[CrashFS] = CrashFS,
 ) -> None:
-    """Run a script to its end, then stop it at one call after the other and see what a restart makes of it."""
+    """Run a script to count its calls, then crash it at each call and check the restart."""
     prepare(tmp_path / "prepared")
 
     def begin() -> Broker:
@@ -248,54 +248,54 @@ def sweep(
         broker.load()
         script(broker)
 
-    whole = begin()
-    first = whole.fs.calls
-    run(whole)
-    whole.manager.close(clean=False)
-    assert whole.fs.calls - first > 20
-    for crash_at in range(first + seed % STRIDE, whole.fs.calls, STRIDE):
+    baseline = begin()
+    first = baseline.fs.calls
+    run(baseline)
+    baseline.manager.close(clean=False)
+    assert baseline.fs.calls - first > 20
+    for crash_at in range(first + seed % STRIDE, baseline.fs.calls, STRIDE):
         broker = begin()
         broker.fs.crash_at = crash_at
-        with pytest.raises(Crashed):
+        with pytest.raises(SimulatedCrash):
             run(broker)
         broker.manager.close(clean=False)
         for choice in SEEDS:
             after = tmp_path / "after"
-            broker.fs.aftermath(str(after), seed + choice)
+            broker.fs.write_crash_image(str(after), seed + choice)
             try:
                 check(after, broker)
             except BaseException as error:
-                raise AssertionError(f"SEED={seed} crash_at={crash_at} of {whole.fs.calls}, {choice=}") from error
+                raise AssertionError(f"SEED={seed} crash_at={crash_at} of {baseline.fs.calls}, {choice=}") from error
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_a_crash_at_any_call_of_a_move_leaves_one_whole_log(tmp_path, seed, script):
-    sweep(tmp_path, script, seed)
+def test_crash_during_move_leaves_one_complete_log(tmp_path, seed, script):
+    crash_at_each_call(tmp_path, script, seed)
 
 
-def test_a_crash_at_any_call_of_a_swap_that_fails_leaves_one_whole_log(tmp_path, seed):
-    """The destination comes back with the restart, as it was."""
+def test_crash_during_failed_swap_leaves_one_complete_log(tmp_path, seed):
+    """The destination is back online, unchanged, after the restart."""
 
-    def move_in_vain(broker: Broker) -> None:
+    def failing_move(broker: Broker) -> None:
         broker.put(1)
         broker.move("b")
         broker.put(2)
 
-    sweep(tmp_path, move_in_vain, seed, disk=FailingPromotion)
+    crash_at_each_call(tmp_path, failing_move, seed, disk=FailingPromotion)
 
 
-def test_a_crash_during_a_deletion_leaves_nothing_that_is_served(tmp_path, seed):
+def test_crash_during_deletion_leaves_no_served_log(tmp_path, seed):
     def check(root: Path, crashed: Broker) -> None:
         broker = Broker(root, "a", flushed=0, fs=PosixFileSystem())
         try:
             broker.manager.load_all(lambda tp: CONFIG)
             for tp in list(broker.manager.logs):
-                broker.manager.set_stray(tp)
-            broker.manager.settle_futures(lambda tp, topic_id: False, lambda tp: None)
-            assert (broker.manager.logs, broker.manager.futures) == ({}, {})
+                broker.manager.mark_stray(tp)
+            broker.manager.reconcile_future_logs(lambda tp, topic_id: False, lambda tp: None)
+            assert (broker.manager.logs, broker.manager.future_logs) == ({}, {})
             broker.purge()
         finally:
             broker.manager.close(clean=False)
-        assert all(name.endswith("-stray") for name in names_in(root))
+        assert all(name.endswith("-stray") for name in partition_dir_names(root))
 
-    sweep(tmp_path, delete, seed, check=check)
+    crash_at_each_call(tmp_path, delete, seed, check=check)

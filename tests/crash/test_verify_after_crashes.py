@@ -1,4 +1,4 @@
-"""What a machine that stops at any moment leaves of a log is nothing that verify calls a fault."""
+"""The verify tool must not report a fault for any state that a crash can leave."""
 
 from __future__ import annotations
 
@@ -10,65 +10,74 @@ from typing import Any
 
 import pytest
 
-from broker.offline.verify.findings import Finding
-from broker.offline.verify.run import Verification
-from storage.env.posix import PosixFileSystem
-from storage.segment.names import CLEAN_SHUTDOWN_FILE
-from tests.sim import log_cleaning, log_lives, log_moves, log_restarts, log_steps
-from tests.sim.log_life import Life
+from odradek.broker.tools.offline.verify.findings import Finding
+from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.names import CLEAN_SHUTDOWN_FILE
+from tests.support.sim import log_cleaning, log_moves, log_restarts, log_runner, log_steps
+from tests.support.sim.log_simulation import LogSimulation
 
-LIVES = 12
+RUNS = 12
 STEPS = 90
-STOPS = 8.0
-# Compaction and leaders leave gaps that nothing in the directory explains, and replicas alone cut what was durable.
-UNEXPLAINED = (log_cleaning.clean, log_steps.replicate, log_steps.truncate, log_steps.truncate_fully)
-# A hole remains where the end of a segment was not durable but the next one was; snapshots are not synced; and the last
-# entry of a time index can be lost below the recovery point, where no start looks for it.
-ALWAYS_TOLD = ("segment-gap", "snapshot", "timeindex-incomplete")
-# A clean stop leaves what every start does, and producers go on behind the holes of crashes before it.
-STAYS = ("leftover", "producer-sequence")
-MOVES = (log_moves.begin, log_moves.copy, log_moves.swap, log_moves.finish)
+SHUTDOWN_WEIGHT = 8.0
+# Compaction and replication leave gaps that verify cannot account for, and only followers truncate durable data.
+EXCLUDED_STEPS = (log_cleaning.clean, log_steps.replicate, log_steps.truncate, log_steps.truncate_fully)
+# A gap remains if a segment's tail was lost but the next segment survived. Snapshots are not synced. The last time
+# index entry can be lost below the recovery point, where recovery does not check.
+EXPECTED_FINDINGS = ("segment-gap", "snapshot", "timeindex-incomplete")
+# Even a clean shutdown leaves files for startup to remove, and sequence gaps from earlier crashes persist.
+CLEAN_SHUTDOWN_FINDINGS = ("leftover", "producer-sequence")
+MOVES = (log_moves.begin_move, log_moves.copy, log_moves.swap, log_moves.finish)
 
 
 def without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[Any, float]:
-    """Leave steps out, and stop often enough that some of the stops are clean."""
-    return {step: weight for step, weight in weights.items() if step not in steps} | {log_restarts.stop: STOPS}
+    """Exclude `steps` and raise the shutdown weight so that some shutdowns are clean."""
+    return {step: weight for step, weight in weights.items() if step not in steps} | {
+        log_restarts.stop: SHUTDOWN_WEIGHT
+    }
 
 
 @pytest.mark.parametrize(
-    "live",
+    "simulate",
     [
-        partial(log_lives.live, weights=without(UNEXPLAINED, log_lives.WEIGHTS)),
-        partial(log_lives.live_scheduled, weights=without((*UNEXPLAINED, *MOVES), log_lives.SCHEDULED_WEIGHTS)),
+        partial(log_runner.simulate_log, weights=without(EXCLUDED_STEPS, log_runner.WEIGHTS)),
+        partial(
+            log_runner.simulate_scheduled_log, weights=without((*EXCLUDED_STEPS, *MOVES), log_runner.SCHEDULED_WEIGHTS)
+        ),
     ],
     ids=["immediate", "scheduled"],
 )
-def test_no_stop_leaves_a_fault(
-    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, live: Callable[..., Life]
+def test_verify_reports_no_fault_after_any_shutdown(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, simulate: Callable[..., LogSimulation]
 ) -> None:
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
-    reopen = Life.reopen
-    stops: list[tuple[bool, list[Finding]]] = []
+    reopen = LogSimulation.reopen
+    shutdowns: list[tuple[bool, list[Finding]]] = []
 
-    def look_first(life: Life) -> None:
-        is_clean = (Path(life.directories[0]) / CLEAN_SHUTDOWN_FILE).exists()
-        # The directory of a life is nobody's.
-        findings = Verification(PosixFileSystem(), life.directories).run().findings
-        found = [one for one in findings if one.kind != "identity"]
-        told = [one for one in found if one.is_fault and one.kind not in ALWAYS_TOLD]
-        # The mark of a clean stop is durable before all that it vouches for; a start checks the rest.
-        is_cut_short = is_clean and life.script[-1] == "crash in stop"
-        assert not told or is_cut_short, (life.script[-3:], told)
-        if not is_cut_short:
-            stops.append((is_clean, [one for one in found if one.kind not in ALWAYS_TOLD]))
-        reopen(life)
+    def verify_and_reopen(simulation: LogSimulation) -> None:
+        is_clean = (Path(simulation.directories[0]) / CLEAN_SHUTDOWN_FILE).exists()
+        # Simulated directories have no real cluster identity.
+        findings = LogDirVerifier(PosixFileSystem(), simulation.directories).run().findings
+        relevant = [finding for finding in findings if finding.kind != "identity"]
+        faults = [finding for finding in relevant if finding.is_fault and finding.kind not in EXPECTED_FINDINGS]
+        # The clean shutdown file can become durable before the data it covers; startup checks the rest.
+        was_interrupted = is_clean and simulation.trace[-1] == "crash in stop"
+        assert not faults or was_interrupted, (simulation.trace[-3:], faults)
+        if not was_interrupted:
+            shutdowns.append((is_clean, [finding for finding in relevant if finding.kind not in EXPECTED_FINDINGS]))
+        reopen(simulation)
 
-    monkeypatch.setattr(Life, "reopen", look_first)
-    for number in range(LIVES):
+    monkeypatch.setattr(LogSimulation, "reopen", verify_and_reopen)
+    for number in range(RUNS):
         root = tmp_path / str(number)
         root.mkdir()
-        live(str(root), seed + number, STEPS, crashes=number % 3 != 0)
-    assert any(is_clean for is_clean, _ in stops)
-    assert any(one.kind != "leftover" for is_clean, found in stops for one in found if not is_clean)
-    assert not [one for is_clean, found in stops for one in found if is_clean and one.kind not in STAYS]
+        simulate(str(root), seed + number, STEPS, crashes=number % 3 != 0)
+    assert any(is_clean for is_clean, _ in shutdowns)
+    assert any(finding.kind != "leftover" for is_clean, relevant in shutdowns for finding in relevant if not is_clean)
+    assert not [
+        finding
+        for is_clean, relevant in shutdowns
+        for finding in relevant
+        if is_clean and finding.kind not in CLEAN_SHUTDOWN_FINDINGS
+    ]

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from protocol.message import FieldSpec, field_specs
-from protocol.primitives import ArrayType, WireType
+from odradek.protocol.codec.primitives import ArrayType, WireType
+from odradek.protocol.codec.schema import FieldSpec, field_specs
 
 settings.register_profile("odradek", deadline=None, print_blob=True)
 settings.load_profile("odradek")
@@ -56,17 +56,17 @@ def _field(name: str, spec: FieldSpec, version: int, atoms: Atoms) -> st.SearchS
 def _messages(message_type: Any, version: int, atoms: Atoms = ATOMS) -> st.SearchStrategy[Any]:
     specs = field_specs(message_type).items()
     return st.builds(
-        message_type, **{name: _field(name, spec, version, atoms) for name, spec in specs if spec.is_in(version)}
+        message_type, **{name: _field(name, spec, version, atoms) for name, spec in specs if spec.exists_in(version)}
     )
 
 
 @pytest.fixture(scope="session")
 def messages() -> Strategy:
-    """Give `messages(message_type, version, atoms)`: instances that one version can express."""
+    """Return `messages(message_type, version, atoms)`, a strategy for messages valid at a version."""
     return _messages
 
 
 @pytest.fixture(scope="session")
 def atoms() -> Atoms:
-    """Give the strategies of the wire types by name; a field's name may override its type."""
+    """Return the strategies by wire type name. An entry keyed by field name overrides the field's type."""
     return ATOMS

@@ -1,6 +1,6 @@
-"""The scheduler alone, which nobody asks: whatever is appended, set and changed, it releases what is due, and no more.
+"""Without any fetches, the scheduler releases exactly the batches that are due.
 
-A watermark may be late by one sleep after the wall clock was set, else by nothing that whole milliseconds show.
+The watermark may lag by one sleep interval after a wall clock change. Otherwise it is exact to the millisecond.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.partition.delivery_scheduler import MAX_SLEEP_MS
-from broker.partition.partition import Partition
-from config.views import LogConfig
-from protocol.records.builder import build_batch
-from tests.harness.hosted import NODE_ID, OTHER_ID, Hosted
-from tests.harness.scheduled import E_MS, SCHEDULED
+from odradek.broker.partition.delivery import MAX_SLEEP_MS
+from odradek.broker.partition.partition import Partition
+from odradek.config.views import LogConfig
+from odradek.protocol.records.builder import build_batch
+from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost
+from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
 
 TOPICS = ("a", "b")
 IMMEDIATE = LogConfig(message_timestamp_after_max_ms=1 << 60)
@@ -30,25 +30,25 @@ steps = st.one_of(
 )
 
 
-class Schedule:
-    """What one topic's partition has, and what of it must be released."""
+class PartitionModel:
+    """The delivery times of one partition and its expected watermark."""
 
-    def __init__(self, hosted: Hosted, name: str) -> None:
+    def __init__(self, hosted: PartitionHost, name: str) -> None:
         self.hosted = hosted
         self.name = name
         self.partition: Partition = hosted.create(name, config=SCHEDULED)
         self.times_ms: list[int] = []
-        self.released = 0  # at least
+        self.released = 0  # lower bound
 
-    def append(self, in_ms: int) -> None:
+    def append(self, delay_ms: int) -> None:
         if self.partition.is_leader:
-            time_ms = self.hosted.clock.now_ms() + in_ms
+            time_ms = self.hosted.clock.now_ms() + delay_ms
             self.partition.append(build_batch([(b"k", b"v")], timestamp=time_ms))
             self.times_ms.append(time_ms)
 
-    def due(self) -> int:
-        """Count the batches before the first one that is neither due nor was released before."""
-        limit_ms = self.hosted.clock.now_ms() - E_MS
+    def expected_watermark(self) -> int:
+        """Return the offset of the first batch that is neither due nor already released."""
+        limit_ms = self.hosted.clock.now_ms() - CLOCK_UNCERTAINTY_MS
         offsets = range(self.released, len(self.times_ms))
         return next((offset for offset in offsets if self.times_ms[offset] > limit_ms), len(self.times_ms))
 
@@ -56,37 +56,40 @@ class Schedule:
         delivery = self.partition.log.delivery
         if delivery is None or not self.partition.is_leader:
             return
-        assert self.released <= delivery.watermark <= self.due()
-        assert is_late or delivery.watermark == self.due()
+        assert self.released <= delivery.watermark <= self.expected_watermark()
+        assert is_late or delivery.watermark == self.expected_watermark()
         self.released = delivery.watermark
 
 
 @given(st.lists(steps, min_size=5, max_size=40))
 @settings(max_examples=60, deadline=None)
-def test_the_scheduler_releases_what_is_due_and_nothing_else(
+def test_scheduler_releases_exactly_the_due_batches(
     tmp_path_factory: pytest.TempPathFactory, life: list[tuple[str, str, int]]
 ) -> None:
-    hosted = Hosted(tmp_path_factory.mktemp("logs"))
-    schedules = {name: Schedule(hosted, name) for name in TOPICS}
-    late_ms = 0  # what may have passed unnoticed since the wall clock was set
-    for what, name, amount in life:
-        if what == "pass":
-            hosted.timers.pass_ms(amount)
+    hosted = PartitionHost(tmp_path_factory.mktemp("logs"))
+    schedules = {name: PartitionModel(hosted, name) for name in TOPICS}
+    late_ms = 0  # how much longer the watermark may lag after a clock change
+    for action, name, amount in life:
+        if action == "pass":
+            hosted.timers.advance_ms(amount)
             late_ms = max(0, late_ms - amount)
-        elif what == "set clock":
-            hosted.clock.set_by_ms += amount
+        elif action == "set clock":
+            hosted.clock.wall_offset_ms += amount
             late_ms = MAX_SLEEP_MS
-        elif what == "append":
+        elif action == "append":
             schedules[name].append(amount)
-        elif what == "other mode":
+        elif action == "other mode":
             config = IMMEDIATE if hosted.configs[name].is_scheduled else SCHEDULED
             hosted.configure(name, config)
         else:
             partition = schedules[name].partition
-            hosted.lead(name, OTHER_ID if partition.is_leader else NODE_ID, partition.leader_epoch + 1)
+            hosted.set_leader(name, OTHER_ID if partition.is_leader else NODE_ID, partition.leader_epoch + 1)
         for schedule in schedules.values():
-            schedule.check(is_late=late_ms > 0 or what != "pass")
-        followed = sum(schedule.partition.delivery is not None for schedule in schedules.values())
-        assert (len(hosted.deliveries), hosted.timers.next_in_ms is not None) == (followed, followed > 0)
+            schedule.check(is_late=late_ms > 0 or action != "pass")
+        tracked_count = sum(schedule.partition.delivery is not None for schedule in schedules.values())
+        assert (len(hosted.delivery_scheduler), hosted.timers.next_in_ms is not None) == (
+            tracked_count,
+            tracked_count > 0,
+        )
     hosted.logs.close(clean=False)
     hosted.pools.close()

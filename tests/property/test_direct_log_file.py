@@ -1,4 +1,4 @@
-"""A `.log` written past the page cache against a byte string: appends, plans, truncations and changes of settings."""
+"""Model-based test of a direct I/O `.log` under appends, deferred writes, truncation and config changes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from storage.env.posix import PosixFileSystem
-from storage.segment.log_file import Allocation, LogFile, WriteQueue
-from tests.sim.crash_fs import CrashFS
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.log_file import LogFile, Preallocation, WriteQueue
+from tests.support.sim.crash_fs import CrashFS
 
 BLOCK = 512
 EDGES = st.sampled_from([1, BLOCK - 1, BLOCK, BLOCK + 1, 4096, 4097])
@@ -22,7 +22,7 @@ STEPS = st.lists(
         st.tuples(st.just("append"), SIZES),
         st.tuples(st.just("truncate"), st.integers(0, 4000)),
         st.tuples(st.just("plan"), st.just(0)),
-        st.tuples(st.just("settle"), st.just(0)),
+        st.tuples(st.just("complete_write"), st.just(0)),
         st.tuples(st.just("allocate"), st.sampled_from([0, 1, 5000])),
         st.tuples(st.just("reopen"), st.just(0)),
     ),
@@ -31,24 +31,24 @@ STEPS = st.lists(
 
 
 class Driver:
-    """Drives one file and keeps what it must hold."""
+    """Applies steps to a file and to a byte string model."""
 
     def __init__(self, fs, path: str, cache_bytes: int, *, is_deferred: bool) -> None:
         self.queue = WriteQueue()
         self.queue.is_deferred = is_deferred
-        self.log = LogFile(fs, path, 0, Allocation(1 << 16, cache_bytes), self.queue)
+        self.log = LogFile(fs, path, 0, Preallocation(1 << 16, cache_bytes), self.queue)
         self.log.open(create=True)
         self.path = Path(path)
         self.model = bytearray()
         self.running = None
-        self.written = 0  # what a plan that was noted has covered
+        self.written = 0  # bytes covered by completed writes
 
     def step(self, kind: str, number: int) -> None:
         getattr(self, kind)(number)
         assert self.log.size == len(self.model)
         assert self.log.read(0, len(self.model)) == self.model
-        tail = self.log.tail
-        written = len(self.model) if tail is None else tail.written
+        tail = self.log.direct_appender
+        written = len(self.model) if tail is None else tail.written_bytes
         content = self.path.read_bytes()
         assert content[:written] == self.model[:written]
         if tail is not None and not self.queue.is_deferred:
@@ -65,35 +65,39 @@ class Driver:
         region.release()
 
     def plan(self, _: int) -> None:
-        if self.running is None and self.log.tail is not None:
-            self.running = self.log.tail.plan()
+        if self.running is None and self.log.direct_appender is not None:
+            self.running = self.log.direct_appender.plan()
             if self.running is not None:
                 self.running.run()
 
-    def settle(self, _: int) -> None:
+    def complete_write(self, _: int) -> None:
         if self.running is not None:
-            self.log.note_written(self.running)
+            self.log.on_write_completed(self.running)
             self.running = None
 
     def _drain(self) -> None:
-        self.settle(0)
+        self.complete_write(0)
         while self.queue.files:
             self.plan(0)
-            self.settle(0)
+            self.complete_write(0)
 
     def truncate(self, back: int) -> None:
         size = max(0, len(self.model) - back)
-        if self.log.tail is not None and not self._is_unwritten(size):
+        if self.log.direct_appender is not None and not self._is_unwritten(size):
             self._drain()
         self.log.truncate(size)
         del self.model[size:]
 
     def _is_unwritten(self, size: int) -> bool:
-        end = self.log.tail.written if self.running is None else max(self.running.end, self.log.tail.written)
+        end = (
+            self.log.direct_appender.written_bytes
+            if self.running is None
+            else max(self.running.end, self.log.direct_appender.written_bytes)
+        )
         return size >= end
 
     def allocate(self, cache_bytes: int) -> None:
-        self.log.allocate(Allocation(1 << 16, cache_bytes) if cache_bytes else None)
+        self.log.set_preallocation(Preallocation(1 << 16, cache_bytes) if cache_bytes else None)
 
     def reopen(self, _: int) -> None:
         self._drain()
@@ -107,7 +111,7 @@ class Driver:
 @pytest.mark.parametrize("is_real", [False, True])
 @settings(max_examples=60)
 @given(steps=STEPS, cache_bytes=st.sampled_from([0, 1000, 100_000]))
-def test_the_file_holds_what_was_appended(steps, cache_bytes, is_deferred, is_real):
+def test_file_content_matches_model(steps, cache_bytes, is_deferred, is_real):
     with tempfile.TemporaryDirectory() as folder:
         fs = PosixFileSystem() if is_real else CrashFS(folder, direct_block_bytes=BLOCK)
         driver = Driver(fs, f"{folder}/file.log", cache_bytes, is_deferred=is_deferred)

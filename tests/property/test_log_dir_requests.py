@@ -1,4 +1,4 @@
-"""Requests about log directories and reassignments, whatever is in them: each is answered to the last entry."""
+"""Log directory and reassignment APIs return a result for every entry of an arbitrary request."""
 
 from __future__ import annotations
 
@@ -11,75 +11,79 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from broker.api.alter_log_dirs import AlterLogDirsApi
-from broker.api.log_dirs import LogDirsApi
-from broker.metadata.controller.reassignments import Reassignment, ongoing_reassignments, plan_reassignments
-from broker.metadata.errors import MetadataError
-from broker.partition.errors import PartitionOffline
-from protocol.codec import decode, encode_bytes
-from protocol.messages import RESPONSES
-from protocol.messages.alter_replica_log_dirs import AlterReplicaLogDirsRequest
-from protocol.messages.describe_log_dirs import DescribeLogDirsRequest
-from storage.types import TopicPartition
-from tests.harness.hosted import Hosted, context
+from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
+from odradek.broker.metadata.controller.reassignments import Reassignment, list_reassignments, plan_reassignments
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.partition.errors import PartitionOffline
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.messages import RESPONSES
+from odradek.protocol.messages.alter_replica_log_dirs import AlterReplicaLogDirsRequest
+from odradek.protocol.messages.describe_log_dirs import DescribeLogDirsRequest
+from odradek.storage.types import TopicPartition
+from tests.support.partition_host import PartitionHost, request_context
 
 Strategy = Callable[..., st.SearchStrategy[Any]]
-FEW = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
+FEW_EXAMPLES = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 @pytest.fixture
-def hosted(tmp_path: Path) -> Iterator[Hosted]:
-    hosted = Hosted(tmp_path / "a", tmp_path / "b")
+def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
+    hosted = PartitionHost(tmp_path / "a", tmp_path / "b")
     hosted.create("t", 3)
     yield hosted
     hosted.pools.close()
     hosted.logs.close(clean=False)
 
 
-def answer(family: Any, request: Any, version: int) -> Any:
-    """Let a family answer, and read the answer as a client does."""
-    [route] = family.routes()
-    response = asyncio.run(route.handler(request, context(request.API_KEY, version)))
+def call_handler(handler: Any, request: Any, version: int) -> Any:
+    """Call a handler and round-trip its response through the codec."""
+    [route] = handler.routes()
+    response = asyncio.run(route.handler(request, request_context(request.API_KEY, version)))
     return decode(RESPONSES[request.API_KEY], version, encode_bytes(response, version))
 
 
-def names(atoms: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.SearchStrategy[Any]]:
-    """Let what exists be asked for as often as what does not."""
-    near = st.one_of(st.sampled_from([0, 1, 2, 3, -1]), atoms["int32"])
-    return atoms | {"string": st.one_of(st.sampled_from(["t", "", "a/b", "n" * 249]), atoms["string"]), "int32": near}
+def biased_atoms(atoms: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.SearchStrategy[Any]]:
+    """Bias the strategies so that existing and unknown partitions are about equally likely."""
+    small_ints = st.one_of(st.sampled_from([0, 1, 2, 3, -1]), atoms["int32"])
+    return atoms | {
+        "string": st.one_of(st.sampled_from(["t", "", "a/b", "n" * 249]), atoms["string"]),
+        "int32": small_ints,
+    }
 
 
 @pytest.mark.parametrize("version", range(1, 6))
-def test_whatever_is_to_be_described_every_directory_is_told_once(
-    hosted: Hosted, messages: Strategy, atoms: dict[str, Any], version: int
+def test_describe_log_dirs_lists_each_directory_once(
+    hosted: PartitionHost, messages: Strategy, atoms: dict[str, Any], version: int
 ) -> None:
-    family = LogDirsApi(hosted.logs, hosted.pools.io)
-    there = {tp: log_dir.path for tp in hosted.logs.logs if (log_dir := hosted.logs.dir_of(tp)) is not None}
+    handler = DescribeLogDirsApi(hosted.logs, hosted.pools.run_io)
+    dirs_by_partition = {
+        tp: log_dir.path for tp in hosted.logs.logs if (log_dir := hosted.logs.dir_for_partition(tp)) is not None
+    }
 
-    @given(messages(DescribeLogDirsRequest, version, names(atoms)))
-    @FEW
+    @given(messages(DescribeLogDirsRequest, version, biased_atoms(atoms)))
+    @FEW_EXAMPLES
     def check(request: DescribeLogDirsRequest) -> None:
-        results = answer(family, request, version).results
+        results = call_handler(handler, request, version).results
         assert [result.log_dir for result in results] == [log_dir.path for log_dir in hosted.logs.dirs]
-        shown = [
-            (TopicPartition(topic.name, one.partition_index), result.log_dir)
+        described = [
+            (TopicPartition(topic.name, entry.partition_index), result.log_dir)
             for result in results
             for topic in result.topics
-            for one in topic.partitions
+            for entry in topic.partitions
         ]
-        asked = (
-            there
+        requested = (
+            dirs_by_partition
             if request.topics is None
-            else {TopicPartition(topic.topic, number) for topic in request.topics for number in topic.partitions}
+            else {TopicPartition(topic.topic, partition) for topic in request.topics for partition in topic.partitions}
         )
-        assert sorted(shown) == sorted((tp, path) for tp, path in there.items() if tp in asked)
+        assert sorted(described) == sorted((tp, path) for tp, path in dirs_by_partition.items() if tp in requested)
         assert all(topic.partitions for result in results for topic in result.topics)
 
     check()
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_whatever_is_to_be_moved_each_partition_goes_to_its_last_path_and_has_one_result(
+def test_alter_replica_log_dirs_uses_last_path_and_returns_one_result_per_partition(
     messages: Strategy, atoms: dict[str, Any], version: int
 ) -> None:
     altered: dict[TopicPartition, str] = {}
@@ -90,24 +94,24 @@ def test_whatever_is_to_be_moved_each_partition_goes_to_its_last_path_and_has_on
         if tp.partition < 0:
             raise PartitionOffline(str(tp))
 
-    @given(messages(AlterReplicaLogDirsRequest, version, names(atoms)))
-    @FEW
+    @given(messages(AlterReplicaLogDirsRequest, version, biased_atoms(atoms)))
+    @FEW_EXAMPLES
     def check(request: AlterReplicaLogDirsRequest) -> None:
         altered.clear()
-        results = answer(AlterLogDirsApi(alter), request, version).results
-        last = {
-            TopicPartition(topic.name, number): one.path
-            for one in request.dirs
-            for topic in one.topics
-            for number in topic.partitions
+        results = call_handler(AlterLogDirsApi(alter), request, version).results
+        last_paths = {
+            TopicPartition(topic.name, partition): entry.path
+            for entry in request.dirs
+            for topic in entry.topics
+            for partition in topic.partitions
         }
-        assert altered == last
-        told = [
-            (TopicPartition(topic.topic_name, one.partition_index), one.error_code)
+        assert altered == last_paths
+        error_codes = [
+            (TopicPartition(topic.topic_name, entry.partition_index), entry.error_code)
             for topic in results
-            for one in topic.partitions
+            for entry in topic.partitions
         ]
-        assert sorted(told) == sorted((tp, 56 if tp.partition < 0 else 0) for tp in last)
+        assert sorted(error_codes) == sorted((tp, 56 if tp.partition < 0 else 0) for tp in last_paths)
 
     check()
 
@@ -117,15 +121,15 @@ TARGETS = st.builds(Reassignment, st.sampled_from(["t", "none", ""]), st.integer
 
 
 @given(st.lists(TARGETS, max_size=8), st.booleans())
-@FEW
-def test_whatever_is_to_be_reassigned_one_node_writes_nothing(
-    hosted: Hosted, targets: list[Reassignment], may_change_factor: bool
+@FEW_EXAMPLES
+def test_reassignment_on_single_node_writes_no_records(
+    hosted: PartitionHost, targets: list[Reassignment], may_change_factor: bool
 ) -> None:
-    plan = plan_reassignments(hosted.image(), targets, may_change_factor=may_change_factor)
+    plan = plan_reassignments(hosted.image(), targets, allow_replication_factor_change=may_change_factor)
     assert plan.records == []
     for target, error in zip(targets, plan.result, strict=True):
         is_same = (target.topic, target.replicas) == ("t", (1,)) and 0 <= target.partition < 3
         assert (error is None) is is_same
         assert error is None or isinstance(error, MetadataError)
-    asked = [(target.topic, [target.partition]) for target in targets]
-    assert list(ongoing_reassignments(hosted.image(), asked)) == []
+    requested = [(target.topic, [target.partition]) for target in targets]
+    assert list(list_reassignments(hosted.image(), requested)) == []

@@ -1,7 +1,7 @@
-"""A log against a list model: random lives of one log, on one disk or over crashes of the machine.
+"""Randomized simulations of a log against a list model, with and without machine crashes.
 
-A life is made of one seed, which a failure prints: `SEED=… make test-one T=tests/property/test_partition_log.py` lives
-it again. LIVES=… makes so many more of them.
+A failure prints its seed. Reproduce it with `SEED=… make test-one T=tests/property/test_partition_log.py`. The LIVES
+environment variable multiplies the number of runs.
 """
 
 from __future__ import annotations
@@ -16,63 +16,63 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from storage.env.posix import PosixFileSystem
-from storage.segment.offset_index import OffsetIndex
-from tests.sim.log_lives import live, live_moving, live_scheduled
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.indexes import OffsetIndex
+from tests.support.sim.log_runner import simulate_log, simulate_moving_log, simulate_scheduled_log
 
 STEPS = 120
 
 
-def lives(count: int) -> Sequence[int]:
-    """Return the seeds to live with."""
+def seeds(count: int) -> Sequence[int]:
+    """Return the seeds to run."""
     seed = os.environ.get("SEED")
     return [int(seed)] if seed else range(count * int(os.environ.get("LIVES", "1")))
 
 
 @pytest.fixture(autouse=True)
-def _without_waiting_for_the_disk(monkeypatch):
-    """What must last is known to the simulated disk; the machine's own need not know."""
+def _disable_fsync(monkeypatch):
+    """Skip real fsyncs, since the simulated disk tracks durability."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
-@pytest.mark.parametrize("seed", lives(20))
-def test_a_log_behaves_like_a_list(seed, tmp_path):
-    live(str(tmp_path), seed, STEPS, crashes=False)
+@pytest.mark.parametrize("seed", seeds(20))
+def test_log_matches_model(seed, tmp_path):
+    simulate_log(str(tmp_path), seed, STEPS, crashes=False)
 
 
-@pytest.mark.parametrize("seed", lives(30))
-def test_a_log_keeps_its_word_over_crashes_of_the_machine(seed, tmp_path):
-    live(str(tmp_path), seed, STEPS, crashes=True)
+@pytest.mark.parametrize("seed", seeds(30))
+def test_log_is_durable_across_crashes(seed, tmp_path):
+    simulate_log(str(tmp_path), seed, STEPS, crashes=True)
 
 
-@pytest.mark.parametrize("seed", lives(15))
-def test_a_log_that_moves_behaves_like_a_list(seed, tmp_path):
-    live_moving(str(tmp_path), seed, STEPS, crashes=False)
+@pytest.mark.parametrize("seed", seeds(15))
+def test_log_matches_model_during_log_dir_moves(seed, tmp_path):
+    simulate_moving_log(str(tmp_path), seed, STEPS, crashes=False)
 
 
-@pytest.mark.parametrize("seed", lives(25))
-def test_a_log_that_moves_keeps_its_word_over_crashes_of_the_machine(seed, tmp_path):
-    live_moving(str(tmp_path), seed, STEPS, crashes=True)
+@pytest.mark.parametrize("seed", seeds(25))
+def test_log_dir_moves_are_durable_across_crashes(seed, tmp_path):
+    simulate_moving_log(str(tmp_path), seed, STEPS, crashes=True)
 
 
-@pytest.mark.parametrize("seed", lives(20))
-def test_a_scheduled_log_releases_what_is_due_and_loses_nothing(seed, tmp_path, monkeypatch):
-    look_little(monkeypatch, seed)
-    live_scheduled(str(tmp_path), seed, STEPS, crashes=False)
+@pytest.mark.parametrize("seed", seeds(20))
+def test_scheduled_log_matches_model(seed, tmp_path, monkeypatch):
+    reduce_scan_limits(monkeypatch, seed)
+    simulate_scheduled_log(str(tmp_path), seed, STEPS, crashes=False)
 
 
-@pytest.mark.parametrize("seed", lives(20))
-def test_a_scheduled_log_keeps_its_word_over_crashes_of_the_machine(seed, tmp_path, monkeypatch):
-    look_little(monkeypatch, seed)
-    live_scheduled(str(tmp_path), seed, STEPS, crashes=True)
+@pytest.mark.parametrize("seed", seeds(20))
+def test_scheduled_log_is_durable_across_crashes(seed, tmp_path, monkeypatch):
+    reduce_scan_limits(monkeypatch, seed)
+    simulate_scheduled_log(str(tmp_path), seed, STEPS, crashes=True)
 
 
-def look_little(monkeypatch, seed):
-    """Let most logs need several looks, and searches, to come to what is pending."""
+def reduce_scan_limits(monkeypatch, seed):
+    """Lower the step limits for most seeds, so that multiple advances and searches are needed."""
     if seed % 4:
-        for name in ("MAX_STEPS", "MEASURED_STEPS", "_LOOK_STEPS"):
-            monkeypatch.setattr(f"storage.log.delivery.{name}", 9 + seed % 4)
+        for name in ("MAX_STEPS", "INLINE_LATENESS_STEPS", "_PROBE_STEPS"):
+            monkeypatch.setattr(f"odradek.storage.delivery.watermark.{name}", 9 + seed % 4)
 
 
 @settings(max_examples=50, deadline=None)

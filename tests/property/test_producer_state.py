@@ -1,15 +1,15 @@
-"""Producer state: rebuilt by replay, or from a snapshot and replay, it answers as the one that lived through it."""
+"""Producer state rebuilt by replay, with or without a snapshot, equals the original state."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from protocol.records.batch import parse_header
-from protocol.records.builder import build_batch
-from protocol.records.control import build_marker, parse_marker
-from storage.errors import ProducerRefused
-from storage.producers.snapshot import decode_snapshot, encode_snapshot
-from storage.producers.state import ProducerStateManager
-from storage.types import AppendOrigin, TopicPartition
+from odradek.protocol.records.batch import parse_header
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.control import build_marker, parse_marker
+from odradek.storage.errors import ProducerStateError
+from odradek.storage.producers.snapshot import decode_snapshot, encode_snapshot
+from odradek.storage.producers.state import ProducerStateManager
+from odradek.storage.types import AppendOrigin, TopicPartition
 
 actions = st.lists(
     st.tuples(
@@ -24,13 +24,13 @@ actions = st.lists(
 )
 
 
-def fresh() -> ProducerStateManager:
+def new_state() -> ProducerStateManager:
     return ProducerStateManager(TopicPartition("orders", 0))
 
 
-def run(state, steps):
-    """Drive a log through the steps; returns its accepted batches and the offsets each producer's batches got."""
-    batches, offsets, end, last = [], {}, 0, {}
+def apply_steps(state, steps):
+    """Apply the steps to a producer state and return the accepted batches."""
+    batches, offsets, end, next_sequences = [], {}, 0, {}
     for kind, producer_id, epoch, count in steps:
         origin, marker = AppendOrigin.CLIENT, None
         common = {"base_offset": end, "timestamp": 1000 + end}
@@ -44,7 +44,7 @@ def run(state, steps):
             marker = parse_marker(batch)
         else:
             key = (producer_id, epoch)
-            sequence = last.get(key, 0)
+            sequence = next_sequences.get(key, 0)
             if kind == "again" and key in offsets:
                 sequence, count = offsets[key][-1][:2]
             batch = build_batch(
@@ -59,14 +59,14 @@ def run(state, steps):
         before = encode_snapshot(state.producers.values())
         try:
             duplicate = state.check(header, origin, marker)
-        except ProducerRefused:
+        except ProducerStateError:
             duplicate = header
         assert encode_snapshot(state.producers.values()) == before, "a check changes nothing"
         if duplicate is None:
             state.append(header, marker)
             batches.append(batch)
             if header.base_sequence >= 0:
-                last[producer_id, epoch] = header.base_sequence + count
+                next_sequences[producer_id, epoch] = header.base_sequence + count
                 offsets.setdefault((producer_id, epoch), []).append((header.base_sequence, count, end))
             end = header.next_offset
         elif duplicate is not header:
@@ -85,34 +85,36 @@ def summary(state):
 @settings(max_examples=80, deadline=None)
 @given(steps=actions)
 def test_replay_gives_the_same_state(steps):
-    lived, replayed = fresh(), fresh()
-    batches = run(lived, steps)
+    original, replayed = new_state(), new_state()
+    batches = apply_steps(original, steps)
     list(replayed.replay(b"".join(batches)))
-    assert summary(replayed) == summary(lived)
-    assert replayed.first_unstable_offset == lived.first_unstable_offset
+    assert summary(replayed) == summary(original)
+    assert replayed.first_unstable_offset == original.first_unstable_offset
     assert {key: list(entry.batches) for key, entry in replayed.producers.items()} == {
-        key: list(entry.batches) for key, entry in lived.producers.items()
+        key: list(entry.batches) for key, entry in original.producers.items()
     }
 
 
 @settings(max_examples=80, deadline=None)
 @given(steps=actions, cut=st.integers(0, 40))
-def test_a_snapshot_and_the_rest_give_the_same_state(steps, cut):
-    lived, half, resumed = fresh(), fresh(), fresh()
-    batches = run(lived, steps)
-    list(half.replay(b"".join(batches[:cut])))
-    entries = decode_snapshot(encode_snapshot(half.producers.values()))
-    resumed.load(entries, offset=half.map_end_offset, now_ms=0)
+def test_snapshot_plus_replay_restores_state(steps, cut):
+    original, prefix_state, resumed = new_state(), new_state(), new_state()
+    batches = apply_steps(original, steps)
+    list(prefix_state.replay(b"".join(batches[:cut])))
+    entries = decode_snapshot(encode_snapshot(prefix_state.producers.values()))
+    resumed.load(entries, offset=prefix_state.map_end_offset, now_ms=0)
     list(resumed.replay(b"".join(batches[cut:])))
-    assert summary(resumed) == summary(lived)
+    assert summary(resumed) == summary(original)
 
 
 @settings(max_examples=60, deadline=None)
 @given(steps=actions)
-def test_the_stable_offset_never_passes_an_open_transaction(steps):
-    state = fresh()
-    run(state, steps)
-    opened = [entry.current_txn_first_offset for entry in state.producers.values() if entry.has_open_transaction]
-    assert state.first_undecided_offset == min(opened, default=None)
-    state.on_high_watermark(state.map_end_offset)
-    assert state.first_unstable_offset == min(opened, default=None)
+def test_first_unstable_offset_is_oldest_ongoing_transaction(steps):
+    state = new_state()
+    apply_steps(state, steps)
+    ongoing_offsets = [
+        entry.current_txn_first_offset for entry in state.producers.values() if entry.has_open_transaction
+    ]
+    assert state.first_undecided_offset == min(ongoing_offsets, default=None)
+    state.on_high_watermark_updated(state.map_end_offset)
+    assert state.first_unstable_offset == min(ongoing_offsets, default=None)

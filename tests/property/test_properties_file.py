@@ -1,12 +1,12 @@
-"""Whatever Java's Properties.store could write, the parser reads back."""
+"""The parser reads any output of Java's Properties.store."""
 
 from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from config.errors import InvalidConfig
-from config.sources import parse_properties
+from odradek.config.errors import InvalidConfig
+from odradek.config.sources import parse_properties
 
 KEYS = st.text(
     st.characters(codec="ascii", exclude_categories=["Cc"]) | st.sampled_from("\t\n\r\f="), min_size=1, max_size=20
@@ -16,7 +16,7 @@ ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\f": "\\f", "\\": "\\\\"}
 
 
 def escape(text, is_key):
-    """Write as java.util.Properties does: all blanks of a key are escaped, only a leading one of a value."""
+    """Escape like java.util.Properties: every space in a key, but only a leading space in a value."""
     out = []
     for position, character in enumerate(text):
         if character in ESCAPES:
@@ -39,10 +39,10 @@ def test_round_trip(properties):
 
 @settings(max_examples=100)
 @given(st.text(max_size=200))
-def test_any_text_is_parsed_or_refused_for_an_unfinished_escape(text):
+def test_only_incomplete_unicode_escapes_are_rejected(text):
     try:
         values = parse_properties(text, "f").values()
-    except InvalidConfig as refusal:
-        assert "\\u" in text and "(f:" in str(refusal)
+    except InvalidConfig as error:
+        assert "\\u" in text and "(f:" in str(error)
     else:
         assert all(value.origin.startswith("f:") for value in values)

@@ -1,4 +1,4 @@
-"""Records against two independent implementations, and the fast scan against a plain reading."""
+"""Record batches compared with two client libraries, and the fast scan compared with full decoding."""
 
 import pytest
 from aiokafka.record.default_records import DefaultRecordBatch as AioBatch
@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatch as PythonBatch
 from kafka.record.default_records import DefaultRecordBatchBuilder as PythonBuilder
 
-from protocol.records.batch import HEADER_SIZE, LOG_APPEND_TIME_BIT, check_crc, parse_header
-from protocol.records.builder import build_batch, encode_record
-from protocol.records.compression import Codec
-from protocol.records.errors import RecordsError
-from protocol.records.record import find_by_timestamp, iter_records, iter_section
-from protocol.records.scan import largest_body, scan_records
-from protocol.records.varint import encode_varint, read_varint, read_varlong
+from odradek.protocol.records.batch import HEADER_SIZE, LOG_APPEND_TIME_BIT, has_valid_crc, parse_header
+from odradek.protocol.records.builder import build_batch, encode_record
+from odradek.protocol.records.compression import CompressionType
+from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.record import find_by_timestamp, iter_records, iter_uncompressed_records
+from odradek.protocol.records.scan import max_record_body_size, scan_records
+from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
 
 TIME = 1700000000000
 
@@ -30,7 +30,7 @@ row_lists = st.lists(rows, min_size=1, max_size=12)
 
 @st.composite
 def repeating_rows(draw):
-    """Runs of records of one shape, as producers send them: what the scan's fast gear is made for."""
+    """Generate runs of identically shaped records, which exercise the scan's fast path."""
     out = []
     for _ in range(draw(st.integers(1, 4))):
         key, value, headers, _ = draw(rows)
@@ -52,20 +52,20 @@ def expected(records, base_offset=0) -> list:
 
 
 @settings(max_examples=40, deadline=None)
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 @given(records=row_lists)
 def test_clients_read_what_we_build(codec, records):
     batch = bytes(build_batch(records, codec=codec, base_offset=40))
     for reader in (PythonBatch, AioBatch):
-        theirs = reader(batch)
-        assert theirs.validate_crc()
-        found = [(r.offset, r.timestamp, r.key, r.value, list(r.headers)) for r in theirs]
-        assert found == expected(records, 40)
+        client_batch = reader(batch)
+        assert client_batch.validate_crc()
+        decoded = [(r.offset, r.timestamp, r.key, r.value, list(r.headers)) for r in client_batch]
+        assert decoded == expected(records, 40)
     assert parsed(batch) == expected(records, 40)
 
 
 @settings(max_examples=40, deadline=None)
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 @pytest.mark.parametrize("builder_class", [PythonBuilder, AioBuilder])
 @given(records=row_lists)
 def test_we_read_what_clients_build(builder_class, codec, records):
@@ -82,28 +82,28 @@ def test_we_read_what_clients_build(builder_class, codec, records):
         builder.append(index, timestamp=timestamp, key=key, value=value, headers=headers)
     batch = bytes(builder.build())
     header = parse_header(batch)
-    assert check_crc(batch, 0, header) and header.record_count == len(records)
+    assert has_valid_crc(batch, 0, header) and header.record_count == len(records)
     assert parsed(batch) == expected(records)
 
 
-def scan_of(batch):
+def scan_batch(batch):
     header = parse_header(batch)
     return scan_records(memoryview(batch)[HEADER_SIZE:], header.record_count)
 
 
 @settings(max_examples=100, deadline=None)
 @given(records=repeating_rows() | row_lists)
-def test_the_scan_finds_what_reading_finds(records):
+def test_scan_matches_full_decoding(records):
     batch = build_batch(records)
     deltas = [timestamp - records[0][3] for *_, timestamp in records]
     keyless = [index for index, (key, *_) in enumerate(records) if key is None]
-    assert scan_of(batch) == (min(deltas), max(deltas), keyless[0] if keyless else -1)
+    assert scan_batch(batch) == (min(deltas), max(deltas), keyless[0] if keyless else -1)
     section = memoryview(batch)[HEADER_SIZE:]
     bodies = [
         len(encode_record(i, deltas[i], key, value, headers)) for i, (key, value, headers, _) in enumerate(records)
     ]
     assert len(section) == sum(bodies)
-    largest = largest_body(section, len(records))
+    largest = max_record_body_size(section, len(records))
     assert largest + len(encode_varint(largest)) == max(bodies)
 
 
@@ -115,7 +115,7 @@ def test_the_scan_finds_what_reading_finds(records):
     skipped=st.integers(-1, 60),
     has_append_time=st.booleans(),
 )
-def test_a_lookup_by_time_finds_what_reading_finds(records, pick, later, skipped, has_append_time):
+def test_timestamp_lookup_matches_full_decoding(records, pick, later, skipped, has_append_time):
     batch = build_batch(records)
     header = parse_header(batch)._replace(base_offset=1000)
     if has_append_time:
@@ -123,16 +123,16 @@ def test_a_lookup_by_time_finds_what_reading_finds(records, pick, later, skipped
     section = memoryview(batch)[HEADER_SIZE:]
     timestamp = records[pick % len(records)][3] + later
     start_offset = 1000 + skipped
-    read = [(one.timestamp, one.offset) for one in iter_section(header, section)]
-    expected = next((one for one in read if one[0] >= timestamp and one[1] >= start_offset), None)
+    decoded = [(entry.timestamp, entry.offset) for entry in iter_uncompressed_records(header, section)]
+    expected = next((entry for entry in decoded if entry[0] >= timestamp and entry[1] >= start_offset), None)
     assert find_by_timestamp(header, section, timestamp, start_offset) == expected
 
 
 @pytest.mark.parametrize("count", [64, 65, 8191, 8192, 8193, 16385, 20000])
 @pytest.mark.parametrize("value_size", [0, 1, 70])
-def test_the_scan_of_long_uniform_batches_at_every_width_of_the_offset_delta(count, value_size):
+def test_scan_handles_every_offset_delta_width(count, value_size):
     batch = build_batch([(None, bytes(value_size), None, TIME + index // 9) for index in range(count)])
-    assert scan_of(batch) == (0, (count - 1) // 9, 0)
+    assert scan_batch(batch) == (0, (count - 1) // 9, 0)
 
 
 @settings(max_examples=100, deadline=None)
@@ -143,37 +143,37 @@ def test_the_scan_of_long_uniform_batches_at_every_width_of_the_offset_delta(cou
     cut=st.sampled_from([0, 0, 0, 1, 7]),
 )
 @example(records=[(None, None, [], 1_700_000_000_000)], position=0, byte=0, cut=7)
-def test_a_damaged_section_is_refused_exactly_when_reading_refuses_it(records, position, byte, cut):
+def test_scan_and_decoding_agree_on_corrupt_records(records, position, byte, cut):
     batch = build_batch(records)
     header = parse_header(batch)
     section = bytearray(batch[HEADER_SIZE : len(batch) - cut])
-    if section:  # the shortest record is as long as the longest cut
+    if section:  # the largest truncation removes a minimal record entirely
         section[position % len(section)] = byte
-    assert outcome_of_scan(section, header) == outcome_of_reading(section, header)
+    assert scan_outcome(section, header) == decode_outcome(section, header)
 
 
 @settings(max_examples=100, deadline=None)
 @given(section=st.binary(max_size=200), count=st.integers(1, 12))
 @example(section=bytes([12, 0, 0, 0, 1, 1, 0]), count=1)
-def test_arbitrary_bytes_are_refused_or_read_alike(section, count):
+def test_scan_and_decoding_agree_on_arbitrary_bytes(section, count):
     header = parse_header(build_batch([(None, None)], timestamp=TIME))._replace(record_count=count)
-    assert outcome_of_scan(section, header) == outcome_of_reading(section, header)
+    assert scan_outcome(section, header) == decode_outcome(section, header)
 
 
-def outcome_of_scan(section, header):
+def scan_outcome(section, header):
     try:
         return scan_records(section, header.record_count)
     except RecordsError:
-        return "refused"
+        return "rejected"
 
 
-def outcome_of_reading(section, header):
+def decode_outcome(section, header):
     try:
-        records = list(iter_section(header, section))
+        records = list(iter_uncompressed_records(header, section))
     except RecordsError:
-        return "refused"
+        return "rejected"
     if [record.offset - header.base_offset for record in records] != list(range(len(records))):
-        return "refused"
+        return "rejected"
     deltas = [record.timestamp - header.base_timestamp for record in records]
     keyless = [index for index, record in enumerate(records) if record.key is None]
     return min(deltas), max(deltas), keyless[0] if keyless else -1

@@ -1,7 +1,7 @@
-"""A broker's scheduled topics against their lists: random lives with moves, clocks that are set, failed directories.
+"""Randomized simulations of scheduled topics with log directory moves, failures and clock changes.
 
-A life is made of one seed, which a failure prints: `SEED=… make test-one T=tests/property/test_scheduled_broker.py`
-lives it again. LIVES=… makes so many more of them.
+A failure prints its seed. Reproduce it with `SEED=… make test-one T=tests/property/test_scheduled_broker.py`. The LIVES
+environment variable multiplies the number of runs.
 """
 
 from __future__ import annotations
@@ -10,24 +10,24 @@ import os
 
 import pytest
 
-from tests.sim.scheduled_broker import live
+from tests.support.sim.scheduled_broker import simulate_broker
 
 EVENTS = 150
 SEED = os.environ.get("SEED")
-LIVES = [int(SEED)] if SEED else range(16 * int(os.environ.get("LIVES", "1")))
+SEEDS = [int(SEED)] if SEED else range(16 * int(os.environ.get("LIVES", "1")))
 
 
 @pytest.fixture(autouse=True)
-def _without_waiting_for_the_disk(monkeypatch):
-    """No power fails here."""
+def _disable_fsync(monkeypatch):
+    """Skip fsyncs and copy pauses, since this test simulates no power failures."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
-    monkeypatch.setattr("broker.background.moves.copy_steps.PAUSE_SECONDS", 0)
+    monkeypatch.setattr("odradek.broker.background.moves.move.PAUSE_SECONDS", 0)
 
 
-@pytest.mark.parametrize("seed", LIVES)
-async def test_nothing_is_visible_early_and_nobody_waits_for_what_is_there(tmp_path, monkeypatch, seed):
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_records_are_never_visible_early_and_due_records_are_delivered(tmp_path, monkeypatch, seed):
     if seed % 3:
-        for name in ("MAX_STEPS", "MEASURED_STEPS", "_LOOK_STEPS"):
-            monkeypatch.setattr(f"storage.log.delivery.{name}", 9 + seed % 4)
-    await live(tmp_path, seed, EVENTS)
+        for name in ("MAX_STEPS", "INLINE_LATENESS_STEPS", "_PROBE_STEPS"):
+            monkeypatch.setattr(f"odradek.storage.delivery.watermark.{name}", 9 + seed % 4)
+    await simulate_broker(tmp_path, seed, EVENTS)

@@ -1,1 +1,1 @@
-"""Compaction: the cleaner, its passes, and the child processes that do them."""
+"""The log cleaner, which schedules compaction and runs it in child processes."""

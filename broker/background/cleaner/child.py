@@ -1,8 +1,8 @@
-"""The broker's half of a cleaner process: start it, give it a task, hear of its progress, kill it.
+"""Broker-side handle of a cleaner child process: spawn it, submit tasks, receive progress and kill it.
 
-The process is started in a thread of a pool, since `vfork` as subprocess does it holds its caller up until the child
-has had a processor and read its program: little on an idle machine, hundreds of milliseconds on a busy one. The kernel
-ends the process when the *thread* that started it ends, so those of the pool live until the broker stops.
+The process is spawned from an executor because subprocess uses `vfork`, which blocks until the child has executed its
+program. That takes hundreds of milliseconds on a busy machine. The kernel kills the child when the spawning *thread*
+exits, so the executor's threads must live until shutdown.
 """
 
 from __future__ import annotations
@@ -17,187 +17,205 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from broker.background.cleaner.pipe import (
-    BrokenPipeline,
-    Clean,
-    Cleaned,
-    Failed,
-    Fault,
-    Progressed,
-    SetRate,
-    Unpacker,
-    pack,
+from odradek.broker.background.cleaner.ipc import (
+    CleanFailure,
+    CleanFailureKind,
+    CleanRequest,
+    CleanSuccess,
+    IpcDecoder,
+    MalformedIpcMessage,
+    ProgressReport,
+    SetRateRequest,
+    encode_message,
 )
 
-COMMAND = (sys.executable, "-P", "-m", "broker.background.cleaner.process")
+COMMAND = (sys.executable, "-P", "-m", "odradek.broker.background.cleaner.process")
 
-Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a blocking call in a thread that lives on after it."""
+RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs a blocking call in a long-lived thread."""
 
 
-class ChildDied(Exception):
-    """The process ended in the middle of its task; says how."""
+class CleanerProcessDied(Exception):
+    """The cleaner process exited during a task."""
 
 
 class CleaningFailed(Exception):
-    """The process gave its task up."""
+    """The cleaner process reported that its task failed."""
 
-    def __init__(self, fault: Fault, reason: str, details: str) -> None:
+    def __init__(self, kind: CleanFailureKind, reason: str, details: str) -> None:
         super().__init__(reason)
-        self.fault = fault
+        self.kind = kind
         self.details = details
 
 
-class Child(Protocol):
-    """What cleans one log at a time."""
+class CleanerWorker(Protocol):
+    """A worker that cleans one log at a time."""
 
     @property
     def is_alive(self) -> bool:
-        """Tell whether it can take another task."""
+        """Whether the worker can accept another task."""
         ...
 
-    async def clean(self, order: Clean, report: Callable[[Any], None]) -> Any:
-        """Carry out a task. Raises: ChildDied, CleaningFailed."""
+    async def clean(self, request: CleanRequest, on_progress: Callable[[Any], None]) -> Any:
+        """Run a cleaning task and return its result.
+
+        Raises:
+            CleanerProcessDied: The worker exited during the task.
+            CleaningFailed: The task failed.
+        """
         ...
 
     def set_rate(self, bytes_per_second: float) -> None:
-        """Change the pace of the running task."""
+        """Change the I/O rate limit of the running task."""
         ...
 
     def kill(self) -> None:
-        """End it at once, in the middle of whatever it does."""
+        """Terminate the worker immediately."""
         ...
 
-    async def ended(self) -> None:
-        """Wait until a killed process is gone: from then on it touches no file."""
+    async def wait_closed(self) -> None:
+        """Wait until a killed worker has exited and can no longer modify files."""
         ...
 
 
-class CleanerChild:
-    """A child process and the socket to it.
+class CleanerProcess:
+    """A cleaner child process, connected through a socket pair.
 
-    Pipes would do for the child, not for the loop: uvloop closes a pipe's descriptor and then the file object that was
-    handed to it, which closes whatever a thread has opened under the same number meanwhile. Sockets it detaches first.
+    Pipes are unsafe with uvloop: it closes a pipe's descriptor twice, and the second close may hit a file that another
+    thread has just opened. It detaches sockets before closing them.
     """
 
-    def __init__(self, process: subprocess.Popen[bytes], blocking: Blocking) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], run_in_executor: RunInExecutor) -> None:
         self._process = process
-        self._blocking = blocking
-        self._to_child: asyncio.WriteTransport | None = None  # set by start
-        self._outcome: asyncio.Future[Any] | None = None  # of the running task
-        self._report: Callable[[Any], None] | None = None
-        self._is_closed = False  # set when the process was killed or has closed its end
+        self._run_in_executor = run_in_executor
+        self._transport: asyncio.WriteTransport | None = None  # set by start
+        self._response: asyncio.Future[Any] | None = None  # set while a task is running
+        self._on_progress: Callable[[Any], None] | None = None
+        self._is_closed = False  # the process was killed or closed its socket
 
     @classmethod
-    async def start(cls, blocking: Blocking, command: Sequence[str] = COMMAND) -> CleanerChild:
-        """Start a process. Raises: OSError."""
-        ours, theirs = socket.socketpair()
+    async def start(cls, run_in_executor: RunInExecutor, command: Sequence[str] = COMMAND) -> CleanerProcess:
+        """Spawn a cleaner process and connect to it.
+
+        Args:
+            run_in_executor: Runs the spawn in a thread that outlives the child.
+            command: Command line; the broker's PID is appended.
+
+        Raises:
+            OSError: The process could not be started.
+        """
+        parent_socket, child_socket = socket.socketpair()
         try:
-            process = await blocking(partial(_spawn, command, theirs))
+            process = await run_in_executor(partial(_spawn, command, child_socket))
         except BaseException:
-            ours.close()  # a process that was started nevertheless ends with that
+            parent_socket.close()  # if the child did start, this makes it exit
             raise
-        child = cls(process, blocking)
+        child = cls(process, run_in_executor)
         loop = asyncio.get_running_loop()
         try:
-            child._to_child, _ = await loop.create_connection(lambda: _Receiver(child), sock=ours)
+            child._transport, _ = await loop.create_connection(lambda: _Receiver(child), sock=parent_socket)
         except BaseException:
-            ours.detach()  # a transport that comes to nothing has closed it
+            parent_socket.detach()  # the failed transport has already closed the descriptor
             process.kill()
             raise
         return child
 
     @property
     def pid(self) -> int:
-        """The process's id."""
+        """The process ID."""
         return self._process.pid
 
     @property
     def is_alive(self) -> bool:
-        """Tell whether it can take another task."""
+        """Whether the process can accept another task."""
         return not self._is_closed
 
-    async def clean(self, order: Clean, report: Callable[[Any], None]) -> Any:
-        """Carry out a task. Raises: ChildDied, CleaningFailed."""
-        assert self._outcome is None, "one task at a time"
+    async def clean(self, request: CleanRequest, on_progress: Callable[[Any], None]) -> Any:
+        """Run a cleaning task and return its result.
+
+        Raises:
+            CleanerProcessDied: The process exited during the task.
+            CleaningFailed: The task failed.
+        """
+        assert self._response is None, "one task at a time"
         if self._is_closed:
-            raise ChildDied(await self._how_it_ended())
-        assert self._to_child is not None
-        outcome = self._outcome = asyncio.get_running_loop().create_future()
-        self._report = report
-        self._to_child.write(pack(order))
+            raise CleanerProcessDied(await self._reap_and_describe_exit())
+        assert self._transport is not None
+        response = self._response = asyncio.get_running_loop().create_future()
+        self._on_progress = on_progress
+        self._transport.write(encode_message(request))
         try:
-            message = await outcome
+            message = await response
         finally:
-            self._outcome = None
-        if isinstance(message, Cleaned):
+            self._response = None
+        if isinstance(message, CleanSuccess):
             return message.result
-        if isinstance(message, Failed):
+        if isinstance(message, CleanFailure):
             raise CleaningFailed(*message)
-        raise ChildDied(await self._how_it_ended())
+        raise CleanerProcessDied(await self._reap_and_describe_exit())
 
     def set_rate(self, bytes_per_second: float) -> None:
-        """Change the pace of the running task."""
-        if self._to_child is not None and not self._is_closed:
-            self._to_child.write(pack(SetRate(bytes_per_second)))
+        """Change the I/O rate limit of the running task."""
+        if self._transport is not None and not self._is_closed:
+            self._transport.write(encode_message(SetRateRequest(bytes_per_second)))
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the process immediately."""
         self._is_closed = True
         self._process.kill()
 
-    async def ended(self) -> None:
-        """Wait until the process is gone, and let go of the socket."""
-        if self._to_child is not None:
-            self._to_child.close()
-        await self._blocking(self._process.wait)
+    async def wait_closed(self) -> None:
+        """Close the socket and wait for the process to exit."""
+        if self._transport is not None:
+            self._transport.close()
+        await self._run_in_executor(self._process.wait)
 
-    async def _how_it_ended(self) -> str:
-        self.kill()  # one that has closed its end but lives on is of no use
-        status = await self._blocking(self._process.wait)
+    async def _reap_and_describe_exit(self) -> str:
+        self.kill()  # it may have closed its socket without exiting
+        status = await self._run_in_executor(self._process.wait)
         if status < 0:
-            number = -status
-            hint = ", as when memory runs out" if number == signal.SIGKILL else ""
-            return f"the cleaner process was ended by signal {number}{hint}"
-        return f"the cleaner process ended with status {status}"
+            signal_number = -status
+            hint = ", possibly out of memory" if signal_number == signal.SIGKILL else ""
+            return f"the cleaner process was killed by signal {signal_number}{hint}"
+        return f"the cleaner process exited with status {status}"
 
-    def received(self, message: Any) -> None:
-        """Take a message of the process."""
-        if isinstance(message, Progressed):
-            if self._report is not None:
-                self._report(message.progress)
-        elif self._outcome is not None and not self._outcome.done():
-            self._outcome.set_result(message)
+    def on_message(self, message: Any) -> None:
+        """Handle a message from the child."""
+        if isinstance(message, ProgressReport):
+            if self._on_progress is not None:
+                self._on_progress(message.progress)
+        elif self._response is not None and not self._response.done():
+            self._response.set_result(message)
 
-    def closed(self) -> None:
-        """Take note that nothing more will come."""
+    def on_connection_lost(self) -> None:
+        """Mark the process as closed and wake the caller of `clean`."""
         self._is_closed = True
-        if self._outcome is not None and not self._outcome.done():
-            self._outcome.set_result(None)
+        if self._response is not None and not self._response.done():
+            self._response.set_result(None)
 
 
-def _spawn(command: Sequence[str], end: socket.socket) -> subprocess.Popen[bytes]:
-    """Start the child with its end of the socket, which is closed here: nobody else knows when it is no longer used."""
-    # An installed broker or one run from its sources: the child finds the same code.
+def _spawn(command: Sequence[str], child_socket: socket.socket) -> subprocess.Popen[bytes]:
+    """Spawn the child, then close `child_socket`; only this thread knows when that is safe."""
+    # The child must import the same code as the broker, whether installed or run from source.
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    with end:
-        number = end.fileno()
-        return subprocess.Popen([*command, str(os.getpid())], stdin=number, stdout=number, env=environment)
+    with child_socket:
+        fd = child_socket.fileno()
+        return subprocess.Popen([*command, str(os.getpid())], stdin=fd, stdout=fd, env=environment)
 
 
 class _Receiver(asyncio.Protocol):
-    """The reading end of a child's output."""
+    """Decodes the child's output and dispatches its messages."""
 
-    def __init__(self, child: CleanerChild) -> None:
+    def __init__(self, child: CleanerProcess) -> None:
         self._child = child
-        self._unpacker = Unpacker()
+        self._decoder = IpcDecoder()
 
     def data_received(self, data: bytes) -> None:
         try:
-            for message in self._unpacker.feed(data):
-                self._child.received(message)
-        except BrokenPipeline:
+            for message in self._decoder.feed(data):
+                self._child.on_message(message)
+        except MalformedIpcMessage:
             self._child.kill()
 
     def connection_lost(self, failure: Exception | None) -> None:
-        self._child.closed()
+        self._child.on_connection_lost()

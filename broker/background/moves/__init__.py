@@ -1,1 +1,1 @@
-"""Moves between log directories: who asks for them, the copying, and the swap at the end."""
+"""Moves of replicas between log directories (AlterReplicaLogDirs, KIP-113)."""

@@ -1,136 +1,143 @@
-"""Move: one partition on its way to another log directory: what is copied, how far it is, who stopped it."""
+"""State, progress and copy steps of a single log directory move."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import deque
+from functools import partial
 
-from broker.partition.partition import Partition
-from storage.dirs.futures import FutureLog
-from storage.dirs.log_dir import LogDir
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Executors
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.registry import FutureLog
+from odradek.storage.log.copier import CopyStep
 
 logger = logging.getLogger(__name__)
 
-PROGRESS_EVERY_NS = 10_000_000_000
+PROGRESS_INTERVAL_NS = 10_000_000_000
 RATE_WINDOW_NS = 10_000_000_000
 RATE_SAMPLES = 10
 MEBIBYTE = 1 << 20
 
+PAUSE_SECONDS = 0.0001
+"""Long enough for the event loop thread to acquire the GIL."""
 
-class Move:
-    """A move that is under way; everything here happens on the loop."""
 
-    def __init__(self, partition: Partition, source: LogDir, future: FutureLog, now_ns: int) -> None:
+class LogDirMove:
+    """An in-progress move of one partition to another log directory. Accessed only on the event loop."""
+
+    def __init__(self, partition: Partition, source: LogDir, future_log: FutureLog, now_ns: int) -> None:
         self.partition = partition
         self.tp = partition.tp
         self.log = partition.log
         self.source = source
-        self.future = future
-        self.copy = partition.log.copy_into(future.log)
-        self.was_begun = future.log.log_end_offset > future.log.log_start_offset  # by an earlier run of the broker
+        self.future_log = future_log
+        self.copier = partition.log.create_copier(future_log.log)
+        self.is_resumed = future_log.log.log_end_offset > future_log.log.log_start_offset  # started before a restart
         self.started_ns = now_ns
         self.retry_at_ns = 0  # set after an error
-        self.is_busy = False  # a worker is at it
-        self.is_swapping = False  # the metadata are about to name the new directory: too late for a cancellation
-        self.failure = ""  # of the last attempt
-        self.failure_said_ns = 0
-        self.end_reason = ""  # set once, when it is not to go on
-        self.ended = asyncio.Event()  # set last: nothing of the move touches the copy any more
-        self._said_ns = now_ns
+        self.is_busy = False  # a copy step or the swap is running
+        self.is_swapping = False  # the new assignment is being committed, so the move can no longer be cancelled
+        self.last_error = ""  # empty if the last attempt succeeded
+        self.error_logged_ns = 0
+        self.stop_reason = ""  # set once, when the move is stopped
+        self.finished = asyncio.Event()  # set once the move no longer accesses the future log
+        self._progress_logged_ns = now_ns
         self._samples: deque[tuple[int, int]] = deque([(now_ns, 0)], maxlen=RATE_SAMPLES)  # (time, copied bytes)
 
-    # --- what it is ---
+    # --- state ---
 
     @property
-    def is_gone(self) -> bool:
-        """Tell whether there is nothing to move, or nowhere to move it."""
-        return self.future.is_gone or self.log.is_closed or self.partition.log is not self.log
+    def is_obsolete(self) -> bool:
+        """Whether the source log or the future log is no longer available."""
+        return self.future_log.is_detached or self.log.is_closed or self.partition.log is not self.log
 
     @property
-    def why_gone(self) -> str:
-        """Say what has gone."""
+    def obsolete_reason(self) -> str:
+        """The reason why the move is obsolete."""
         for log_dir in (self.source, self.destination):
             if not log_dir.is_online:
                 return f"log directory {log_dir.path} is offline"
-        return "the partition is gone"
+        return "the partition was removed"
 
     @property
     def is_done(self) -> bool:
-        """Tell whether the copy has taken over."""
-        return self.partition.log is self.future.log
+        """Whether the future log has replaced the source log."""
+        return self.partition.log is self.future_log.log
 
     @property
     def is_stopped(self) -> bool:
-        """Tell whether the move is not to go on."""
-        return bool(self.end_reason) or self.is_gone
+        """Whether the move was cancelled or is obsolete."""
+        return bool(self.stop_reason) or self.is_obsolete
 
     @property
     def destination(self) -> LogDir:
-        """The directory that the partition moves to."""
-        return self.future.log_dir
+        """The destination log directory."""
+        return self.future_log.log_dir
 
     @property
-    def done_bytes(self) -> int:
-        """Bytes that the copy holds, those of an earlier run too."""
-        return self.future.log.size_bytes
+    def completed_bytes(self) -> int:
+        """Size of the future log, including bytes copied before a restart."""
+        return self.future_log.log.size_bytes
 
     @property
-    def left_bytes(self) -> int:
+    def remaining_bytes(self) -> int:
         """Bytes that are still to be copied."""
-        return self.copy.left_bytes
+        return self.copier.remaining_bytes
 
     @property
     def lag(self) -> int:
-        """Offsets that the copy is behind."""
-        return self.copy.lag
+        """Offset lag of the future log."""
+        return self.copier.lag
 
     def rate(self, now_ns: int) -> float:
-        """Return the bytes a second of the last few seconds."""
-        then_ns, copied = self._samples[0]
-        return (self.copy.copied_bytes - copied) * 1e9 / max(now_ns - then_ns, 1)
+        """Return the recent copy rate in bytes per second, as of monotonic time `now_ns`."""
+        sample_ns, sample_bytes = self._samples[0]
+        return (self.copier.copied_bytes - sample_bytes) * 1e9 / max(now_ns - sample_ns, 1)
 
-    def left_seconds(self, now_ns: int) -> float | None:
-        """Return how long it will take at this rate; None while it stands still."""
+    def remaining_seconds(self, now_ns: int) -> float | None:
+        """Estimate the remaining time at the current rate; return None if the move is stalled."""
         rate = self.rate(now_ns)
-        return self.left_bytes / rate if rate else None
+        return self.remaining_bytes / rate if rate else None
 
-    def note_progress(self, now_ns: int) -> None:
-        """Take a sample for the rate, and log how far it is every ten seconds."""
+    def record_progress(self, now_ns: int) -> None:
+        """Sample the copy rate and log progress at most every ten seconds."""
         if now_ns - self._samples[-1][0] >= RATE_WINDOW_NS // RATE_SAMPLES:
-            self._samples.append((now_ns, self.copy.copied_bytes))
-        if now_ns - self._said_ns >= PROGRESS_EVERY_NS:
-            self._said_ns = now_ns
-            self._say_progress(now_ns)
+            self._samples.append((now_ns, self.copier.copied_bytes))
+        if now_ns - self._progress_logged_ns >= PROGRESS_INTERVAL_NS:
+            self._progress_logged_ns = now_ns
+            self._log_progress(now_ns)
 
-    # --- what is said of it ---
+    # --- logging ---
 
-    def say_started(self) -> None:
-        """Log what is about to be done."""
+    def log_started(self) -> None:
+        """Log the source, destination and size of the move."""
         logger.info(
             "move started topic=%s partition=%d from=%s to=%s bytes=%d copied_before=%d",
             *self.tp,
             self.source.path,
             self.destination.path,
             self.log.size_bytes,
-            self.future.log.size_bytes,
+            self.future_log.log.size_bytes,
         )
 
-    def _say_progress(self, now_ns: int) -> None:
-        left_s = self.left_seconds(now_ns)
+    def _log_progress(self, now_ns: int) -> None:
+        remaining_seconds = self.remaining_seconds(now_ns)
         logger.info(
             "moving topic=%s partition=%d to=%s done_bytes=%d of=%d lag=%d mib_per_s=%.1f left_s=%s",
             *self.tp,
             self.destination.path,
-            self.done_bytes,
-            self.done_bytes + self.left_bytes,
+            self.completed_bytes,
+            self.completed_bytes + self.remaining_bytes,
             self.lag,
             self.rate(now_ns) / MEBIBYTE,
-            "unknown" if left_s is None else f"{left_s:.0f}",
+            "unknown" if remaining_seconds is None else f"{remaining_seconds:.0f}",
         )
 
-    def say_done(self, held_ns: int, now_ns: int) -> None:
-        """Log the totals of a move that came to its end."""
+    def log_completed(self, paused_ns: int, now_ns: int) -> None:
+        """Log the totals of a completed move."""
         seconds = (now_ns - self.started_ns) / 1e9
         logger.info(
             "move done topic=%s partition=%d from=%s to=%s copied_bytes=%d seconds=%.3f mib_per_s=%.1f "
@@ -138,20 +145,56 @@ class Move:
             *self.tp,
             self.source.path,
             self.destination.path,
-            self.copy.copied_bytes,
+            self.copier.copied_bytes,
             seconds,
-            self.copy.copied_bytes / MEBIBYTE / max(seconds, 1e-9),
+            self.copier.copied_bytes / MEBIBYTE / max(seconds, 1e-9),
             self.partition.log.log_end_offset,
-            held_ns / 1e6,
+            paused_ns / 1e6,
         )
 
-    def say_given_up(self) -> None:
-        """Log why a move does not go on."""
+    def log_aborted(self) -> None:
+        """Log the reason why the move was aborted."""
         logger.info(
-            "move given up topic=%s partition=%d from=%s to=%s copied_bytes=%d reason=%s",
+            "move aborted topic=%s partition=%d from=%s to=%s copied_bytes=%d reason=%s",
             *self.tp,
             self.source.path,
             self.destination.path,
-            self.copy.copied_bytes,
-            self.end_reason,
+            self.copier.copied_bytes,
+            self.stop_reason,
         )
+
+
+class CopyStepRunner:
+    """Runs copy steps, one per move at a time, in executors separate from flushes and reads.
+
+    Appending small batches competes with the event loop for the GIL. The thread therefore sleeps briefly between
+    chunks, so the event loop waits for at most one chunk instead of a full GIL switch interval.
+    """
+
+    def __init__(self, pools: Executors) -> None:
+        self._pools = pools
+
+    async def run(self, move: LogDirMove, max_bytes: int, *, should_flush: bool = False) -> None:
+        """Copy up to `max_bytes`, but at least one batch, and optionally flush the future log.
+
+        Raises:
+            StorageError: The step failed. The future log is revalidated before the next step.
+        """
+        step = move.copier.plan(max_bytes, should_flush=should_flush)
+        future_log = move.future_log
+        future_log.begin_step()
+        try:
+            await self._pools.run_io(f"{move.destination.path} moves", partial(_run_step, future_log, step))
+        except BaseException:
+            move.copier.on_step_failed(step)
+            raise
+        else:
+            move.copier.on_step_completed(step)
+        finally:
+            future_log.end_step()
+
+
+def _run_step(future_log: FutureLog, step: CopyStep) -> None:
+    while step.run_chunk():
+        time.sleep(PAUSE_SECONDS)
+    future_log.unlink_deleted_segments()

@@ -1,86 +1,112 @@
-"""Swap: the copy of a log takes its place. The order, and what each step guards (ADR 9):
+"""Replaces a partition's current log with its future log (ADR 9).
 
-1. the copy is flushed while appends still go on, again while much has come meanwhile, so that little is left for the
-   time that they are held;
-2. appends are held, those that wait for the disk are let go, the rest is copied and flushed: the copy is whole and
-   stays so, whichever of both logs survives what follows;
-3. the metadata name the directory of the copy: a start that finds the copy alone knows by that that it is the log;
-4. nothing that was planned of the log runs any more: renames would pull files from under it;
-5. the log's directory becomes `-delete`, durably: two logs under one name would be refused at the next start;
-6. the copy gets the partition's name and is served, appends go on;
-7. within a second the new name is made durable, and both directories' checkpoint files are written.
+1. Flush the future log while appends continue, repeating until little remains. This keeps the pause short.
+2. Pause appends, complete those waiting for the disk, then copy and flush the rest. Both logs are now complete.
+3. Assign the partition to the destination in the metadata, so that startup can promote a lone future log.
+4. Drain the current log's background I/O, which the rename would break.
+5. Durably rename the current log to `-delete`, because startup rejects two logs with the same name.
+6. Rename the future log to the partition's name, serve it and resume appends.
+7. Within a second, make that rename durable and write both directories' checkpoint files.
 
-A crash before 5 leaves both, and the move goes on; after that the copy alone, which is promoted. Where the directory of
-the copy fails, step 5 and step 3 are taken back. Where that of the log fails the partition goes offline with it, and
-the metadata go on to name the other one: the next start finds the copy alone, or both, and each is whole.
+A crash before step 5 leaves both logs, and the move resumes. A later crash leaves only the future log, which is
+promoted. If the destination fails, steps 5 and 3 are rolled back. If the source fails, the partition goes offline and
+stays assigned to the destination; every log that the next startup finds is complete.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 
-from broker.background.checkpoints import Checkpoints
-from broker.background.cleaner.run import Cleaner
-from broker.background.disk_work import DiskWork
-from broker.background.moves.copy_steps import CopySteps
-from broker.background.moves.dir_syncs import DirSyncs
-from broker.background.moves.move import Move
-from broker.partition.manager import PartitionManager
-from broker.runtime.gathered import Gathered
-from storage.dirs.log_dir import LogDir
-from storage.dirs.manager import LogManager
-from storage.dirs.moving import Retired
-from storage.errors import LogClosed, StorageFailure
-from storage.types import TopicPartition
+from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.background.cleaner.log_cleaner import LogCleaner
+from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.background.moves.move import CopyStepRunner, LogDirMove
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.batching import BatchingJob, CoalescingJob
+from odradek.broker.runtime.executors import Executors
+from odradek.storage.dirs.future_logs import RetiredLog
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.errors import LogClosed, StorageFailure
+from odradek.storage.types import TopicPartition
 
-Assign = Callable[[Mapping[TopicPartition, bytes]], Awaitable[None]]
-"""Lets the metadata name the directories, by id, of partitions; returns once that is durable."""
+AssignDirectories = Callable[[Mapping[TopicPartition, bytes]], Awaitable[None]]
+"""Commits a mapping from partitions to directory IDs and returns once it is durable."""
 
-MAX_FLUSHES_AHEAD = 3
-LITTLE_BYTES = 128 * 1024
-"""So much is copied and synced about as fast as nothing."""
+MAX_CATCH_UP_FLUSHES = 3
+CATCH_UP_THRESHOLD_BYTES = 128 * 1024
+"""Copying and syncing this much takes hardly longer than an empty fsync."""
 
 
-class Swaps:
-    """Carries out swaps."""
+class LogDirSyncer:
+    """Fsyncs log directories in their executors. Requests that arrive during an fsync share the next one."""
+
+    def __init__(self, pools: Executors) -> None:
+        self._pools = pools
+        self._syncs: dict[LogDir, CoalescingJob] = {}
+
+    async def sync(self, log_dir: LogDir) -> None:
+        """Wait until all earlier renames in the directory are durable.
+
+        Raises:
+            StorageFailure: The directory has failed.
+        """
+        sync = self._syncs.get(log_dir)
+        if sync is None:
+            sync = self._syncs[log_dir] = CoalescingJob(partial(self._pools.run_io, log_dir.path, log_dir.sync))
+        await sync()
+
+
+class FutureLogSwapper:
+    """Runs the swap protocol described in the module docstring."""
 
     def __init__(
         self,
         logs: LogManager,
         partitions: PartitionManager,
-        cleaner: Cleaner,
-        disk_work: DiskWork,
-        checkpoints: Checkpoints,
-        dir_syncs: DirSyncs,
-        steps: CopySteps,
-        assign: Assign,
+        cleaner: LogCleaner,
+        durability: DurabilityManager,
+        checkpoints: CheckpointScheduler,
+        dir_syncer: LogDirSyncer,
+        step_runner: CopyStepRunner,
+        assign: AssignDirectories,
         monotonic_ns: Callable[[], int],
     ) -> None:
         self._logs = logs
         self._partitions = partitions
         self._cleaner = cleaner
-        self._disk_work = disk_work
+        self._durability = durability
         self._checkpoints = checkpoints
-        self._dir_syncs = dir_syncs
-        self._steps = steps
+        self._dir_syncer = dir_syncer
+        self._step_runner = step_runner
         self._assign = assign
-        self._assignments: Gathered[tuple[TopicPartition, LogDir], None] = Gathered("assignments", self._assign_all)
+        self._assign_batched: BatchingJob[tuple[TopicPartition, LogDir], None] = BatchingJob(
+            "assignments", self._assign_all
+        )
         self._monotonic_ns = monotonic_ns
 
-    async def run(self, move: Move, chunk_bytes: int) -> int | None:
-        """Let the copy of a move take over; return how long appends were held, in nanoseconds.
+    async def run(self, move: LogDirMove, chunk_bytes: int) -> int | None:
+        """Replace the current log with the future log.
 
-        None when somebody has stopped the move before the metadata were told. Raises: storage.errors, partition and
-        metadata errors; the log is served as before then, unless its own directory has failed.
+        After an error the current log is still served, unless its own directory has failed.
+
+        Returns:
+            Nanoseconds for which appends were paused, or None if the move was stopped before the metadata update.
+
+        Raises:
+            StorageError: A log was closed or a log directory failed.
+            PartitionError: The partition became unavailable.
+            MetadataError: The assignment could not be committed.
         """
-        await self._flush_ahead(move, chunk_bytes)
-        noted_start = await self._note_log_start(move)
+        await self._catch_up(move, chunk_bytes)
+        checkpointed_offset = await self._checkpoint_log_start_offset(move)
         partition = move.partition
-        held_since_ns = self._monotonic_ns()
-        partition.hold()
+        paused_since_ns = self._monotonic_ns()
+        partition.begin_log_replacement()
         try:
-            await self._complete(move, chunk_bytes)
-            await self._note_log_start(move, noted_start)
+            await self._copy_remaining(move, chunk_bytes)
+            await self._checkpoint_log_start_offset(move, checkpointed_offset)
             if move.is_stopped:
                 return None
             move.is_swapping = True
@@ -89,74 +115,77 @@ class Swaps:
             finally:
                 move.is_swapping = False
         finally:
-            partition.release()
-        held_ns = self._monotonic_ns() - held_since_ns
-        self._logs.deleted_logs.note_renamed(move.destination)
-        self._checkpoints.note_moved()
+            partition.end_log_replacement()
+        paused_ns = self._monotonic_ns() - paused_since_ns
+        self._logs.deleted_logs.mark_unsynced(move.destination)
+        self._checkpoints.on_log_moved()
         if self._logs.cleaner_checkpoint(move.tp) is not None:
             await self._cleaner.write_checkpoints()
-        return held_ns
+        return paused_ns
 
-    async def _flush_ahead(self, move: Move, chunk_bytes: int) -> None:
-        """Copy and flush until little is left, a few times at most: what comes meanwhile is less each time."""
-        for _ in range(MAX_FLUSHES_AHEAD):
-            await self._steps.run(move, chunk_bytes, is_flushed=True)
-            if move.is_stopped or move.left_bytes <= LITTLE_BYTES:
+    async def _catch_up(self, move: LogDirMove, chunk_bytes: int) -> None:
+        """Copy and flush a bounded number of times, until the remaining lag is small."""
+        for _ in range(MAX_CATCH_UP_FLUSHES):
+            await self._step_runner.run(move, chunk_bytes, should_flush=True)
+            if move.is_stopped or move.remaining_bytes <= CATCH_UP_THRESHOLD_BYTES:
                 return
 
-    async def _complete(self, move: Move, chunk_bytes: int) -> None:
-        """Copy what is left, durably, while nobody appends."""
-        await move.partition.durable(move.log.log_end_offset)
-        while not move.is_stopped and not move.copy.is_complete:
-            await self._steps.run(move, chunk_bytes, is_flushed=True)
-            if move.copy.is_caught_up:
+    async def _copy_remaining(self, move: LogDirMove, chunk_bytes: int) -> None:
+        """Copy and flush the remaining data while appends are paused."""
+        await move.partition.wait_until_durable(move.log.log_end_offset)
+        while not move.is_stopped and not move.copier.is_complete:
+            await self._step_runner.run(move, chunk_bytes, should_flush=True)
+            if move.copier.is_caught_up:
                 break
 
-    async def _note_log_start(self, move: Move, noted: int | None = None) -> int | None:
-        """Make a log start durable that the names of the copy's segments do not tell, unless it is noted already.
+    async def _checkpoint_log_start_offset(
+        self, move: LogDirMove, checkpointed_offset: int | None = None
+    ) -> int | None:
+        """Checkpoint the future log's start offset if it changed and its segment names do not imply it.
 
-        Nothing else tells it to a start that finds the copy alone.
+        A startup that finds only the future log has no other source for this offset.
         """
-        log_start = move.future.log.log_start_to_checkpoint
-        if log_start not in (None, noted) and not move.is_stopped:
-            await self._checkpoints.save_log_starts()
-        return log_start
+        log_start_offset = move.future_log.log.log_start_to_checkpoint
+        if log_start_offset not in (None, checkpointed_offset) and not move.is_stopped:
+            await self._checkpoints.checkpoint_log_start_offsets()
+        return log_start_offset
 
-    async def _replace(self, move: Move) -> None:
-        await self._assignments((move.tp, move.destination))
+    async def _replace(self, move: LogDirMove) -> None:
+        await self._assign_batched((move.tp, move.destination))
         try:
-            await self._disk_work.quiet(move.partition)
-            self._ensure_possible(move)
+            await self._durability.drain(move.partition)
+            self._ensure_logs_available(move)
             await self._promote(move, self._logs.retire(move.tp))
         except (StorageFailure, LogClosed) as failure:
             if isinstance(failure, StorageFailure):
-                self._partitions.fail_dir_of(failure)
+                self._partitions.handle_storage_failure(failure)
             if not move.log.is_closed:
-                await self._assignments((move.tp, move.source))
+                await self._assign_batched((move.tp, move.source))
             raise
 
-    async def _assign_all(self, places: Sequence[tuple[TopicPartition, LogDir]]) -> Sequence[None]:
-        await self._assign({tp: log_dir.directory_id for tp, log_dir in places})
-        return [None] * len(places)
+    async def _assign_all(self, assignments: Sequence[tuple[TopicPartition, LogDir]]) -> Sequence[None]:
+        await self._assign({tp: log_dir.directory_id for tp, log_dir in assignments})
+        return [None] * len(assignments)
 
-    async def _promote(self, move: Move, retired: Retired) -> None:
+    async def _promote(self, move: LogDirMove, retired: RetiredLog) -> None:
         try:
-            await self._dir_syncs.sync(move.source)
-            self._ensure_possible(move)
+            await self._dir_syncer.sync(move.source)
+            self._ensure_logs_available(move)
             log = self._logs.promote(move.tp, retired)
         except (StorageFailure, LogClosed) as failure:
             if isinstance(failure, StorageFailure):
-                self._partitions.fail_dir_of(failure)
+                self._partitions.handle_storage_failure(failure)
             if not move.log.is_closed:
                 self._logs.restore(move.tp, retired)
-                await self._dir_syncs.sync(move.source)
+                await self._dir_syncer.sync(move.source)
             raise
-        if move.was_begun and log.config.is_compact:
-            # The log may have been cleaned while the copy was away: what was copied before would pass for clean.
+        if move.is_resumed and log.config.is_compact:
+            # The source may have been compacted while the future log was offline, so the copied data may still be
+            # dirty.
             self._logs.set_cleaner_checkpoint(move.tp, log.log_start_offset)
-        move.partition.serve(log)
+        move.partition.replace_log(log)
 
-    def _ensure_possible(self, move: Move) -> None:
-        """Make sure that both logs are still there. Raises: LogClosed."""
-        if move.is_gone or self._partitions.find(move.tp) is not move.partition:
-            raise LogClosed(f"{move.tp} or the copy of its log is gone")
+    def _ensure_logs_available(self, move: LogDirMove) -> None:
+        """Raise LogClosed unless both the current log and the future log are still available."""
+        if move.is_obsolete or self._partitions.find(move.tp) is not move.partition:
+            raise LogClosed(f"{move.tp} or its future log is no longer available")

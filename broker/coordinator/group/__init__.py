@@ -1,1 +1,1 @@
-"""Group kinds and their offsets."""
+"""Group coordinator: classic groups, consumer groups and committed offsets."""

@@ -1,8 +1,9 @@
-"""The group coordinator: routes each group to its shard, and turns parked requests into awaitable answers.
+"""Group coordinator service: the entry point that routes each group request to its shard.
 
-Everything a client can ask of groups goes through here. Without an offsets topic there are no groups: questions are
-answered from that, and only a join or a commit creates the topic.
-Source: GroupCoordinatorService.
+Until the offsets topic exists, requests are handled as if there were no groups. Only a join or an offset commit creates
+the topic.
+
+Mirrors Kafka's GroupCoordinatorService.
 """
 
 from __future__ import annotations
@@ -12,19 +13,18 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from broker.coordinator.base import Coordinator
-from broker.coordinator.errors import (
+from odradek.broker.coordinator.errors import (
     CoordinatorError,
-    CoordinatorLoading,
+    CoordinatorLoadInProgress,
     CoordinatorNotAvailable,
     GroupIdNotFound,
     InvalidGroupId,
     InvalidSessionTimeout,
-    NotInTransaction,
+    TransactionVerificationFailed,
     UnknownMemberId,
     WriteFailed,
 )
-from broker.coordinator.group.commands import (
+from odradek.broker.coordinator.group.classic.requests import (
     JoinRequest,
     JoinResult,
     LeaveResult,
@@ -32,26 +32,33 @@ from broker.coordinator.group.commands import (
     SyncRequest,
     SyncResult,
 )
-from broker.coordinator.group.consumer.commands import JOIN_EPOCH, HeartbeatRequest, HeartbeatResult
-from broker.coordinator.group.consumer.world import ConsumerWorld
-from broker.coordinator.group.offsets import FetchedTopic, FetchTopic, GroupOffsets
-from broker.coordinator.group.records import CommittedOffset
-from broker.coordinator.group.shard import AnyGroup, CommitRequest, GroupShard
-from broker.coordinator.internal_topics import GROUP_METADATA_TOPIC, InternalTopics, partition_for
-from broker.coordinator.log import CoordinatorLog
-from broker.coordinator.operations import InTransaction
-from broker.coordinator.runtime import RunAside, TaskSpawner
-from broker.coordinator.shard import Outcome
-from broker.coordinator.timers import TimeSource
-from broker.metadata.image import GROUP_RESOURCE, NO_LEADER, ClusterImage, Delta
-from broker.partition.errors import NotLeader
-from broker.partition.partition import Marker
-from broker.partition.verification import NO_SEQUENCE, TransactionVerifier, Writer
-from config.build import group_settings
-from config.views import ConsumerGroupConfig, GroupConfig, GroupSettings
-from protocol.errors import ErrorCode
-from storage.env.clock import Rng
-from storage.types import TopicPartition
+from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
+from odradek.broker.coordinator.group.consumer.requests import (
+    JOIN_GROUP_MEMBER_EPOCH,
+    ConsumerHeartbeatRequest,
+    ConsumerHeartbeatResult,
+)
+from odradek.broker.coordinator.group.offsets import (
+    OffsetFetchTopicQuery,
+    OffsetFetchTopicResult,
+    OffsetMetadataManager,
+)
+from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, GroupCoordinatorShard
+from odradek.broker.coordinator.runtime.base import Coordinator
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
+from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
+from odradek.broker.coordinator.runtime.runtime import RunInExecutor, TaskSpawner, TransactionalWrite
+from odradek.broker.coordinator.runtime.timers import TimeSource
+from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
+from odradek.broker.partition.errors import NotLeader
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
+from odradek.config.builders import build_per_group_config
+from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.env.clock import Rng
+from odradek.storage.types import TopicPartition
 
 R = TypeVar("R")
 
@@ -59,12 +66,32 @@ NO_EPOCH = -1
 
 
 def random_member_uuid(rng: Rng) -> str:
-    """Return what makes a member's id unique."""
+    """Return a random UUID for use in a member id."""
     return str(uuid.UUID(bytes=rng.random_bytes(16), version=4))
 
 
-class GroupCoordinator(Coordinator[GroupShard]):
-    """All groups of this broker."""
+class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
+    """Coordinates the groups whose `__consumer_offsets` partitions this broker leads.
+
+    Besides the errors that they list, request methods can raise CoordinatorLoadInProgress, NotCoordinator,
+    CoordinatorNotAvailable and, if they write, WriteFailed.
+
+    Args:
+        node_id: This broker's id.
+        log: Access to `__consumer_offsets`.
+        tasks: Runs background tasks.
+        time_source: Monotonic clock and scheduler for timeouts.
+        config: Static group coordinator config.
+        internal_topics: Creates the offsets topic on first use.
+        verifier: Verifies transactional offset commits with the transaction coordinator.
+        now_ms: Returns the time in epoch milliseconds.
+        new_uuid: Generates the unique part of member ids.
+        to_error_code: Maps an exception to its Kafka error code.
+        image: Returns the current cluster metadata.
+        consumer_config: Returns the current broker-wide consumer group config.
+        run_in_executor: Runs large assignments and regex matching off the event loop.
+        max_batch_bytes: Size limit when combining or splitting writes.
+    """
 
     NAME = "group-coordinator"
     TOPIC = GROUP_METADATA_TOPIC
@@ -75,23 +102,25 @@ class GroupCoordinator(Coordinator[GroupShard]):
         log: CoordinatorLog,
         tasks: TaskSpawner,
         time_source: TimeSource,
-        config: GroupConfig,
-        internal_topics: InternalTopics,
+        config: GroupCoordinatorConfig,
+        internal_topics: InternalTopicCreator,
         verifier: TransactionVerifier,
         *,
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
-        error_code: Callable[[BaseException], ErrorCode],
-        image: Callable[[], ClusterImage],
+        to_error_code: Callable[[BaseException], ErrorCode],
+        image: Callable[[], MetadataImage],
         consumer_config: Callable[[], ConsumerGroupConfig],
-        run_aside: RunAside,
+        run_in_executor: RunInExecutor,
         max_batch_bytes: int = 1_000_000,
     ) -> None:
-        # Before the shards, which need them.
+        # Set before the base class is initialized, because shards depend on them.
         self._config = config
         self._image = image
         self._consumer_config = consumer_config
-        self._world = ConsumerWorld(config, image, self.settings_of, run_aside, now_ms, new_uuid, error_code)
+        self._context = ConsumerGroupContext(
+            config, image, self.get_group_config, run_in_executor, now_ms, new_uuid, to_error_code
+        )
         self._verifier = verifier
         self._new_uuid = new_uuid
         super().__init__(
@@ -101,220 +130,345 @@ class GroupCoordinator(Coordinator[GroupShard]):
             time_source,
             internal_topics,
             now_ms=now_ms,
-            error_code=error_code,
+            to_error_code=to_error_code,
             max_batch_bytes=max_batch_bytes,
         )
-        self.group_stats = self._world.stats
-        self._expiry = self._timers.timer(self._expire_periodically)
+        self.group_stats = self._context.stats
+        self._expiration_timer = self._timers.create_timer(self._expire_periodically)
 
     # -- lifecycle --------------------------------------------------------------------------------------------------
 
-    def publish(self, delta: Delta, image: ClusterImage) -> None:
-        """Serve the groups while their partitions are led here; forget offsets of deleted topics."""
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Apply a metadata change: update shards and delete the offsets of deleted topics.
+
+        Args:
+            delta: Changes since the previous image.
+            image: The new cluster metadata.
+        """
         super().publish(delta, image)
         if delta.deleted_topics:
             self.on_topics_deleted(topic.name for topic in delta.deleted_topics)
-        if delta.created_topics or self._world.new_topics_version < 0:
-            self._world.new_topics_version = image.end_offset - 1
-        self._tell_of_topics(delta)
+        if delta.created_topics or self._context.new_topics_version < 0:
+            self._context.new_topics_version = image.end_offset - 1
+        self._notify_topic_changes(delta)
 
-    def _tell_of_topics(self, delta: Delta) -> None:
-        """Have consumer groups look at their topics anew: some came, went, or have more partitions."""
-        names = {placed.topic.name for placed in delta.created_partitions}
+    def _notify_topic_changes(self, delta: MetadataDelta) -> None:
+        """Request a metadata refresh in consumer groups whose topics were created, deleted or expanded."""
+        names = {entry.topic.name for entry in delta.created_partitions}
         for topic in delta.deleted_topics:
             names.add(topic.name)
-            self._world.hashes.forget(topic.name)
+            self._context.topic_hashes.evict(topic.name)
         if names:
             for partition in self._runtime.active_partitions():
-                self._runtime.read(partition).consumer.members.on_topics_changed(frozenset(names))
+                self._runtime.get_shard(partition).consumer_manager.membership.on_topics_changed(frozenset(names))
 
-    def partition_of(self, group_id: str) -> int:
-        """Give the partition of the offsets topic a group belongs to. Raises: GroupIdNotFound without such a topic."""
-        return self._partition(group_id, lambda: GroupIdNotFound(group_id))
+    def partition_for(self, group_id: str) -> int:
+        """Return the `__consumer_offsets` partition for a group.
 
-    def _start_periodic(self) -> None:
-        self._expiry.start(self._config.offsets_retention_check_interval_ms)
+        Raises:
+            GroupIdNotFound: The offsets topic does not exist.
+        """
+        return self._resolve_partition(group_id, lambda: GroupIdNotFound(group_id))
 
-    def _new_shard(self, partition: int) -> GroupShard:
-        def submit(command: Callable[[], Outcome[None]]) -> None:
+    def _start_periodic_tasks(self) -> None:
+        self._expiration_timer.start(self._config.offsets_retention_check_interval_ms)
+
+    def _new_shard(self, partition: int) -> GroupCoordinatorShard:
+        def submit(command: Callable[[], CoordinatorResult[None]]) -> None:
             self._runtime.submit(partition, lambda _: command())
 
-        return GroupShard(
-            self._config, self._timers, self._now_ms, self._new_uuid, submit, self._world, self._tasks.spawn
+        return GroupCoordinatorShard(
+            self._config, self._timers, self._now_ms, self._new_uuid, submit, self._context, self._tasks.spawn
         )
 
-    def settings_of(self, group_id: str) -> GroupSettings:
-        """Give what is in force for one group of the consumer protocol."""
-        return group_settings(self._consumer_config(), self._image().configs.get((GROUP_RESOURCE, group_id), {}))
+    def get_group_config(self, group_id: str) -> PerGroupConfig:
+        """Return a consumer group's effective config: broker defaults plus group overrides."""
+        return build_per_group_config(
+            self._consumer_config(), self._image().configs.get((GROUP_RESOURCE, group_id), {})
+        )
 
     async def _partition_for_writing(self, group_id: str) -> int:
         if self.has_no_topic and not await self.ensure_topic():
             raise CoordinatorNotAvailable
-        return self.partition_of(group_id)
+        return self.partition_for(group_id)
 
     # -- membership -------------------------------------------------------------------------------------------------
 
     async def join(self, request: JoinRequest) -> JoinResult:
-        """Take a member in; waits until the generation begins. Raises: CoordinatorError."""
-        _ensure_group_id(request.group_id)
+        """Handle JoinGroup, waiting until the join phase completes.
+
+        Args:
+            request: The join request; its member id is empty for a new member.
+
+        Returns:
+            The member's generation, or a membership error code.
+
+        Raises:
+            InvalidGroupId: The group id is empty.
+            InvalidSessionTimeout: The session timeout is outside the configured range.
+        """
+        _validate_group_id(request.group_id)
         if not self._config.min_session_timeout_ms <= request.session_timeout_ms <= self._config.max_session_timeout_ms:
             raise InvalidSessionTimeout
         partition = await self._partition_for_writing(request.group_id)
         group_id = request.group_id
-        while (group := self._runtime.read(partition).consumer_groups.get(group_id)) is not None and group.is_empty:
-            await self._runtime.execute(partition, lambda shard: shard.end_empty_consumer_group(group_id))
-        return await self._parked(
+        while (
+            group := self._runtime.get_shard(partition).consumer_groups.get(group_id)
+        ) is not None and group.is_empty:
+            await self._runtime.execute(partition, lambda shard: shard.delete_empty_consumer_group(group_id))
+        return await self._execute_delayed(
             partition,
-            lambda shard, reply: shard.join(request, reply),
+            lambda shard, respond: shard.join(request, respond),
             lambda code: JoinResult(code, request.member_id),
         )
 
     async def sync(self, request: SyncRequest) -> SyncResult:
-        """Give a member its assignment; waits for the leader's. Raises: CoordinatorError."""
-        _ensure_group_id(request.group_id)
-        partition = self._partition_of_member(request.group_id)
-        return await self._parked(partition, lambda shard, reply: shard.sync(request, reply), SyncResult)
+        """Handle SyncGroup, waiting until the leader has sent the assignment.
 
-    async def _parked(
+        Args:
+            request: The sync request.
+
+        Returns:
+            The member's assignment, or a membership error code.
+
+        Raises:
+            InvalidGroupId: The group id is empty.
+            UnknownMemberId: The offsets topic does not exist.
+        """
+        _validate_group_id(request.group_id)
+        partition = self._partition_for_member_request(request.group_id)
+        return await self._execute_delayed(partition, lambda shard, respond: shard.sync(request, respond), SyncResult)
+
+    async def _execute_delayed(
         self,
         partition: int,
-        command: Callable[[GroupShard, Callable[[R], None]], Outcome[None]],
-        failed: Callable[[ErrorCode], R],
+        command: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
+        error_response: Callable[[ErrorCode], R],
     ) -> R:
-        """Run a command that answers when the group gets there; when it fails, nothing else would ever answer it."""
-        answer: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+        """Run a command that responds through a callback, and respond in its place if it fails."""
+        response_future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         try:
-            written = self._runtime.execute_now(
-                partition, lambda shard: command(shard, lambda reply: _settle(answer, reply))
+            write_future = self._runtime.schedule(
+                partition, lambda shard: command(shard, lambda response: _complete_future(response_future, response))
             )
-        except WriteFailed as failure:
-            _settle(answer, failed(self._error_code(failure)))
-            written = None
-        if written is not None:
-            written.add_done_callback(lambda done: self._settle_failure(answer, done, failed))
-        return await answer
+        except WriteFailed as error:
+            _complete_future(response_future, error_response(self._to_error_code(error)))
+            write_future = None
+        if write_future is not None:
+            write_future.add_done_callback(lambda done: self._propagate_failure(response_future, done, error_response))
+        return await response_future
 
-    def _settle_failure(
-        self, answer: asyncio.Future[R], written: asyncio.Future[None], failed: Callable[[ErrorCode], R]
+    def _propagate_failure(
+        self,
+        response_future: asyncio.Future[R],
+        write_future: asyncio.Future[None],
+        error_response: Callable[[ErrorCode], R],
     ) -> None:
-        failure = None if written.cancelled() else written.exception()
-        if isinstance(failure, CoordinatorError):
-            _settle(answer, failed(self._error_code(failure)))
-        elif failure is not None and not answer.done():
-            answer.set_exception(failure)
+        error = None if write_future.cancelled() else write_future.exception()
+        if isinstance(error, CoordinatorError):
+            _complete_future(response_future, error_response(self._to_error_code(error)))
+        elif error is not None and not response_future.done():
+            response_future.set_exception(error)
 
     async def heartbeat(
         self, group_id: str, member_id: str, group_instance_id: str | None, generation_id: int
     ) -> ErrorCode:
-        """Keep a session alive; NONE while the coordinator loads, since the session then starts anew anyway.
+        """Handle a classic Heartbeat and reset the member's session timeout.
 
-        Raises: CoordinatorError.
+        Args:
+            group_id: The member's group.
+            member_id: Id assigned by JoinGroup.
+            group_instance_id: Static instance id, or None for a dynamic member.
+            generation_id: The member's current generation.
+
+        Returns:
+            REBALANCE_IN_PROGRESS if the member must rejoin, otherwise NONE. Also NONE while the shard is loading,
+            because sessions restart after a load.
+
+        Raises:
+            CoordinatorError: The group id, member id, instance id or generation is invalid.
         """
-        _ensure_group_id(group_id)
-        partition = self._partition_of_member(group_id)
+        _validate_group_id(group_id)
+        partition = self._partition_for_member_request(group_id)
         try:
             return await self._runtime.execute(
                 partition,
                 lambda shard: shard.heartbeat(group_id, member_id, group_instance_id, generation_id),
             )
-        except CoordinatorLoading:
+        except CoordinatorLoadInProgress:
             return ErrorCode.NONE
 
     async def leave(self, group_id: str, leaving: Sequence[LeavingMember]) -> list[LeaveResult]:
-        """Remove members. Raises: CoordinatorError."""
-        _ensure_group_id(group_id)
+        """Handle LeaveGroup.
+
+        Args:
+            group_id: The group to leave.
+            leaving: Members to remove.
+
+        Returns:
+            One result per member, in request order.
+
+        Raises:
+            InvalidGroupId: The group id is empty.
+        """
+        _validate_group_id(group_id)
         if self.has_no_topic:
             return [LeaveResult(m.member_id, m.group_instance_id, ErrorCode.UNKNOWN_MEMBER_ID) for m in leaving]
-        partition = self.partition_of(group_id)
+        partition = self.partition_for(group_id)
         return await self._runtime.execute(partition, lambda shard: shard.leave(group_id, leaving))
 
-    async def consumer_heartbeat(self, request: HeartbeatRequest) -> HeartbeatResult:
-        """Take the report of a member of a consumer group in; a join makes the group. Raises: CoordinatorError."""
-        if request.epoch == JOIN_EPOCH:
+    async def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
+        """Handle ConsumerGroupHeartbeat. A joining member creates the group if necessary.
+
+        Args:
+            request: A heartbeat that has passed `validate_heartbeat`.
+
+        Returns:
+            The member's epoch and, if it needs to be sent, its assignment.
+
+        Raises:
+            CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
+        """
+        if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
             partition = await self._partition_for_writing(request.group_id)
         else:
-            partition = self.partition_of(request.group_id)
-        return await self._runtime.execute(partition, lambda shard: shard.consumer.members.heartbeat(request))
+            partition = self.partition_for(request.group_id)
+        return await self._runtime.execute(
+            partition, lambda shard: shard.consumer_manager.membership.heartbeat(request)
+        )
 
-    def _partition_of_member(self, group_id: str) -> int:
+    def _partition_for_member_request(self, group_id: str) -> int:
         try:
-            return self.partition_of(group_id)
+            return self.partition_for(group_id)
         except GroupIdNotFound:
             raise UnknownMemberId from None
 
     # -- offsets ----------------------------------------------------------------------------------------------------
 
     async def commit_offsets(self, request: CommitRequest) -> list[ErrorCode]:
-        """Store offsets; one code an entry, once they would survive a crash. Raises: CoordinatorError."""
+        """Handle OffsetCommit, returning once the records are committed.
+
+        Args:
+            request: The offsets and the identity of the committer.
+
+        Returns:
+            One error code per entry, in request order.
+
+        Raises:
+            CoordinatorError: The group or member fails validation.
+        """
         if request.generation_id < 0:
             partition = await self._partition_for_writing(request.group_id)
         else:
-            partition = self.partition_of(request.group_id)
-        return await self._runtime.execute(partition, lambda shard: shard.commit_offsets(request), is_combinable=True)
+            partition = self.partition_for(request.group_id)
+        return await self._runtime.execute(partition, lambda shard: shard.commit_offsets(request), is_batchable=True)
 
-    async def commit_offsets_in_transaction(self, request: CommitRequest, writer: Writer) -> list[ErrorCode]:
-        """Store offsets that count once the producer's transaction commits; one code an entry.
+    async def commit_transactional_offsets(
+        self, request: CommitRequest, producer: TransactionalProducer
+    ) -> list[ErrorCode]:
+        """Handle TxnOffsetCommit. The offsets take effect when the transaction commits.
 
-        The transaction is verified, or the group's partition put into it, before anything else is looked at.
-        Raises: CoordinatorError.
+        The group's offsets partition is verified to be in the transaction, or added to it, before the member is
+        validated.
+
+        Args:
+            request: The offsets and the identity of the committer.
+            producer: The transactional producer.
+
+        Returns:
+            One error code per entry, in request order.
+
+        Raises:
+            TransactionVerificationFailed: The transaction could not be verified.
+            CoordinatorError: The group or member fails validation.
         """
-        _ensure_group_id(request.group_id)
+        _validate_group_id(request.group_id)
         partition = await self._partition_for_writing(request.group_id)
-        self._runtime.read(partition)
+        self._runtime.get_shard(partition)
         tp = TopicPartition(GROUP_METADATA_TOPIC, partition)
-        verified = (await self._verifier.verify(writer, {tp: NO_SEQUENCE}))[tp]
-        if isinstance(verified, ErrorCode):
-            raise NotInTransaction(verified)
+        verification = (await self._verifier.verify(producer, {tp: NO_SEQUENCE}))[tp]
+        if isinstance(verification, ErrorCode):
+            raise TransactionVerificationFailed(verification)
         return await self._runtime.execute_in_transaction(
             partition,
-            lambda shard: shard.commit_offsets_in_transaction(request),
-            InTransaction(writer.producer_id, writer.producer_epoch, verified),
+            lambda shard: shard.commit_transactional_offsets(request),
+            TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
         )
 
-    async def end_transaction(self, partition: int, marker: Marker) -> None:
-        """Write a marker to a partition of the offsets topic, and apply or drop what its transaction has committed.
+    async def end_transaction(self, partition: int, marker: TransactionMarker) -> None:
+        """Write a transaction marker, then apply or discard the transaction's pending offsets.
 
-        Raises: NotLeader while the partition's groups are not served here; broker.partition.errors, storage.errors.
+        Partition and storage errors from the append propagate unchanged.
+
+        Args:
+            partition: Partition of `__consumer_offsets`.
+            marker: The commit or abort marker.
+
+        Raises:
+            `NotLeader`: The partition has no active shard on this broker.
         """
         try:
             await self._runtime.end_transaction(partition, marker)
-        except CoordinatorError as refusal:
-            raise NotLeader(NO_LEADER, NO_EPOCH) from refusal
+        except CoordinatorError as error:
+            raise NotLeader(NO_LEADER, NO_EPOCH) from error
 
     async def fetch_offsets(
         self,
         group_id: str,
-        topics: Sequence[FetchTopic] | None,
+        topics: Sequence[OffsetFetchTopicQuery] | None,
         *,
         require_stable: bool,
         member_id: str | None = None,
         member_epoch: int = -1,
-    ) -> list[FetchedTopic]:
-        """Give committed offsets of named topics, or of all. Raises: CoordinatorError.
+    ) -> list[OffsetFetchTopicResult]:
+        """Handle OffsetFetch for one group.
 
-        With `require_stable`, commits that are being written are waited for. A member of a consumer group that says
-        who it is is told when it is behind.
+        Args:
+            group_id: The group to read.
+            topics: Partitions to fetch, or None for all committed offsets.
+            require_stable: Wait for in-flight writes and flag partitions with pending transactional commits.
+            member_id: Consumer group member to validate, or None.
+            member_epoch: That member's epoch, or -1.
+
+        Returns:
+            Offsets by topic. Partitions without a commit have offset -1.
+
+        Raises:
+            CoordinatorError: The member is unknown or its epoch is not current.
         """
         if self.has_no_topic:
-            return GroupOffsets().fetch(group_id, topics or (), require_stable=False)
-        partition = self.partition_of(group_id)
+            return OffsetMetadataManager().fetch(group_id, topics or (), require_stable=False)
+        partition = self.partition_for(group_id)
 
-        def fetch(shard: GroupShard) -> list[FetchedTopic]:
+        def fetch(shard: GroupCoordinatorShard) -> list[OffsetFetchTopicResult]:
             consumer_group = shard.consumer_groups.get(group_id)
             if consumer_group is not None:
-                consumer_group.ensure_offset_fetch(member_id=member_id, epoch=member_epoch)
+                consumer_group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
             if topics is None:
                 return shard.offsets.fetch_all(group_id, require_stable=require_stable)
             return shard.offsets.fetch(group_id, topics, require_stable=require_stable)
 
         if require_stable:
-            return await self._runtime.execute(partition, lambda shard: Outcome(fetch(shard)))
-        return fetch(self._runtime.read(partition))
+            return await self._runtime.execute(partition, lambda shard: CoordinatorResult(fetch(shard)))
+        return fetch(self._runtime.get_shard(partition))
 
     async def delete_offsets(self, group_id: str, partitions: Sequence[tuple[str, int]]) -> list[ErrorCode]:
-        """Delete committed offsets; one code an entry, in order. Raises: CoordinatorError."""
-        _ensure_group_id(group_id)
-        partition = self.partition_of(group_id)
+        """Handle OffsetDelete.
+
+        Args:
+            group_id: The group that owns the offsets.
+            partitions: (topic, partition) pairs.
+
+        Returns:
+            One error code per partition, in request order.
+
+        Raises:
+            InvalidGroupId: The group id is empty.
+            GroupIdNotFound: The group does not exist.
+            NonEmptyGroup: The group has members that are not consumers.
+        """
+        _validate_group_id(group_id)
+        partition = self.partition_for(group_id)
         return await self._runtime.execute(partition, lambda shard: shard.delete_offsets(group_id, partitions))
 
     def on_topics_deleted(self, topics: Iterable[str]) -> None:
@@ -327,40 +481,59 @@ class GroupCoordinator(Coordinator[GroupShard]):
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""
-        await self._submit_everywhere(lambda shard: shard.expire_offsets())
+        await self._submit_to_all_shards(lambda shard: shard.expire_offsets())
 
     def _expire_periodically(self) -> None:
-        self._expiry.start(self._config.offsets_retention_check_interval_ms)
+        self._expiration_timer.start(self._config.offsets_retention_check_interval_ms)
         self._tasks.spawn("expire-offsets", self.expire_offsets())
 
     # -- groups -----------------------------------------------------------------------------------------------------
 
-    def group(self, group_id: str) -> AnyGroup:
-        """Give a group to look at. Raises: GroupIdNotFound, CoordinatorLoading, NotCoordinator."""
-        group = self._runtime.read(self.partition_of(group_id)).find(group_id)
+    def get_group(self, group_id: str) -> AnyGroup:
+        """Return a group, which the caller must not modify.
+
+        Raises:
+            GroupIdNotFound: The group does not exist.
+        """
+        group = self._runtime.get_shard(self.partition_for(group_id)).find_group(group_id)
         if group is None:
             raise GroupIdNotFound(group_id)
         return group
 
     def committed_offsets(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
-        """Give a group's committed offsets by topic and partition, to look at. Raises: as `group`."""
-        return self._runtime.read(self.partition_of(group_id)).offsets.of_group(group_id)
+        """Return a group's committed offsets by topic and partition, which the caller must not modify.
+
+        Raises:
+            GroupIdNotFound: The offsets topic does not exist.
+        """
+        return self._runtime.get_shard(self.partition_for(group_id)).offsets.get_group_offsets(group_id)
 
     def groups(self) -> Iterator[AnyGroup]:
-        """Iterate over all groups. Raises: CoordinatorLoading while some partition is not replayed."""
+        """Iterate over all groups.
+
+        Raises:
+            CoordinatorLoadInProgress: At least one partition is still loading.
+        """
         if self._is_closed:
             raise CoordinatorNotAvailable
         if self._runtime.is_loading:
-            raise CoordinatorLoading
+            raise CoordinatorLoadInProgress
         for shard in self.shards():
             yield from shard.all_groups()
 
-    def shards(self) -> list[GroupShard]:
-        """Give the partitions that are replayed, for who looks at everything there is, a piece at a time."""
-        return [self._runtime.read(partition) for partition in self._runtime.active_partitions()]
+    def shards(self) -> list[GroupCoordinatorShard]:
+        """Return the active shards, for callers that scan all groups incrementally."""
+        return [self._runtime.get_shard(partition) for partition in self._runtime.active_partitions()]
 
     async def delete_groups(self, group_ids: Sequence[str]) -> dict[str, ErrorCode]:
-        """Delete groups with their offsets; one code a group, in the order first asked."""
+        """Delete empty groups and their offsets.
+
+        Args:
+            group_ids: Groups to delete; duplicates are ignored.
+
+        Returns:
+            An error code per group, in request order.
+        """
         codes: dict[str, ErrorCode] = dict.fromkeys(group_ids, ErrorCode.GROUP_ID_NOT_FOUND)
         if self._is_closed:
             return dict.fromkeys(group_ids, ErrorCode.COORDINATOR_NOT_AVAILABLE)
@@ -370,22 +543,22 @@ class GroupCoordinator(Coordinator[GroupShard]):
         for group_id in codes:
             by_partition.setdefault(partition_for(group_id, self._partition_count), []).append(group_id)
         for partition, ids in by_partition.items():
-            codes.update(await self._delete_on(partition, ids))
+            codes.update(await self._delete_groups_in_partition(partition, ids))
         return codes
 
-    async def _delete_on(self, partition: int, group_ids: list[str]) -> dict[str, ErrorCode]:
+    async def _delete_groups_in_partition(self, partition: int, group_ids: list[str]) -> dict[str, ErrorCode]:
         try:
             return await self._runtime.execute(partition, lambda shard: shard.delete_groups(group_ids))
-        except CoordinatorError as refusal:
-            return dict.fromkeys(group_ids, self._error_code(refusal))
+        except CoordinatorError as error:
+            return dict.fromkeys(group_ids, self._to_error_code(error))
 
 
-def _ensure_group_id(group_id: str) -> None:
+def _validate_group_id(group_id: str) -> None:
     if not group_id:
         raise InvalidGroupId
 
 
-def _settle(answer: asyncio.Future[R], result: R) -> None:
-    # The connection of a parked request may be gone; the change it asked for stays.
-    if not answer.done():
-        answer.set_result(result)
+def _complete_future(response_future: asyncio.Future[R], result: R) -> None:
+    # The client may have disconnected while waiting. Its request still takes effect.
+    if not response_future.done():
+        response_future.set_result(result)

@@ -1,8 +1,10 @@
-"""Committed offsets of a shard's groups: commit, fetch, delete, and what a transaction has yet to decide.
+"""Committed offsets of one shard, including pending transactional commits and expiration.
 
-Plain commits are kept by group, topic and partition. Commits inside a transaction wait by producer id until its marker
-arrives; then the newer of the pending and the plain one stays, by position in the log. State changes in `replay` only.
-Source: OffsetMetadataManager.
+Offsets are indexed by group, topic and partition. Transactional commits are held by producer id until the marker
+arrives. On commit, a pending offset replaces the existing one only if its record is later in the log. State changes
+only during replay.
+
+Mirrors Kafka's OffsetMetadataManager.
 """
 
 from __future__ import annotations
@@ -10,9 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_tombstone
-from broker.coordinator.shard import CoordinatorRecord
-from protocol.uuids import ZERO_UUID
+from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupState
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.records import NO_TIMESTAMP, CommittedOffset, OffsetKey, offset_tombstone
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.protocol.uuids import ZERO_UUID
 
 NO_OFFSET = -1
 
@@ -22,8 +26,8 @@ TopicOffsets = dict[str, PartitionOffsets]
 _EMPTY_TOPICS: TopicOffsets = {}
 
 
-class FetchedOffset(NamedTuple):
-    """What a group has committed for a partition; `offset` is -1 when nothing, `is_unstable` while that may change."""
+class OffsetFetchPartitionResult(NamedTuple):
+    """A partition's committed offset, or -1. `is_unstable` marks a pending transactional commit."""
 
     partition: int
     offset: int = NO_OFFSET
@@ -32,27 +36,27 @@ class FetchedOffset(NamedTuple):
     is_unstable: bool = False
 
 
-class FetchedTopic(NamedTuple):
-    """A topic's part of a fetch."""
+class OffsetFetchTopicResult(NamedTuple):
+    """The OffsetFetch results for one topic."""
 
     topic: str
     topic_id: bytes
-    partitions: list[FetchedOffset]
+    partitions: list[OffsetFetchPartitionResult]
 
 
-class FetchTopic(NamedTuple):
-    """A topic asked for, with its id where the caller knows it."""
+class OffsetFetchTopicQuery(NamedTuple):
+    """The requested partitions of one topic. `topic_id` is the zero UUID if unknown."""
 
     topic: str
     topic_id: bytes
     partitions: Sequence[int]
 
 
-class GroupOffsets:
-    """The offsets of one shard."""
+class OffsetMetadataManager:
+    """Stores the committed and pending offsets of one shard."""
 
     def __init__(self) -> None:
-        # All three are written by replay alone.
+        # Modified only during replay.
         self._by_group: dict[str, TopicOffsets] = {}
         self._pending: dict[int, dict[OffsetKey, CommittedOffset]] = {}
         self._open_transactions: dict[str, set[int]] = {}
@@ -60,53 +64,55 @@ class GroupOffsets:
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def has_offsets(self, group_id: str) -> bool:
-        """Tell whether the group has committed anything, decided or not."""
+        """Return whether the group has committed or pending offsets."""
         return group_id in self._by_group or group_id in self._open_transactions
 
     def has_open_transactions(self, group_id: str) -> bool:
-        """Tell whether some transaction still holds commits of the group."""
+        """Return whether the group has offset commits in an open transaction."""
         return group_id in self._open_transactions
 
     def group_ids(self) -> list[str]:
-        """Give every group with committed offsets."""
+        """Return the ids of all groups with committed offsets."""
         return list(self._by_group)
 
-    def of_group(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
-        """Give a group's committed offsets by topic and partition."""
+    def get_group_offsets(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
+        """Return a group's committed offsets by topic and partition; empty for an unknown group."""
         return self._by_group.get(group_id, _EMPTY_TOPICS)
 
     def is_pending(self, key: OffsetKey) -> bool:
-        """Tell whether an open transaction holds a commit for the partition."""
+        """Return whether the partition has a pending transactional commit."""
         producer_ids = self._open_transactions.get(key.group_id, ())
         return any(key in self._pending.get(producer_id, ()) for producer_id in producer_ids)
 
-    def fetch(self, group_id: str, topics: Iterable[FetchTopic], *, require_stable: bool) -> list[FetchedTopic]:
-        """Give what was committed for named partitions, in the order asked."""
+    def fetch(
+        self, group_id: str, topics: Iterable[OffsetFetchTopicQuery], *, require_stable: bool
+    ) -> list[OffsetFetchTopicResult]:
+        """Return the committed offsets of the given partitions, in request order."""
         committed = self._by_group.get(group_id, _EMPTY_TOPICS)
         return [
-            FetchedTopic(
-                asked.topic,
-                asked.topic_id,
+            OffsetFetchTopicResult(
+                requested.topic,
+                requested.topic_id,
                 [
-                    self._fetched(
-                        OffsetKey(group_id, asked.topic, partition),
-                        _of_same_topic(committed.get(asked.topic, {}).get(partition), asked.topic_id),
+                    self._partition_result(
+                        OffsetKey(group_id, requested.topic, partition),
+                        _filter_by_topic_id(committed.get(requested.topic, {}).get(partition), requested.topic_id),
                         require_stable=require_stable,
                     )
-                    for partition in asked.partitions
+                    for partition in requested.partitions
                 ],
             )
-            for asked in topics
+            for requested in topics
         ]
 
-    def fetch_all(self, group_id: str, *, require_stable: bool) -> list[FetchedTopic]:
-        """Give everything a group has committed, by topic name and partition."""
+    def fetch_all(self, group_id: str, *, require_stable: bool) -> list[OffsetFetchTopicResult]:
+        """Return all committed offsets of a group, sorted by topic and partition."""
         return [
-            FetchedTopic(
+            OffsetFetchTopicResult(
                 topic,
-                _topic_id_of(partitions),
+                _find_topic_id(partitions),
                 [
-                    self._fetched(
+                    self._partition_result(
                         OffsetKey(group_id, topic, partition), partitions[partition], require_stable=require_stable
                     )
                     for partition in sorted(partitions)
@@ -115,33 +121,35 @@ class GroupOffsets:
             for topic, partitions in sorted(self._by_group.get(group_id, _EMPTY_TOPICS).items())
         ]
 
-    def _fetched(self, key: OffsetKey, committed: CommittedOffset | None, *, require_stable: bool) -> FetchedOffset:
+    def _partition_result(
+        self, key: OffsetKey, committed: CommittedOffset | None, *, require_stable: bool
+    ) -> OffsetFetchPartitionResult:
         if require_stable and self._open_transactions and self.is_pending(key):
-            return FetchedOffset(key.partition, is_unstable=True)
+            return OffsetFetchPartitionResult(key.partition, is_unstable=True)
         if committed is None:
-            return FetchedOffset(key.partition)
-        return FetchedOffset(key.partition, committed.offset, committed.leader_epoch, committed.metadata)
+            return OffsetFetchPartitionResult(key.partition)
+        return OffsetFetchPartitionResult(key.partition, committed.offset, committed.leader_epoch, committed.metadata)
 
     # -- deleting ---------------------------------------------------------------------------------------------------
 
-    def tombstones_of_group(self, group_id: str) -> Iterator[CoordinatorRecord]:
-        """Give what deletes everything a group has committed, pending commits included."""
-        for key in self._keys_of_group(group_id):
+    def tombstones_for_group(self, group_id: str) -> Iterator[CoordinatorRecord]:
+        """Yield tombstones for all of a group's offsets, including pending ones."""
+        for key in self._offset_keys(group_id):
             yield offset_tombstone(key)
 
-    def tombstones_of_topics(self, topics: frozenset[str]) -> Iterator[CoordinatorRecord]:
-        """Give what deletes every group's offsets of these topics."""
+    def tombstones_for_topics(self, topics: frozenset[str]) -> Iterator[CoordinatorRecord]:
+        """Yield tombstones for the offsets of these topics in all groups."""
         for group_id, committed in self._by_group.items():
             if group_id not in self._open_transactions:
                 for topic in topics & committed.keys():
                     for partition in committed[topic]:
                         yield offset_tombstone(OffsetKey(group_id, topic, partition))
         for group_id in self._open_transactions:
-            for key in self._keys_of_group(group_id):
+            for key in self._offset_keys(group_id):
                 if key.topic in topics:
                     yield offset_tombstone(key)
 
-    def _keys_of_group(self, group_id: str) -> list[OffsetKey]:
+    def _offset_keys(self, group_id: str) -> list[OffsetKey]:
         keys = {
             OffsetKey(group_id, topic, partition): None
             for topic, partitions in self._by_group.get(group_id, _EMPTY_TOPICS).items()
@@ -200,12 +208,59 @@ class GroupOffsets:
                 del self._by_group[key.group_id]
 
 
-def _of_same_topic(committed: CommittedOffset | None, topic_id: bytes) -> CommittedOffset | None:
+def _filter_by_topic_id(committed: CommittedOffset | None, topic_id: bytes) -> CommittedOffset | None:
     """Hide a commit that was made for an earlier topic of the same name."""
     if committed is None or ZERO_UUID in (committed.topic_id, topic_id) or committed.topic_id == topic_id:
         return committed
     return None
 
 
-def _topic_id_of(partitions: PartitionOffsets) -> bytes:
+def _find_topic_id(partitions: PartitionOffsets) -> bytes:
     return next((c.topic_id for c in partitions.values() if c.topic_id != ZERO_UUID), ZERO_UUID)
+
+
+def may_expire_offsets(group: ClassicGroup | ConsumerGroup) -> bool:
+    """Return whether offsets can expire in the group's current state."""
+    if isinstance(group, ConsumerGroup):
+        return True
+    if group.protocol_type is None or group.is_empty:
+        return True
+    return (
+        group.uses_consumer_protocol and group.subscribed_topics is not None and group.state is ClassicGroupState.STABLE
+    )
+
+
+def is_offset_expired(
+    group: ClassicGroup | ConsumerGroup, committed: CommittedOffset, *, now_ms: int, retention_ms: int
+) -> bool:
+    """Return whether a committed offset has exceeded its retention (KIP-211).
+
+    For an empty classic group, retention starts when the group became empty. It starts at the commit for simple groups,
+    for unsubscribed topics of a stable group, and for KIP-848 groups, which do not record when they became empty. An
+    explicit expiration (OffsetCommit v2 to v4) takes precedence. All times are wall-clock times, so that they survive
+    restarts.
+
+    Mirrors Kafka's ClassicGroup.offsetExpirationCondition and OffsetExpirationConditionImpl.
+    """
+    if committed.expire_timestamp_ms != NO_TIMESTAMP:
+        return now_ms >= committed.expire_timestamp_ms
+    since_ms = committed.commit_timestamp_ms
+    if isinstance(group, ClassicGroup) and group.protocol_type is not None and group.is_empty:
+        since_ms = committed.commit_timestamp_ms if group.state_timestamp_ms is None else group.state_timestamp_ms
+    return now_ms - since_ms >= retention_ms
+
+
+def expired_offsets(
+    group: ClassicGroup | ConsumerGroup, offsets: OffsetMetadataManager, *, now_ms: int, retention_ms: int
+) -> Iterator[OffsetKey]:
+    """Yield a group's expired offsets, excluding subscribed topics and pending transactional commits."""
+    if not may_expire_offsets(group):
+        return
+    for topic, partitions in offsets.get_group_offsets(group.group_id).items():
+        if group.is_subscribed_to(topic) and not group.is_empty:
+            continue
+        for partition, committed in partitions.items():
+            if is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
+                key = OffsetKey(group.group_id, topic, partition)
+                if not offsets.is_pending(key):
+                    yield key

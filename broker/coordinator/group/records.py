@@ -1,9 +1,11 @@
-"""Groups and offsets as `__consumer_offsets` stores them.
+"""Serialization of offset commits and classic group metadata in `__consumer_offsets`.
 
-Key: int16 record type (0 and 1 an offset, 2 a group), then the key's fields. Value: int16 version, then the value's
-fields; a null value is a tombstone. Versions written are those of Kafka 4.2: offsets 4 (1 with an explicit expiry),
-groups 3. Every older version is read. Types of other group kinds are kept in the log and otherwise ignored.
-Source: GroupCoordinatorRecordHelpers, GroupCoordinatorRecordSerde.
+A key is an int16 record type (0 or 1 for offsets, 2 for groups) followed by its fields. A value is an int16 version
+followed by its fields; a null value is a tombstone. Records are written with Kafka 4.2's versions: 4 for offsets (1
+with an explicit expiration) and 3 for groups. All older versions can be read. Records of other group types stay in the
+log and are ignored here.
+
+Mirrors Kafka's GroupCoordinatorRecordHelpers and GroupCoordinatorRecordSerde.
 """
 
 from __future__ import annotations
@@ -12,20 +14,20 @@ from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 
-from broker.coordinator.group.classic_group import ClassicGroup
-from broker.coordinator.internal_topics import LONGEST_REMEMBERED_KEY
-from broker.coordinator.shard import CoordinatorRecord
-from protocol.codec import decode, encode_bytes
-from protocol.errors import ProtocolError
-from protocol.primitives import encode_uvarint
-from protocol.stored.group import (
+from odradek.broker.coordinator.group.classic.group import ClassicGroup
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH
+from odradek.protocol.codec.primitives import encode_uvarint
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.stored.group import (
     GroupMetadataKey,
     GroupMetadataValue,
     MemberMetadata,
     OffsetCommitKey,
     OffsetCommitValue,
 )
-from protocol.uuids import ZERO_UUID
+from odradek.protocol.uuids import ZERO_UUID
 
 LEGACY_OFFSET_TYPE = 0
 OFFSET_TYPE = 1
@@ -37,10 +39,10 @@ GROUP_VALUE_VERSION = 3
 
 NO_TIMESTAMP = -1
 NO_LEADER_EPOCH = -1
-NOT_IN_LOG = -1
+NO_RECORD_OFFSET = -1
 
 _VERSION_SIZE = 2
-_new_tuple = tuple.__new__  # commits make several of each; a class of its own arguments costs three times as much
+_new_tuple = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
 
 _OFFSET_HEAD = Struct(">hqi")
 _OFFSET_WITHOUT_METADATA = Struct(">hqibq")
@@ -48,11 +50,11 @@ _LONG = Struct(">q")
 _INT = Struct(">i")
 _NO_TAGS = b"\x00"
 _TOPIC_ID_TAG = b"\x01\x00\x10"
-"""One tag, number 0, of 16 bytes."""
+"""Tagged field header: one field, tag 0, 16 bytes."""
 
 
 class OffsetKey(NamedTuple):
-    """Whose offset of which partition."""
+    """The group and partition that a committed offset belongs to."""
 
     group_id: str
     topic: str
@@ -60,7 +62,7 @@ class OffsetKey(NamedTuple):
 
 
 class CommittedOffset(NamedTuple):
-    """One committed offset as it is kept; `record_offset` is where it stands in the log, -1 before it is written."""
+    """A committed offset. `record_offset` is its offset in `__consumer_offsets`, or -1 if unwritten."""
 
     offset: int
     leader_epoch: int
@@ -68,21 +70,21 @@ class CommittedOffset(NamedTuple):
     commit_timestamp_ms: int
     expire_timestamp_ms: int = NO_TIMESTAMP
     topic_id: bytes = ZERO_UUID
-    record_offset: int = NOT_IN_LOG
+    record_offset: int = NO_RECORD_OFFSET
 
 
 class ParsedOffset(NamedTuple):
-    """A commit as a record of it says, but for where it stands."""
+    """A deserialized offset commit record whose `record_offset` is not yet set."""
 
     key: OffsetKey
     committed: CommittedOffset
 
 
 def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorRecord:
-    """Write one commit."""
+    """Build an offset commit record."""
     if committed.expire_timestamp_ms == NO_TIMESTAMP:
         parsed = _new_tuple(ParsedOffset, (key, committed))
-        return _new_tuple(CoordinatorRecord, (_offset_key(key), _offset_value(committed), parsed))
+        return _new_tuple(CoordinatorRecord, (_encode_offset_key(key), _encode_offset_value(committed), parsed))
     value = OffsetCommitValue(
         offset=committed.offset,
         metadata=committed.metadata,
@@ -90,11 +92,11 @@ def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorReco
         expire_timestamp=committed.expire_timestamp_ms,
     )
     version = OFFSET_VALUE_VERSION_WITH_EXPIRY
-    return CoordinatorRecord(_offset_key(key), _framed(version, encode_bytes(value, version)))
+    return CoordinatorRecord(_encode_offset_key(key), _prefix_version(version, encode_bytes(value, version)))
 
 
-def _offset_value(committed: CommittedOffset) -> bytes:
-    """Write what the codec would of an OffsetCommitValue of OFFSET_VALUE_VERSION, in a tenth of its time."""
+def _encode_offset_value(committed: CommittedOffset) -> bytes:
+    """Encode an OffsetCommitValue at OFFSET_VALUE_VERSION, ten times faster than the generic codec."""
     offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _ = committed
     tags = _NO_TAGS if topic_id == ZERO_UUID else _TOPIC_ID_TAG + topic_id
     if not metadata:
@@ -105,12 +107,12 @@ def _offset_value(committed: CommittedOffset) -> bytes:
 
 
 def offset_tombstone(key: OffsetKey) -> CoordinatorRecord:
-    """Delete one commit."""
-    return CoordinatorRecord(_offset_key(key), None)
+    """Build the tombstone for a committed offset."""
+    return CoordinatorRecord(_encode_offset_key(key), None)
 
 
 def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | None = None) -> CoordinatorRecord:
-    """Write a group with its members, their assignments replaced by `assignments` where given."""
+    """Build a group metadata record. `assignments`, if given, overrides the members' assignments."""
     members = [
         MemberMetadata(
             member_id=member.member_id,
@@ -134,30 +136,31 @@ def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | N
         members=members,
     )
     return CoordinatorRecord(
-        _group_key(group.group_id), _framed(GROUP_VALUE_VERSION, encode_bytes(value, GROUP_VALUE_VERSION))
+        _encode_group_key(group.group_id),
+        _prefix_version(GROUP_VALUE_VERSION, encode_bytes(value, GROUP_VALUE_VERSION)),
     )
 
 
 def group_tombstone(group_id: str) -> CoordinatorRecord:
-    """Delete a group."""
-    return CoordinatorRecord(_group_key(group_id), None)
+    """Build the tombstone for a classic group."""
+    return CoordinatorRecord(_encode_group_key(group_id), None)
 
 
 def record_type(key: bytes) -> int:
-    """Give the type a stored key begins with. Raises: ProtocolError."""
+    """Return a key's int16 type prefix, raising ProtocolError if the key is too short."""
     if len(key) < _VERSION_SIZE:
-        raise ProtocolError(f"a stored key of {len(key)} bytes has no type")
+        raise ProtocolError(f"record key of {len(key)} bytes is too short to contain a type")
     return int.from_bytes(key[:_VERSION_SIZE], "big", signed=True)
 
 
 def parse_offset_key(key: bytes) -> OffsetKey:
-    """Read the key of a commit. Raises: ProtocolError."""
+    """Decode an offset commit key, raising ProtocolError if it is malformed."""
     parsed = decode(OffsetCommitKey, 0, key, _VERSION_SIZE)
     return OffsetKey(parsed.group, parsed.topic, parsed.partition)
 
 
 def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
-    """Read a commit. Raises: ProtocolError."""
+    """Decode an offset commit value, raising ProtocolError if it is malformed."""
     parsed = decode(OffsetCommitValue, record_type(value), value, _VERSION_SIZE)
     return CommittedOffset(
         offset=parsed.offset,
@@ -171,33 +174,33 @@ def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
 
 
 def parse_group_key(key: bytes) -> str:
-    """Read the key of a group. Raises: ProtocolError."""
+    """Decode a group metadata key, raising ProtocolError if it is malformed."""
     return decode(GroupMetadataKey, 0, key, _VERSION_SIZE).group
 
 
 def parse_group_value(value: bytes) -> GroupMetadataValue:
-    """Read a group. Raises: ProtocolError."""
+    """Decode a group metadata value, raising ProtocolError if it is malformed."""
     return decode(GroupMetadataValue, record_type(value), value, _VERSION_SIZE)
 
 
-def _offset_key(key: OffsetKey) -> bytes:
+def _encode_offset_key(key: OffsetKey) -> bytes:
     group_id, topic, partition = key
-    prefix = _remembered_prefix if len(group_id) <= LONGEST_REMEMBERED_KEY else _offset_key_prefix
+    prefix = _cached_offset_key_prefix if len(group_id) <= MAX_CACHED_KEY_LENGTH else _offset_key_prefix
     return prefix(group_id, topic) + _INT.pack(partition)
 
 
 def _offset_key_prefix(group_id: str, topic: str) -> bytes:
-    """Write a key up to its partition, which stands at its end."""
+    """Encode an offset commit key without its trailing partition field."""
     body = encode_bytes(OffsetCommitKey(group=group_id, topic=topic, partition=0), 0)
-    return _framed(OFFSET_TYPE, body[: -_INT.size])
+    return _prefix_version(OFFSET_TYPE, body[: -_INT.size])
 
 
-_remembered_prefix = lru_cache(maxsize=8192)(_offset_key_prefix)
+_cached_offset_key_prefix = lru_cache(maxsize=8192)(_offset_key_prefix)
 
 
-def _group_key(group_id: str) -> bytes:
-    return _framed(GROUP_TYPE, encode_bytes(GroupMetadataKey(group=group_id), 0))
+def _encode_group_key(group_id: str) -> bytes:
+    return _prefix_version(GROUP_TYPE, encode_bytes(GroupMetadataKey(group=group_id), 0))
 
 
-def _framed(version: int, body: bytes) -> bytes:
+def _prefix_version(version: int, body: bytes) -> bytes:
     return version.to_bytes(_VERSION_SIZE, "big", signed=True) + body

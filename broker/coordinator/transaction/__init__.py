@@ -1,1 +1,1 @@
-"""The transaction coordinator: who may write under a transactional id, and how each of its transactions ends."""
+"""Transaction coordinator: producer ids, fencing, transaction state and markers."""

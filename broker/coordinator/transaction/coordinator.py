@@ -1,8 +1,9 @@
-"""The transaction coordinator: routes each transactional id to its shard, and drives what nobody asks for.
+"""Transaction coordinator service: routes requests to shards and runs background work.
 
-That is: the markers of decided transactions, the abort of those past their timeout, and the expiry of idle ids.
-Without a topic there are no transactional ids; looking for a coordinator creates it.
-Source: TransactionCoordinator, TransactionStateManager.
+In the background it writes the markers of prepared transactions, aborts timed-out transactions and expires idle
+transactional ids. No transactional ids exist until FindCoordinator creates the internal topic.
+
+Mirrors Kafka's TransactionCoordinator and TransactionStateManager.
 """
 
 from __future__ import annotations
@@ -10,47 +11,115 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
-from broker.coordinator.base import Coordinator
-from broker.coordinator.errors import (
+from odradek.broker.coordinator.errors import (
     CoordinatorError,
-    CoordinatorLoading,
+    CoordinatorLoadInProgress,
     CoordinatorNotAvailable,
     NotCoordinator,
 )
-from broker.coordinator.internal_topics import TRANSACTION_STATE_TOPIC, InternalTopics
-from broker.coordinator.log import CoordinatorLog
-from broker.coordinator.producer_ids import ProducerIds
-from broker.coordinator.runtime import RunAside, TaskSpawner
-from broker.coordinator.shard import Outcome
-from broker.coordinator.timers import TimeSource
-from broker.coordinator.transaction.errors import (
+from odradek.broker.coordinator.runtime.base import Coordinator
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
+from odradek.broker.coordinator.runtime.internal_topics import TRANSACTION_STATE_TOPIC, InternalTopicCreator
+from odradek.broker.coordinator.runtime.regex import compile_regex
+from odradek.broker.coordinator.runtime.runtime import RunInExecutor, TaskSpawner
+from odradek.broker.coordinator.runtime.timers import TimeSource
+from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,
     InvalidTransactionalRequest,
     InvalidTransactionTimeout,
     ProducerIdNeeded,
     TransactionalIdNotFound,
 )
-from broker.coordinator.transaction.listing import Listed, TransactionFilter, matching
-from broker.coordinator.transaction.markers import MarkerSender, Pauses
-from broker.coordinator.transaction.shard import TransactionShard
-from broker.coordinator.transaction.state import DECIDED, EPOCH_BUMPING_VERSION, Producer, Transaction
-from config.views import TransactionConfig
-from protocol.errors import ErrorCode
-from storage.types import TopicPartition
+from odradek.broker.coordinator.transaction.markers import ExponentialBackoff, TransactionMarkerSender
+from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
+from odradek.broker.coordinator.transaction.shard import TransactionShard
+from odradek.broker.coordinator.transaction.state import (
+    PREPARED_STATES,
+    STATES_BY_LABEL,
+    TRANSACTION_VERSION_2,
+    ProducerIdAndEpoch,
+    TransactionMetadata,
+)
+from odradek.config.views import TransactionConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
 
-class TransactionCoordinator(Coordinator[TransactionShard]):
-    """All transactional ids of this broker.
+class TransactionListing(NamedTuple):
+    """One entry of a ListTransactions result."""
 
-    When it closes, what is decided stays to be carried out after the next start.
+    transactional_id: str
+    transaction: TransactionMetadata
+
+
+class TransactionFilter(NamedTuple):
+    """ListTransactions filters (KIP-664, KIP-994). An empty filter matches everything.
+
+    Mirrors Kafka's TransactionStateManager.listTransactionStates.
+    """
+
+    states: Sequence[str] = ()
+    producer_ids: Sequence[int] = ()
+    duration_ms: int = -1
+    """Match transactions older than this, or all if -1. An id without a transaction has start time -1."""
+
+    def unknown_states(self) -> list[str]:
+        """Return the entries of `states` that are not valid state names."""
+        return [label for label in self.states if label not in STATES_BY_LABEL]
+
+    def select(self, listings: Iterable[TransactionListing], *, now_ms: int) -> Iterator[TransactionListing]:
+        """Yield the listings that pass all filters."""
+        states = {STATES_BY_LABEL[label] for label in self.states if label in STATES_BY_LABEL}
+        producer_ids = frozenset(self.producer_ids)
+        for listing in listings:
+            transaction = listing.transaction
+            if (
+                (not self.states or transaction.state in states)
+                and (not producer_ids or transaction.producer_id in producer_ids)
+                and (self.duration_ms < 0 or now_ms - transaction.started_ms > self.duration_ms)
+            ):
+                yield listing
+
+
+def filter_by_id_pattern(pattern: str, listings: Sequence[TransactionListing]) -> list[TransactionListing]:
+    """Return the listings whose transactional id fully matches the pattern (KIP-1152).
+
+    Raises:
+        InvalidRegularExpression: The pattern does not compile.
+    """
+    fullmatch = compile_regex(pattern, "Transaction ID pattern").fullmatch
+    return [listing for listing in listings if fullmatch(listing.transactional_id) is not None]
+
+
+class TransactionCoordinator(Coordinator[TransactionShard]):
+    """Coordinates the transactional ids whose `__transaction_state` partitions this broker leads.
+
+    Transactions that are still prepared at shutdown are completed after the next startup. Besides the errors that they
+    list, request methods can raise CoordinatorLoadInProgress, NotCoordinator, CoordinatorNotAvailable,
+    InvalidTransactionalRequest and, if they write, WriteFailed.
+
+    Args:
+        node_id: This broker's id.
+        log: Access to `__transaction_state`.
+        tasks: Runs background tasks.
+        time_source: Monotonic clock and scheduler.
+        config: Transaction coordinator config.
+        internal_topics: Creates the transaction state topic on first use.
+        producer_ids: Generates producer ids.
+        markers: Writes transaction markers to partitions.
+        now_ms: Returns the time in epoch milliseconds.
+        transaction_version: Returns the finalized transaction.version.
+        to_error_code: Maps an exception to its Kafka error code.
+        run_in_executor: Runs regex matching off the event loop.
+        max_batch_bytes: Size limit when combining or splitting writes.
     """
 
     NAME = "transaction-coordinator"
@@ -63,14 +132,14 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         tasks: TaskSpawner,
         time_source: TimeSource,
         config: TransactionConfig,
-        internal_topics: InternalTopics,
-        producer_ids: ProducerIds,
-        markers: MarkerSender,
+        internal_topics: InternalTopicCreator,
+        producer_ids: ProducerIdManager,
+        markers: TransactionMarkerSender,
         *,
         now_ms: Callable[[], int],
-        server_version: Callable[[], int],
-        error_code: Callable[[BaseException], ErrorCode],
-        run_aside: RunAside,
+        transaction_version: Callable[[], int],
+        to_error_code: Callable[[BaseException], ErrorCode],
+        run_in_executor: RunInExecutor,
         max_batch_bytes: int = 1_000_000,
     ) -> None:
         self._log = log
@@ -78,8 +147,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._config = config
         self._producer_ids = producer_ids
         self._markers = markers
-        self._server_version = server_version
-        self._run_aside = run_aside
+        self._transaction_version = transaction_version
+        self._run_in_executor = run_in_executor
         super().__init__(
             node_id,
             log,
@@ -87,44 +156,57 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             time_source,
             internal_topics,
             now_ms=now_ms,
-            error_code=error_code,
+            to_error_code=to_error_code,
             max_batch_bytes=max_batch_bytes,
         )
-        self._abort_timer = self._timers.timer(self._abort_periodically)
-        self._expire_timer = self._timers.timer(self._expire_periodically)
-        # Whether the search for transactions past their timeout still runs.
+        self._abort_timer = self._timers.create_timer(self._abort_periodically)
+        self._expire_timer = self._timers.create_timer(self._expire_periodically)
+        # True while a scan for timed-out transactions is running.
         self._is_aborting = False
         self.completing_count = 0
         self.timed_out_count = 0
 
     # -- lifecycle --------------------------------------------------------------------------------------------------
 
-    def _start_periodic(self) -> None:
+    def _start_periodic_tasks(self) -> None:
         self._abort_timer.start(self._config.abort_interval_ms)
         self._expire_timer.start(self._config.expire_interval_ms)
 
     def _new_shard(self, partition: int) -> TransactionShard:
-        return TransactionShard(partition, self._now_ms, self._server_version, self._on_decided)
+        return TransactionShard(partition, self._now_ms, self._transaction_version, self._on_prepared)
 
-    def _partition_of(self, transactional_id: str) -> int:
+    def _partition_for(self, transactional_id: str) -> int:
         if not transactional_id and not self._is_closed:
             raise InvalidTransactionalRequest
-        return self._partition(transactional_id, NotCoordinator)
+        return self._resolve_partition(transactional_id, NotCoordinator)
 
     # -- producers --------------------------------------------------------------------------------------------------
 
-    async def initialize(self, transactional_id: str, timeout_ms: int, expected: Producer | None) -> Producer:
-        """Give an id to a new holder, and fence the one before. Raises: CoordinatorError.
+    async def init_producer_id(
+        self, transactional_id: str, timeout_ms: int, expected: ProducerIdAndEpoch | None
+    ) -> ProducerIdAndEpoch:
+        """Handle InitProducerId for a transactional id, fencing the previous producer.
 
-        ConcurrentTransactions while the transaction of the one before is being aborted.
+        Args:
+            transactional_id: The id to initialize.
+            timeout_ms: Transaction timeout.
+            expected: The producer's current id and epoch when it recovers from an error, or None.
+
+        Returns:
+            The producer id and epoch to use.
+
+        Raises:
+            InvalidTransactionTimeout: The timeout is outside the allowed range.
+            ConcurrentTransactions: The previous transaction is still being completed or aborted.
+            ProducerFenced: `expected` is outdated.
         """
         if not transactional_id:
             raise InvalidTransactionalRequest
         if not 0 < timeout_ms <= self._config.max_timeout_ms:
             raise InvalidTransactionTimeout
-        partition = self._partition_of(transactional_id)
-        producer = await self._execute_with_id(
-            partition, lambda shard, new_id: shard.initialize(transactional_id, expected, timeout_ms, new_id)
+        partition = self._partition_for(transactional_id)
+        producer = await self._execute_with_producer_id(
+            partition, lambda shard, new_id: shard.init_producer_id(transactional_id, expected, timeout_ms, new_id)
         )
         if producer is None:
             raise ConcurrentTransactions
@@ -133,16 +215,26 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     async def add_partitions(
         self,
         transactional_id: str,
-        producer: Producer,
+        producer: ProducerIdAndEpoch,
         partitions: Collection[TopicPartition],
         *,
         client_version: int = 0,
     ) -> None:
-        """Add partitions to a transaction. Raises: CoordinatorError."""
+        """Add partitions to a transaction, starting it if necessary.
+
+        Args:
+            transactional_id: The producer's transactional id.
+            producer: Its producer id and epoch.
+            partitions: Partitions to add.
+            client_version: Transaction protocol version of the request.
+
+        Raises:
+            CoordinatorError: The producer is unknown or fenced, or another transition is pending.
+        """
         await self._runtime.execute(
-            self._partition_of(transactional_id),
+            self._partition_for(transactional_id),
             lambda shard: shard.add_partitions(transactional_id, producer, partitions, client_version),
-            is_combinable=True,
+            is_batchable=True,
         )
 
     async def verify(
@@ -154,33 +246,59 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         *,
         add: bool,
     ) -> dict[TopicPartition, ErrorCode]:
-        """Tell of each partition whether a producer may write to it in its transaction; with `add`, put it there first.
+        """Verify that partitions are part of a producer's transaction (KIP-890).
 
-        Adding is for producers that leave it to the broker, which is part of EPOCH_BUMPING_VERSION.
+        Args:
+            transactional_id: The producer's transactional id.
+            producer_id: Its producer id.
+            producer_epoch: Its epoch.
+            partitions: Partitions that the producer wants to write to.
+            add: Add the partitions implicitly, as transaction version 2 requires.
+
+        Returns:
+            An error code per partition; NONE allows the write. Coordinator errors are returned, not raised.
         """
-        producer = Producer(producer_id, producer_epoch)
+        producer = ProducerIdAndEpoch(producer_id, producer_epoch)
         try:
             if not add:
-                partition = self._partition_of(transactional_id)
-                return self._runtime.read(partition).verify(transactional_id, producer, partitions)
-            await self.add_partitions(transactional_id, producer, partitions, client_version=EPOCH_BUMPING_VERSION)
-        except CoordinatorError as refusal:
-            return dict.fromkeys(partitions, self._error_code(refusal))
+                partition = self._partition_for(transactional_id)
+                return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
+            await self.add_partitions(transactional_id, producer, partitions, client_version=TRANSACTION_VERSION_2)
+        except CoordinatorError as error:
+            return dict.fromkeys(partitions, self._to_error_code(error))
         return dict.fromkeys(partitions, ErrorCode.NONE)
 
     def is_ending(self, transactional_id: str) -> bool:
-        """Tell whether the outcome of an id's transaction is decided, but not yet in all of its partitions."""
+        """Return whether the id's transaction is prepared but its markers are not all written."""
         try:
-            found = self._runtime.read(self._partition_of(transactional_id)).transactions.get(transactional_id)
+            transaction = self._runtime.get_shard(self._partition_for(transactional_id)).transactions.get(
+                transactional_id
+            )
         except CoordinatorError:
             return False
-        return found is not None and found.state in DECIDED
+        return transaction is not None and transaction.state in PREPARED_STATES
 
-    async def end(self, transactional_id: str, producer: Producer, *, is_commit: bool, client_version: int) -> Producer:
-        """Decide a transaction; returns once that is durable, with who may write next. Raises: CoordinatorError."""
-        return await self._execute_with_id(
-            self._partition_of(transactional_id),
-            lambda shard, new_id: shard.end(
+    async def end_transaction(
+        self, transactional_id: str, producer: ProducerIdAndEpoch, *, is_commit: bool, client_version: int
+    ) -> ProducerIdAndEpoch:
+        """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is committed.
+
+        Args:
+            transactional_id: The producer's transactional id.
+            producer: Its producer id and epoch.
+            is_commit: True to commit, False to abort.
+            client_version: Transaction protocol version of the request.
+
+        Returns:
+            The producer id and epoch for the next transaction.
+
+        Raises:
+            CoordinatorError: The producer is unknown or fenced, another transition is pending, or the state does not
+                allow this result.
+        """
+        return await self._execute_with_producer_id(
+            self._partition_for(transactional_id),
+            lambda shard, new_id: shard.end_transaction(
                 transactional_id,
                 producer,
                 is_commit=is_commit,
@@ -189,50 +307,50 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             ),
         )
 
-    async def _execute_with_id(
-        self, partition: int, command: Callable[[TransactionShard, int | None], Outcome[R]]
+    async def _execute_with_producer_id(
+        self, partition: int, command: Callable[[TransactionShard, int | None], CoordinatorResult[R]]
     ) -> R:
-        """Run a command, and once more with a new producer id in hand if it turns out to need one."""
+        """Run a command, retrying with a new producer id if it needs one."""
         try:
-            return await self._runtime.execute(partition, lambda shard: command(shard, None), is_combinable=True)
+            return await self._runtime.execute(partition, lambda shard: command(shard, None), is_batchable=True)
         except ProducerIdNeeded:
-            new_id = await self._producer_ids.take()
-        return await self._runtime.execute(partition, lambda shard: command(shard, new_id), is_combinable=True)
+            new_id = await self._producer_ids.generate_producer_id()
+        return await self._runtime.execute(partition, lambda shard: command(shard, new_id), is_batchable=True)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
-    def _on_decided(self, shard: TransactionShard, transactional_id: str) -> None:
+    def _on_prepared(self, shard: TransactionShard, transactional_id: str) -> None:
         self.completing_count += 1
-        self._tasks.spawn("transaction-markers", self._carry_out(shard, transactional_id))
+        self._tasks.spawn("transaction-markers", self._write_markers_and_complete(shard, transactional_id))
 
-    async def _carry_out(self, shard: TransactionShard, transactional_id: str) -> None:
-        """Write the markers of a decided transaction, then that it is complete."""
+    async def _write_markers_and_complete(self, shard: TransactionShard, transactional_id: str) -> None:
+        """Write a prepared transaction's markers, then its CompleteCommit or CompleteAbort record."""
         try:
-            decision = shard.transactions[transactional_id]
+            transaction = shard.transactions[transactional_id]
             coordinator_epoch = self._log.leader_epoch(shard.partition)
-            if await self._markers.send(transactional_id, decision, coordinator_epoch, lambda: shard.is_closed):
+            if await self._markers.send(transactional_id, transaction, coordinator_epoch, lambda: shard.is_closed):
                 await self._complete(shard, transactional_id)
         finally:
             self.completing_count -= 1
 
     async def _complete(self, shard: TransactionShard, transactional_id: str) -> None:
-        pauses = Pauses(self._time)
+        backoff = ExponentialBackoff(self._time)
         while not shard.is_closed:
             try:
                 await self._runtime.execute(
-                    shard.partition, lambda shard: shard.complete(transactional_id), is_combinable=True
+                    shard.partition, lambda shard: shard.complete(transactional_id), is_batchable=True
                 )
                 return
             except NotCoordinator:
-                return  # the next leader of the partition carries on
-            except CoordinatorError as failure:
-                code = self._error_code(failure)
+                return  # The partition's next leader completes the transaction.
+            except CoordinatorError as error:
+                code = self._to_error_code(error)
                 logger.warning(
-                    "end of a transaction not written, trying again transactional_id=%s error=%s",
+                    "failed to write transaction completion, retrying transactional_id=%s error=%s",
                     transactional_id,
                     code.name,
                 )
-            await pauses.wait()
+            await backoff.wait()
 
     # -- periodic ---------------------------------------------------------------------------------------------------
 
@@ -240,76 +358,95 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._abort_timer.start(self._config.abort_interval_ms)
         if not self._is_aborting:
             self._is_aborting = True
-            self._tasks.spawn("transaction-timeouts", self._abort_past_timeout())
+            self._tasks.spawn("transaction-timeouts", self._abort_timed_out_transactions())
 
-    async def _abort_past_timeout(self) -> None:
+    async def _abort_timed_out_transactions(self) -> None:
         try:
             for partition in self._runtime.active_partitions():
-                for transactional_id in self._runtime.read(partition).past_timeout():
-                    await self._abort_one(partition, transactional_id)
-                await asyncio.sleep(0)  # a turn of its own for each partition, which may have many ids
-        except (NotCoordinator, CoordinatorLoading):
-            pass  # the partition has gone meanwhile, and may have come back; the next search takes the others
+                for transactional_id in self._runtime.get_shard(partition).timed_out_ids():
+                    await self._abort_if_timed_out(partition, transactional_id)
+                await asyncio.sleep(0)  # Yield after each partition, which may hold many ids.
+        except (NotCoordinator, CoordinatorLoadInProgress):
+            pass  # The partition was unloaded or is reloading. The next scan covers the rest.
         finally:
             self._is_aborting = False
 
-    async def _abort_one(self, partition: int, transactional_id: str) -> None:
+    async def _abort_if_timed_out(self, partition: int, transactional_id: str) -> None:
         try:
-            was_aborted = await self._execute_with_id(
-                partition, lambda shard, new_id: shard.abort_past_timeout(transactional_id, new_id)
+            was_aborted = await self._execute_with_producer_id(
+                partition, lambda shard, new_id: shard.abort_if_timed_out(transactional_id, new_id)
             )
         except NotCoordinator:
             raise
-        except CoordinatorError as failure:
-            code = self._error_code(failure)
-            logger.warning("transaction not timed out transactional_id=%s error=%s", transactional_id, code.name)
+        except CoordinatorError as error:
+            code = self._to_error_code(error)
+            logger.warning(
+                "failed to abort timed-out transaction transactional_id=%s error=%s", transactional_id, code.name
+            )
             return
         if was_aborted:
             self.timed_out_count += 1
-            logger.info("transaction aborted for its timeout transactional_id=%s", transactional_id)
+            logger.info("aborted timed-out transaction transactional_id=%s", transactional_id)
 
     def _expire_periodically(self) -> None:
         self._expire_timer.start(self._config.expire_interval_ms)
-        self._tasks.spawn("expire-transactional-ids", self._submit_everywhere(self._expire_in))
+        self._tasks.spawn("expire-transactional-ids", self._submit_to_all_shards(self._expire_transactional_ids))
 
-    def _expire_in(self, shard: TransactionShard) -> Outcome[None]:
+    def _expire_transactional_ids(self, shard: TransactionShard) -> CoordinatorResult[None]:
         expired = shard.expire(self._config.id_expiration_ms)
         if expired.response:
             logger.info("transactional ids expired partition=%d count=%d", shard.partition, expired.response)
-        return Outcome(None, expired.records, expired.on_written, replays=False, is_atomic=False)
+        return CoordinatorResult(None, expired.records, expired.on_written, replay_records=False, is_atomic=False)
 
-    # -- operators --------------------------------------------------------------------------------------------------
+    # -- admin requests --
 
-    def describe(self, transactional_id: str) -> Transaction:
-        """Give the state of an id. Raises: CoordinatorError."""
-        shard = self._runtime.read(self._partition_of(transactional_id))
-        found = shard.transactions.get(transactional_id)
-        if found is None:
+    def describe(self, transactional_id: str) -> TransactionMetadata:
+        """Return the metadata of a transactional id.
+
+        Raises:
+            TransactionalIdNotFound: The id is unknown or has expired.
+        """
+        shard = self._runtime.get_shard(self._partition_for(transactional_id))
+        transaction = shard.transactions.get(transactional_id)
+        if transaction is None:
             raise TransactionalIdNotFound
-        return found
+        return transaction
 
-    async def list(self, wanted: TransactionFilter, id_pattern: str = "") -> list[Listed]:
-        """Return the ids that pass a filter and match an expression, if there is one. Raises: CoordinatorError."""
+    async def list_transactions(self, filters: TransactionFilter, id_pattern: str = "") -> list[TransactionListing]:
+        """Handle ListTransactions.
+
+        Args:
+            filters: State, producer id and duration filters.
+            id_pattern: Regex that transactional ids must fully match, or "" for all.
+
+        Returns:
+            The matching transactional ids with their metadata.
+
+        Raises:
+            InvalidRegularExpression: The pattern does not compile.
+        """
         if self._is_closed:
             raise CoordinatorNotAvailable
         if self._runtime.is_loading:
-            raise CoordinatorLoading
-        found = [*wanted.select(self._all(), now_ms=self._now_ms())]
+            raise CoordinatorLoadInProgress
+        listings = [*filters.select(self._iter_listings(), now_ms=self._now_ms())]
         if not id_pattern:
-            return found
-        matches: list[Listed] = await self._run_aside(partial(matching, id_pattern, found))
+            return listings
+        matches: list[TransactionListing] = await self._run_in_executor(
+            partial(filter_by_id_pattern, id_pattern, listings)
+        )
         return matches
 
-    def _all(self) -> Iterator[Listed]:
+    def _iter_listings(self) -> Iterator[TransactionListing]:
         for partition in self._runtime.active_partitions():
-            for transactional_id, transaction in self._runtime.read(partition).transactions.items():
-                yield Listed(transactional_id, transaction)
+            for transactional_id, transaction in self._runtime.get_shard(partition).transactions.items():
+                yield TransactionListing(transactional_id, transaction)
 
     def count_by_state(self) -> Counter[str]:
         """Count the ids in each state, for metrics."""
-        return Counter(one.transaction.state.label for one in self._all())
+        return Counter(listing.transaction.state.label for listing in self._iter_listings())
 
     @property
     def retrying_count(self) -> int:
-        """Markers that have failed and are waiting to be tried again, for metrics."""
+        """The number of failed marker writes that are waiting for a retry."""
         return self._markers.retrying_count

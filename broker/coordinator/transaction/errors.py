@@ -1,12 +1,12 @@
-"""Why the transaction coordinator refuses a request: one class per protocol error."""
+"""Transaction coordinator exceptions, one class per protocol error."""
 
 from __future__ import annotations
 
-from broker.coordinator.errors import CoordinatorError
+from odradek.broker.coordinator.errors import CoordinatorError
 
 
 class InvalidTransactionalRequest(CoordinatorError):
-    """The request names no transactional id."""
+    """The transactional id is empty."""
 
 
 class InvalidTransactionTimeout(CoordinatorError):
@@ -18,20 +18,20 @@ class InvalidProducerIdMapping(CoordinatorError):
 
 
 class ProducerFenced(CoordinatorError):
-    """Another producer with this transactional id has come since, or the coordinator has ended the transaction."""
+    """A newer producer has this transactional id, or the coordinator aborted the transaction."""
 
 
 class ConcurrentTransactions(CoordinatorError):
-    """The state of this transactional id is being changed; asking again a moment later helps."""
+    """Another state transition is pending for this transactional id. The client should retry."""
 
 
 class InvalidTxnState(CoordinatorError):
-    """The transaction is in no state to be ended like this."""
+    """The requested commit or abort is not valid in the transaction's current state."""
 
 
 class TransactionalIdNotFound(CoordinatorError):
-    """Nobody has used the transactional id, or its state has expired."""
+    """The transactional id was never used or has expired."""
 
 
 class ProducerIdNeeded(Exception):
-    """The change gives out a new producer id; to be repeated with one in hand."""
+    """Internal signal that the command must be retried with a newly allocated producer id."""

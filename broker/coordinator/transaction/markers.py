@@ -1,8 +1,9 @@
-"""Writes the markers of decided transactions, partition by partition, until every one of them is in the log.
+"""Writes the commit or abort markers of prepared transactions.
 
-A decision is never taken back, so a marker is tried again for as long as its partition exists and its coordinator
-leads: with a pause that doubles up to a bound, since a partition may be offline for hours.
-Source: TransactionMarkerChannelManager, TransactionMarkerRequestCompletionHandler.
+A prepared transaction cannot be reverted, so each marker is retried as long as its partition exists and this broker
+remains the coordinator. Retries use capped exponential backoff, because a partition may be offline for hours.
+
+Mirrors Kafka's TransactionMarkerChannelManager and TransactionMarkerRequestCompletionHandler.
 """
 
 from __future__ import annotations
@@ -12,19 +13,19 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
-from broker.coordinator.timers import TimeSource
-from broker.coordinator.transaction.state import Transaction, TransactionState
-from protocol.errors import ErrorCode
-from storage.types import TopicPartition
+from odradek.broker.coordinator.runtime.timers import TimeSource
+from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
-FIRST_PAUSE_MS = 50
-LONGEST_PAUSE_MS = 5_000
+INITIAL_BACKOFF_MS = 50
+MAX_BACKOFF_MS = 5_000
 
 
-class WriteMarker(Protocol):
-    """The partition's side: appends one marker as the leader and waits until it is durable."""
+class MarkerAppender(Protocol):
+    """Appends a marker to a partition as its leader and waits until it is durable."""
 
     async def __call__(
         self,
@@ -36,95 +37,107 @@ class WriteMarker(Protocol):
         coordinator_epoch: int,
         transaction_version: int,
     ) -> None:
-        """Write the marker. Raises: broker.partition.errors, storage.errors."""
+        """Append the marker, raising a partition or storage error on failure."""
 
 
-class Pauses:
-    """Waits that double from one to the next."""
+class ExponentialBackoff:
+    """A retry delay that doubles up to MAX_BACKOFF_MS."""
 
     def __init__(self, time_source: TimeSource) -> None:
         self._time = time_source
-        self._next_ms = FIRST_PAUSE_MS
+        self._next_ms = INITIAL_BACKOFF_MS
 
     async def wait(self) -> None:
-        """Wait for the current pause."""
-        over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        call = self._time.call_later(self._next_ms, lambda: None if over.done() else over.set_result(None))
-        self._next_ms = min(2 * self._next_ms, LONGEST_PAUSE_MS)
+        """Sleep for the current delay and double the next one."""
+        elapsed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        handle = self._time.call_later(self._next_ms, lambda: None if elapsed.done() else elapsed.set_result(None))
+        self._next_ms = min(2 * self._next_ms, MAX_BACKOFF_MS)
         try:
-            await over
+            await elapsed
         finally:
-            call.cancel()
+            handle.cancel()
 
 
-class MarkerSender:
-    """Writes the markers of one transaction after another."""
+class TransactionMarkerSender:
+    """Writes transaction markers and retries failures.
+
+    Args:
+        write: Appends one marker.
+        exists: Returns whether a partition still exists.
+        to_error_code: Maps an exception to its Kafka error code.
+        time_source: Scheduler for retry backoff.
+    """
 
     def __init__(
         self,
-        write: WriteMarker,
+        write: MarkerAppender,
         exists: Callable[[TopicPartition], bool],
-        error_code: Callable[[BaseException], ErrorCode],
+        to_error_code: Callable[[BaseException], ErrorCode],
         time_source: TimeSource,
     ) -> None:
         self._write = write
         self._exists = exists
-        self._error_code = error_code
+        self._to_error_code = to_error_code
         self._time = time_source
-        # Markers that have failed and are waiting to be tried again.
+        # Failed marker writes that are waiting for a retry.
         self.retrying_count = 0
 
     async def send(
         self,
         transactional_id: str,
-        decision: Transaction,
+        transaction: TransactionMetadata,
         coordinator_epoch: int,
-        is_given_up: Callable[[], bool],
+        is_cancelled: Callable[[], bool],
     ) -> bool:
-        """Write a decision to all partitions of its transaction; False when it was given up."""
-        partitions = sorted(decision.partitions)
+        """Write a marker to every partition of a prepared transaction. Return False if cancelled."""
+        partitions = sorted(transaction.partitions)
         if len(partitions) == 1:
-            return await self._write_one(partitions[0], transactional_id, decision, coordinator_epoch, is_given_up)
+            return await self._write_with_retries(
+                partitions[0], transactional_id, transaction, coordinator_epoch, is_cancelled
+            )
         written = await asyncio.gather(
-            *(self._write_one(tp, transactional_id, decision, coordinator_epoch, is_given_up) for tp in partitions)
+            *(
+                self._write_with_retries(tp, transactional_id, transaction, coordinator_epoch, is_cancelled)
+                for tp in partitions
+            )
         )
         return all(written)
 
-    async def _write_one(
+    async def _write_with_retries(
         self,
         tp: TopicPartition,
         transactional_id: str,
-        decision: Transaction,
+        transaction: TransactionMetadata,
         coordinator_epoch: int,
-        is_given_up: Callable[[], bool],
+        is_cancelled: Callable[[], bool],
     ) -> bool:
-        pauses = Pauses(self._time)
-        while not is_given_up():
+        backoff = ExponentialBackoff(self._time)
+        while not is_cancelled():
             if not self._exists(tp):
-                return True  # deleted, and what the producer wrote with it
+                return True  # The partition was deleted along with the transaction's records.
             try:
                 await self._write(
                     tp,
-                    decision.producer_id,
-                    decision.producer_epoch,
-                    is_commit=decision.state is TransactionState.PREPARE_COMMIT,
+                    transaction.producer_id,
+                    transaction.producer_epoch,
+                    is_commit=transaction.state is TransactionState.PREPARE_COMMIT,
                     coordinator_epoch=coordinator_epoch,
-                    transaction_version=decision.client_version,
+                    transaction_version=transaction.client_version,
                 )
                 return True
-            except Exception as failure:  # a background job's border: the marker is tried again
-                code = self._error_code(failure)
+            except Exception as error:  # Job boundary: the marker is retried.
+                code = self._to_error_code(error)
                 if code is ErrorCode.INVALID_PRODUCER_EPOCH:
-                    # The partition has seen this epoch end, or a later one: the marker stood there before a restart.
+                    # The partition has already moved past this epoch, so the marker was written before a restart.
                     return True
-                unexpected = failure if code is ErrorCode.UNKNOWN_SERVER_ERROR else None
+                unexpected = error if code is ErrorCode.UNKNOWN_SERVER_ERROR else None
                 logger.warning(
-                    "transaction marker not written, trying again transactional_id=%s partition=%s error=%s",
+                    "failed to write transaction marker, retrying transactional_id=%s partition=%s error=%s",
                     transactional_id, tp, code.name, exc_info=unexpected,
                 )  # fmt: skip
             self.retrying_count += 1
             try:
-                await pauses.wait()
+                await backoff.wait()
             finally:
                 self.retrying_count -= 1
         return False

@@ -1,32 +1,36 @@
-"""Transactional ids as `__transaction_state` stores them.
+"""Serialization of `__transaction_state` records.
 
-Key: int16 0, then the id. Value: int16 version, then the fields; a null value forgets the id. Version 0 is written
-while transaction.version is 0, version 1, which adds the ids before and after, from 1 on; both are read.
-Source: TransactionLog.
+A key is int16 0 followed by the transactional id. A value is an int16 version followed by its fields; a null value is a
+tombstone. Value version 0 is written while transaction.version is 0. Otherwise version 1 is written, which adds the
+previous and next producer ids. Both can be read.
+
+Mirrors Kafka's TransactionLog.
 """
 
 from __future__ import annotations
 
-from broker.coordinator.shard import CoordinatorRecord
-from broker.coordinator.transaction.state import Transaction, TransactionState
-from protocol.codec import decode, encode_bytes
-from protocol.errors import ProtocolError
-from protocol.stored.transaction import PartitionsSchema, TransactionLogKey, TransactionLogValue
-from storage.types import TopicPartition
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.stored.transaction import PartitionsSchema, TransactionLogKey, TransactionLogValue
+from odradek.storage.types import TopicPartition
 
 _VERSION_SIZE = 2
 _FIRST_FLEXIBLE_VERSION = 1
 
 
-def transaction_record(transactional_id: str, transaction: Transaction, *, server_version: int) -> CoordinatorRecord:
-    """Write the state of an id."""
-    version = min(server_version, _FIRST_FLEXIBLE_VERSION)
+def transaction_record(
+    transactional_id: str, transaction: TransactionMetadata, *, transaction_version: int
+) -> CoordinatorRecord:
+    """Build the record for a transactional id's metadata."""
+    version = min(transaction_version, _FIRST_FLEXIBLE_VERSION)
     value = TransactionLogValue(
         producer_id=transaction.producer_id,
         producer_epoch=transaction.producer_epoch,
         transaction_timeout_ms=transaction.timeout_ms,
         transaction_status=transaction.state,
-        transaction_partitions=_partitions(transaction),
+        transaction_partitions=_to_partitions_schema(transaction),
         transaction_last_update_timestamp_ms=transaction.updated_ms,
         transaction_start_timestamp_ms=transaction.started_ms,
     )
@@ -34,32 +38,40 @@ def transaction_record(transactional_id: str, transaction: Transaction, *, serve
         value.previous_producer_id = transaction.previous_producer_id
         value.next_producer_id = transaction.next_producer_id
         value.client_transaction_version = transaction.client_version
-    return CoordinatorRecord(_key(transactional_id), _framed(version, encode_bytes(value, version)))
+    return CoordinatorRecord(_encode_key(transactional_id), _prefix_version(version, encode_bytes(value, version)))
 
 
 def transaction_tombstone(transactional_id: str) -> CoordinatorRecord:
-    """Forget an id."""
-    return CoordinatorRecord(_key(transactional_id), None)
+    """Build the tombstone for a transactional id."""
+    return CoordinatorRecord(_encode_key(transactional_id), None)
 
 
 def parse_key(key: bytes) -> str | None:
-    """Read the id of a key; None for a key of a kind we do not know. Raises: ProtocolError."""
-    if _version_of(key) != TransactionLogKey.RECORD_TYPE:
+    """Return the transactional id in a key, or None for an unknown key type.
+
+    Raises:
+        ProtocolError: The key is malformed.
+    """
+    if _parse_version(key) != TransactionLogKey.RECORD_TYPE:
         return None
     return decode(TransactionLogKey, 0, key, _VERSION_SIZE).transactional_id
 
 
-def parse_value(value: bytes) -> Transaction | None:
-    """Read the state of an id; None for a version that came later. Raises: ProtocolError."""
-    version = _version_of(value)
+def parse_value(value: bytes) -> TransactionMetadata | None:
+    """Return the metadata in a value, or None for an unsupported version.
+
+    Raises:
+        ProtocolError: The value is malformed.
+    """
+    version = _parse_version(value)
     if not TransactionLogValue.MIN_VERSION <= version <= TransactionLogValue.MAX_VERSION:
         return None
     parsed = decode(TransactionLogValue, version, value, _VERSION_SIZE)
     try:
         state = TransactionState(parsed.transaction_status)
-    except ValueError as unknown:
-        raise ProtocolError(f"a transaction has no state {parsed.transaction_status}") from unknown
-    return Transaction(
+    except ValueError as error:
+        raise ProtocolError(f"unknown transaction state {parsed.transaction_status}") from error
+    return TransactionMetadata(
         producer_id=parsed.producer_id,
         timeout_ms=parsed.transaction_timeout_ms,
         updated_ms=parsed.transaction_last_update_timestamp_ms,
@@ -77,33 +89,33 @@ def parse_value(value: bytes) -> Transaction | None:
     )
 
 
-def by_topic(partitions: frozenset[TopicPartition]) -> dict[str, list[int]]:
-    """Group partitions by topic, both in order."""
+def group_by_topic(partitions: frozenset[TopicPartition]) -> dict[str, list[int]]:
+    """Return partition ids by topic, with topics and partitions sorted."""
     grouped: dict[str, list[int]] = {}
     for topic, partition in sorted(partitions):
         grouped.setdefault(topic, []).append(partition)
     return grouped
 
 
-def _partitions(transaction: Transaction) -> list[PartitionsSchema] | None:
+def _to_partitions_schema(transaction: TransactionMetadata) -> list[PartitionsSchema] | None:
     if transaction.state is TransactionState.EMPTY:
         return None
     return [
-        PartitionsSchema(topic=topic, partition_ids=numbers)
-        for topic, numbers in by_topic(transaction.partitions).items()
+        PartitionsSchema(topic=topic, partition_ids=partition_ids)
+        for topic, partition_ids in group_by_topic(transaction.partitions).items()
     ]
 
 
-def _key(transactional_id: str) -> bytes:
+def _encode_key(transactional_id: str) -> bytes:
     key = TransactionLogKey(transactional_id=transactional_id)
-    return _framed(TransactionLogKey.RECORD_TYPE, encode_bytes(key, 0))
+    return _prefix_version(TransactionLogKey.RECORD_TYPE, encode_bytes(key, 0))
 
 
-def _version_of(stored: bytes) -> int:
-    if len(stored) < _VERSION_SIZE:
-        raise ProtocolError(f"{len(stored)} stored bytes have no version")
-    return int.from_bytes(stored[:_VERSION_SIZE], "big", signed=True)
+def _parse_version(data: bytes) -> int:
+    if len(data) < _VERSION_SIZE:
+        raise ProtocolError(f"record data of {len(data)} bytes is too short to contain a version")
+    return int.from_bytes(data[:_VERSION_SIZE], "big", signed=True)
 
 
-def _framed(version: int, body: bytes) -> bytes:
+def _prefix_version(version: int, body: bytes) -> bytes:
     return version.to_bytes(_VERSION_SIZE, "big", signed=True) + body

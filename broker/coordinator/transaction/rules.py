@@ -1,10 +1,11 @@
-"""Which request leads to which change of a transactional id, in each state; all that is refused is refused here.
+"""Validation of transactional requests and selection of the resulting state transition.
 
-Every function takes the state, or None for an id nobody has used, and returns the state to write, or None when there is
-nothing to write and the answer is yes. A change is pending from its request until it is in the log, and from the
-decision on an outcome until the last marker is written; whoever comes meanwhile asks again. The order of the checks is
-Kafka's: clients can tell it from the error that wins.
-Source: TransactionCoordinator; KIP-890 for the end of a transaction from version 5 of EndTxn on.
+The request functions take the current metadata (None for an unknown transactional id) and return the metadata to write,
+or None if the request succeeds without a write. A transition is pending while its record is being written, and from
+PrepareCommit or PrepareAbort until the last marker is written. Concurrent requests must retry. Checks run in the same
+order as in Kafka, because the order determines which error clients see.
+
+Mirrors Kafka's TransactionCoordinator; see KIP-890 for EndTxn v5 and later.
 """
 
 from __future__ import annotations
@@ -12,176 +13,205 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from broker.coordinator.transaction.errors import (
+from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,
     InvalidProducerIdMapping,
     InvalidTxnState,
     ProducerFenced,
     ProducerIdNeeded,
 )
-from broker.coordinator.transaction.state import (
-    DECIDED,
-    EPOCH_BUMPING_VERSION,
-    IDLE,
-    LAST_PRODUCER_EPOCH,
+from odradek.broker.coordinator.transaction.state import (
+    IDLE_STATES,
+    MAX_USABLE_EPOCH,
     NO_PRODUCER_EPOCH,
-    Producer,
-    Transaction,
+    PREPARED_STATES,
+    TRANSACTION_VERSION_2,
+    ProducerIdAndEpoch,
+    TransactionMetadata,
     TransactionState,
-    decided,
-    fenced,
-    initialized,
-    with_partitions,
+    prepare_abort_or_commit,
+    prepare_add_partitions,
+    prepare_fence_producer,
+    prepare_increment_epoch,
 )
-from protocol.errors import ErrorCode
-from storage.types import TopicPartition
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.types import TopicPartition
 
 
-class Moment(NamedTuple):
-    """What the surroundings of a request add to it."""
+class TransitionContext(NamedTuple):
+    """Coordinator-side inputs to a state transition."""
 
     now_ms: int
-    server_version: int
+    transaction_version: int
     """The finalized transaction.version."""
     is_pending: bool = False
     new_producer_id: int | None = None
 
 
-def initialize(before: Transaction | None, expected: Producer | None, timeout_ms: int, moment: Moment) -> Transaction:
-    """Give the id to a new holder, or abort the transaction that is in its way: then the state is a decision.
+def init_producer_id(
+    metadata: TransactionMetadata | None,
+    expected: ProducerIdAndEpoch | None,
+    timeout_ms: int,
+    context: TransitionContext,
+) -> TransactionMetadata:
+    """Return the metadata for a new producer, or PrepareAbort if a transaction is still ongoing.
 
-    Raises: ConcurrentTransactions, ProducerFenced, ProducerIdNeeded.
+    Raises:
+        ConcurrentTransactions: Another transition is pending.
+        ProducerFenced: `expected` is outdated.
+        ProducerIdNeeded: The transactional id is new or its epoch is exhausted.
     """
-    if moment.is_pending:
+    if context.is_pending:
         raise ConcurrentTransactions
-    if before is None:
-        if moment.new_producer_id is None:
+    if metadata is None:
+        if context.new_producer_id is None:
             raise ProducerIdNeeded
-        before = Transaction(moment.new_producer_id, timeout_ms, moment.now_ms)
-    if expected is not None and not _may_be(before, expected):
+        metadata = TransactionMetadata(context.new_producer_id, timeout_ms, context.now_ms)
+    if expected is not None and not _is_valid_producer_id(metadata, expected):
         raise ProducerFenced
-    if before.state is TransactionState.ONGOING:
-        return fence(before, moment)
-    return initialized(
-        before,
+    if metadata.state is TransactionState.ONGOING:
+        return fence(metadata, context)
+    return prepare_increment_epoch(
+        metadata,
         expected=expected,
         timeout_ms=timeout_ms,
-        now_ms=moment.now_ms,
-        new_producer_id=moment.new_producer_id,
+        now_ms=context.now_ms,
+        new_producer_id=context.new_producer_id,
     )
 
 
-def _may_be(before: Transaction, expected: Producer) -> bool:
-    """Tell whether a producer that goes on may hold the id; its epoch is looked at later."""
+def _is_valid_producer_id(metadata: TransactionMetadata, expected: ProducerIdAndEpoch) -> bool:
+    """Return whether a reinitializing producer's id is valid. Its epoch is checked later."""
     return (
-        before.producer_epoch == NO_PRODUCER_EPOCH
-        or expected.producer_id == before.producer_id
-        or (expected.producer_id == before.previous_producer_id and expected.epoch >= LAST_PRODUCER_EPOCH)
+        metadata.producer_epoch == NO_PRODUCER_EPOCH
+        or expected.producer_id == metadata.producer_id
+        or (expected.producer_id == metadata.previous_producer_id and expected.epoch >= MAX_USABLE_EPOCH)
     )
 
 
 def add_partitions(
-    before: Transaction | None,
-    producer: Producer,
+    metadata: TransactionMetadata | None,
+    producer: ProducerIdAndEpoch,
     partitions: Collection[TopicPartition],
     client_version: int,
-    moment: Moment,
-) -> Transaction | None:
-    """Add partitions to the transaction, which begins with the first one.
+    context: TransitionContext,
+) -> TransactionMetadata | None:
+    """Add partitions to the transaction, starting it if necessary.
 
-    Raises: ConcurrentTransactions, InvalidProducerIdMapping, ProducerFenced.
+    Raises:
+        ConcurrentTransactions: Another transition is pending.
+        InvalidProducerIdMapping: The producer id does not match the transactional id.
+        ProducerFenced: The producer epoch is not current.
     """
-    if moment.is_pending:
-        # Before all else: once the change is through, the producer may be right about an id that only it has so far.
+    if context.is_pending:
+        # Check this first: the producer may already be using a producer id that the pending transition will install.
         raise ConcurrentTransactions
-    current = _of_producer(before, producer)
+    current = _validate_producer(metadata, producer)
     if current.state is TransactionState.ONGOING and current.partitions.issuperset(partitions):
         return None
-    return with_partitions(current, partitions, now_ms=moment.now_ms, client_version=client_version)
+    return prepare_add_partitions(current, partitions, now_ms=context.now_ms, client_version=client_version)
 
 
 def verify_partitions(
-    before: Transaction | None, producer: Producer, partitions: Collection[TopicPartition]
+    metadata: TransactionMetadata | None, producer: ProducerIdAndEpoch, partitions: Collection[TopicPartition]
 ) -> dict[TopicPartition, ErrorCode]:
-    """Tell of each partition whether it is in the producer's transaction.
+    """Return NONE for each partition in the transaction and TRANSACTION_ABORTABLE for the others.
 
-    Raises: ConcurrentTransactions, InvalidProducerIdMapping, ProducerFenced.
+    Raises:
+        ConcurrentTransactions: The transaction is being completed.
+        InvalidProducerIdMapping: The producer id does not match the transactional id.
+        ProducerFenced: The producer epoch is not current.
     """
-    current = _of_producer(before, producer)
-    if current.state in DECIDED:
+    current = _validate_producer(metadata, producer)
+    if current.state in PREPARED_STATES:
         raise ConcurrentTransactions
     return {tp: ErrorCode.NONE if tp in current.partitions else ErrorCode.TRANSACTION_ABORTABLE for tp in partitions}
 
 
-def _of_producer(before: Transaction | None, producer: Producer) -> Transaction:
-    if before is None or before.producer_id != producer.producer_id:
+def _validate_producer(metadata: TransactionMetadata | None, producer: ProducerIdAndEpoch) -> TransactionMetadata:
+    if metadata is None or metadata.producer_id != producer.producer_id:
         raise InvalidProducerIdMapping
-    if before.producer_epoch != producer.epoch:
+    if metadata.producer_epoch != producer.epoch:
         raise ProducerFenced
-    return before
+    return metadata
 
 
-def end(
-    before: Transaction | None, producer: Producer, *, is_commit: bool, client_version: int, moment: Moment
-) -> Transaction | None:
-    """Decide the transaction as its producer wants it.
+def end_transaction(
+    metadata: TransactionMetadata | None,
+    producer: ProducerIdAndEpoch,
+    *,
+    is_commit: bool,
+    client_version: int,
+    context: TransitionContext,
+) -> TransactionMetadata | None:
+    """Return the PrepareCommit or PrepareAbort metadata, or None for a retry of a completed request.
 
-    Raises: ConcurrentTransactions, InvalidProducerIdMapping, InvalidTxnState, ProducerFenced, ProducerIdNeeded.
+    Raises:
+        ConcurrentTransactions: Another transition is pending.
+        InvalidProducerIdMapping: The producer id does not match the transactional id.
+        InvalidTxnState: The current state does not allow this result.
+        ProducerFenced: The producer epoch is not current.
+        ProducerIdNeeded: The epoch is exhausted.
     """
-    if before is None:
+    if metadata is None:
         raise InvalidProducerIdMapping
-    if client_version >= EPOCH_BUMPING_VERSION:
-        is_done = _ends_with_bump(before, producer, is_commit=is_commit, is_pending=moment.is_pending)
+    if client_version >= TRANSACTION_VERSION_2:
+        is_retry = _validate_end_v2(metadata, producer, is_commit=is_commit, is_pending=context.is_pending)
     else:
-        is_done = _ends_without_bump(before, producer, is_commit=is_commit, is_pending=moment.is_pending)
-    if is_done:
+        is_retry = _validate_end_v1(metadata, producer, is_commit=is_commit, is_pending=context.is_pending)
+    if is_retry:
         return None
-    return decided(
-        before,
+    return prepare_abort_or_commit(
+        metadata,
         is_commit=is_commit,
         client_version=client_version,
-        now_ms=moment.now_ms,
-        new_producer_id=moment.new_producer_id,
+        now_ms=context.now_ms,
+        new_producer_id=context.new_producer_id,
     )
 
 
-def _ends_without_bump(before: Transaction, producer: Producer, *, is_commit: bool, is_pending: bool) -> bool:
-    """Tell whether the end was carried out already; the epoch stays the same, so a repetition looks like the first."""
-    _of_producer(before, producer)
+def _validate_end_v1(
+    metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, is_pending: bool
+) -> bool:
+    """Validate EndTxn without an epoch bump and return whether the state shows it to be a retry."""
+    _validate_producer(metadata, producer)
     if is_pending:
         raise ConcurrentTransactions
-    if before.state is TransactionState.ONGOING:
+    if metadata.state is TransactionState.ONGOING:
         return False
-    if before.state is not _complete_state(is_commit):
+    if metadata.state is not _complete_state(is_commit):
         raise InvalidTxnState
     return True
 
 
-def _ends_with_bump(before: Transaction, producer: Producer, *, is_commit: bool, is_pending: bool) -> bool:
-    """Tell whether the end was carried out already: a repetition has the epoch before the current one.
+def _validate_end_v2(
+    metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, is_pending: bool
+) -> bool:
+    """Validate EndTxn with an epoch bump and return whether it is a retry.
 
-    With the current epoch an end of a transaction without partitions is asked for, which can only be an abort.
+    A retry carries the previous epoch. Outside a transaction, the current epoch ends an empty transaction, which can
+    only be aborted.
     """
     if is_pending:
         raise ConcurrentTransactions
-    is_repeated_over = (
-        before.previous_producer_id == producer.producer_id
-        and producer.epoch == LAST_PRODUCER_EPOCH
-        and before.producer_epoch == 0
+    is_retry_on_overflow = (
+        metadata.previous_producer_id == producer.producer_id
+        and producer.epoch == MAX_USABLE_EPOCH
+        and metadata.producer_epoch == 0
     )
-    is_repeated = before.producer_epoch == producer.epoch + 1 or is_repeated_over
-    if before.producer_id != producer.producer_id and not is_repeated_over:
+    is_retry = metadata.producer_epoch == producer.epoch + 1 or is_retry_on_overflow
+    if metadata.producer_id != producer.producer_id and not is_retry_on_overflow:
         raise InvalidProducerIdMapping
-    has_ended_one = before.state in (TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT)
-    if before.producer_epoch != producer.epoch and not (has_ended_one and is_repeated):
+    is_complete = metadata.state in (TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT)
+    if metadata.producer_epoch != producer.epoch and not (is_complete and is_retry):
         raise ProducerFenced
-    if before.state is TransactionState.ONGOING:
+    if metadata.state is TransactionState.ONGOING:
         return False
-    if not is_repeated:
+    if not is_retry:
         if is_commit:
             raise InvalidTxnState
         return False
-    if before.state is not _complete_state(is_commit):
+    if metadata.state is not _complete_state(is_commit):
         raise InvalidTxnState
     return True
 
@@ -190,16 +220,16 @@ def _complete_state(is_commit: bool) -> TransactionState:
     return TransactionState.COMPLETE_COMMIT if is_commit else TransactionState.COMPLETE_ABORT
 
 
-def fence(before: Transaction, moment: Moment) -> Transaction:
-    """Abort an open transaction in the coordinator's own name. Raises: ProducerIdNeeded."""
-    return fenced(
-        before,
-        server_version=moment.server_version,
-        now_ms=moment.now_ms,
-        new_producer_id=moment.new_producer_id,
+def fence(metadata: TransactionMetadata, context: TransitionContext) -> TransactionMetadata:
+    """Abort an ongoing transaction and fence its producer. May raise ProducerIdNeeded."""
+    return prepare_fence_producer(
+        metadata,
+        transaction_version=context.transaction_version,
+        now_ms=context.now_ms,
+        new_producer_id=context.new_producer_id,
     )
 
 
-def is_expired(transaction: Transaction, *, now_ms: int, expiration_ms: int) -> bool:
-    """Tell whether an id that does nothing is to be forgotten."""
-    return transaction.state in IDLE and transaction.updated_ms <= now_ms - expiration_ms
+def is_expired(transaction: TransactionMetadata, *, now_ms: int, expiration_ms: int) -> bool:
+    """Return whether a transactional id has been idle long enough to expire."""
+    return transaction.state in IDLE_STATES and transaction.updated_ms <= now_ms - expiration_ms

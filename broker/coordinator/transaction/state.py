@@ -1,9 +1,9 @@
-"""The state of one transactional id, and every change it can make: pure functions from state to state.
+"""Transaction metadata and its state transitions, as pure functions.
 
-Which request leads to which change, and which is refused, is decided in `rules`. Producer epochs end at 32766 for
-producers: the last one, 32767, is kept for the coordinator to fence with, and whoever would get it gets a new producer
-id instead.
-Source: TransactionState, TransactionMetadata; KIP-98, KIP-360, KIP-890.
+The `rules` module validates requests and selects the transition. Producers use epochs up to 32766. Epoch 32767 is
+reserved for fencing; a producer that would reach it gets a new producer id instead.
+
+Mirrors Kafka's TransactionState and TransactionMetadata (KIP-98, KIP-360, KIP-890).
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from collections.abc import Collection
 from enum import IntEnum
 from typing import NamedTuple
 
-from broker.coordinator.transaction.errors import ProducerFenced, ProducerIdNeeded
-from storage.types import TopicPartition
+from odradek.broker.coordinator.transaction.errors import ProducerFenced, ProducerIdNeeded
+from odradek.storage.types import TopicPartition
 
 NO_PRODUCER_ID = -1
 NO_PRODUCER_EPOCH = -1
-NO_START = -1
+NO_START_TIMESTAMP = -1
 
 MAX_EPOCH = 32_767
-LAST_PRODUCER_EPOCH = MAX_EPOCH - 1
-"""The highest epoch a producer works with."""
+MAX_USABLE_EPOCH = MAX_EPOCH - 1
+"""The highest epoch that is given to a producer."""
 
-EPOCH_BUMPING_VERSION = 2
-"""The transaction.version from which on the end of every transaction bumps the epoch."""
+TRANSACTION_VERSION_2 = 2
+"""The first transaction.version that bumps the producer epoch after every transaction."""
 
 
 class TransactionState(IntEnum):
-    """Where a transactional id stands; the numbers are those of the log."""
+    """State of a transactional id. The values are persisted in the transaction log."""
 
     EMPTY = 0
     ONGOING = 1
@@ -41,28 +41,28 @@ class TransactionState(IntEnum):
 
     @property
     def label(self) -> str:
-        """The name that tools know."""
+        """The state name used by admin APIs and tools, such as "PrepareCommit"."""
         return self.name.title().replace("_", "")
 
 
 STATES_BY_LABEL = {state.label: state for state in TransactionState}
 
-DECIDED = frozenset({TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT})
+PREPARED_STATES = frozenset({TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT})
 """The outcome is durable, and markers are being written."""
 
-IDLE = frozenset({TransactionState.EMPTY, TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT})
-"""No transaction is under way: one may begin, and the id may expire."""
+IDLE_STATES = frozenset({TransactionState.EMPTY, TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT})
+"""No transaction is in progress, so a new one can start or the id can expire."""
 
 
-class Producer(NamedTuple):
-    """A producer id at an epoch."""
+class ProducerIdAndEpoch(NamedTuple):
+    """A producer id and its epoch."""
 
     producer_id: int = NO_PRODUCER_ID
     epoch: int = NO_PRODUCER_EPOCH
 
 
-class Transaction(NamedTuple):
-    """What is known of one transactional id."""
+class TransactionMetadata(NamedTuple):
+    """The immutable state of one transactional id."""
 
     producer_id: int
     timeout_ms: int
@@ -70,136 +70,153 @@ class Transaction(NamedTuple):
     producer_epoch: int = NO_PRODUCER_EPOCH
     state: TransactionState = TransactionState.EMPTY
     partitions: frozenset[TopicPartition] = frozenset()
-    started_ms: int = NO_START
+    started_ms: int = NO_START_TIMESTAMP
     previous_producer_id: int = NO_PRODUCER_ID
-    """That of the change before, to recognise a request which is repeated after a new id was given out."""
+    """Producer id before the last transition, used to detect retries after an id rotation."""
     next_producer_id: int = NO_PRODUCER_ID
-    """Takes over once the markers are written, when the epochs of this one are used up."""
+    """Producer id to switch to once the markers are written, if the epoch is exhausted."""
     last_producer_epoch: int = NO_PRODUCER_EPOCH
-    """The epoch before, to recognise a repeated request; not stored, so a restart forgets it."""
+    """Previous epoch, used to detect retries. Not persisted, so it is lost on restart."""
     client_version: int = 0
-    """The transaction.version that the last change was made by."""
+    """Transaction protocol version of the last transition."""
 
     @property
-    def is_exhausted(self) -> bool:
-        """Tell whether the producer id has no further epoch for a producer."""
-        return self.producer_epoch >= LAST_PRODUCER_EPOCH
+    def is_epoch_exhausted(self) -> bool:
+        """Whether the next epoch bump requires a new producer id."""
+        return self.producer_epoch >= MAX_USABLE_EPOCH
 
     @property
-    def producer(self) -> Producer:
-        """Who may write."""
-        return Producer(self.producer_id, self.producer_epoch)
+    def producer(self) -> ProducerIdAndEpoch:
+        """The current producer id and epoch."""
+        return ProducerIdAndEpoch(self.producer_id, self.producer_epoch)
 
-    def is_past_timeout(self, now_ms: int) -> bool:
-        """Tell whether the transaction is open for longer than its producer wanted."""
+    def is_timed_out(self, now_ms: int) -> bool:
+        """Return whether the transaction is ongoing and has exceeded its timeout."""
         return self.state is TransactionState.ONGOING and self.started_ms + self.timeout_ms < now_ms
 
 
-def initialized(
-    before: Transaction, *, expected: Producer | None, timeout_ms: int, now_ms: int, new_producer_id: int | None
-) -> Transaction:
-    """Begin the time of a new holder of the id, between two transactions.
+def prepare_increment_epoch(
+    current: TransactionMetadata,
+    *,
+    expected: ProducerIdAndEpoch | None,
+    timeout_ms: int,
+    now_ms: int,
+    new_producer_id: int | None,
+) -> TransactionMetadata:
+    """Bump the epoch for InitProducerId, rotating the producer id if the epoch is exhausted.
 
-    `expected` is who the producer thinks it is, if it goes on after an error. Raises: ProducerFenced, ProducerIdNeeded.
+    `expected` is the id and epoch sent by a producer that is recovering from an error, or None.
+
+    Raises:
+        ProducerFenced: The expected epoch is neither the current nor the previous one.
+        ProducerIdNeeded: The epoch is exhausted and `new_producer_id` is None.
     """
     last_epoch = NO_PRODUCER_EPOCH
-    producer_id, epoch = before.producer
+    producer_id, epoch = current.producer
     if expected is not None:
         if epoch not in (NO_PRODUCER_EPOCH, expected.epoch):
-            if expected.epoch != before.last_producer_epoch:
+            if expected.epoch != current.last_producer_epoch:
                 raise ProducerFenced
-            # The answer to an earlier request was lost, and nobody has come since.
-            return _emptied(before, before.producer, expected.epoch, timeout_ms, now_ms)
+            # A retry after a lost response; no other producer has initialized since.
+            return _reset_to_empty(current, current.producer, expected.epoch, timeout_ms, now_ms)
         last_epoch = epoch
-    if before.is_exhausted:
+    if current.is_epoch_exhausted:
         if new_producer_id is None:
             raise ProducerIdNeeded
         producer_id, epoch = new_producer_id, NO_PRODUCER_EPOCH
-    return _emptied(before, Producer(producer_id, epoch + 1), last_epoch, timeout_ms, now_ms)
+    return _reset_to_empty(current, ProducerIdAndEpoch(producer_id, epoch + 1), last_epoch, timeout_ms, now_ms)
 
 
-def _emptied(before: Transaction, producer: Producer, last_epoch: int, timeout_ms: int, now_ms: int) -> Transaction:
-    return before._replace(
+def _reset_to_empty(
+    current: TransactionMetadata, producer: ProducerIdAndEpoch, last_epoch: int, timeout_ms: int, now_ms: int
+) -> TransactionMetadata:
+    return current._replace(
         producer_id=producer.producer_id,
         producer_epoch=producer.epoch,
-        previous_producer_id=before.producer_id,
+        previous_producer_id=current.producer_id,
         last_producer_epoch=last_epoch,
         timeout_ms=timeout_ms,
         updated_ms=now_ms,
         state=TransactionState.EMPTY,
         partitions=frozenset(),
-        started_ms=NO_START,
+        started_ms=NO_START_TIMESTAMP,
     )
 
 
-def with_partitions(
-    before: Transaction, added: Collection[TopicPartition], *, now_ms: int, client_version: int
-) -> Transaction:
-    """Add partitions; the first ones begin a transaction."""
-    return before._replace(
-        previous_producer_id=before.producer_id,
+def prepare_add_partitions(
+    current: TransactionMetadata, added: Collection[TopicPartition], *, now_ms: int, client_version: int
+) -> TransactionMetadata:
+    """Add partitions, starting a transaction if none is ongoing."""
+    return current._replace(
+        previous_producer_id=current.producer_id,
         state=TransactionState.ONGOING,
-        partitions=before.partitions.union(added),
-        started_ms=now_ms if before.state in IDLE else before.started_ms,
+        partitions=current.partitions.union(added),
+        started_ms=now_ms if current.state in IDLE_STATES else current.started_ms,
         updated_ms=now_ms,
         client_version=client_version,
     )
 
 
-def decided(
-    before: Transaction, *, is_commit: bool, client_version: int, now_ms: int, new_producer_id: int | None
-) -> Transaction:
-    """Decide the outcome; from EPOCH_BUMPING_VERSION on this takes the epoch away from the producer.
+def prepare_abort_or_commit(
+    current: TransactionMetadata, *, is_commit: bool, client_version: int, now_ms: int, new_producer_id: int | None
+) -> TransactionMetadata:
+    """Transition to PrepareCommit or PrepareAbort. Transaction version 2 also bumps the epoch.
 
-    Raises: ProducerIdNeeded.
+    Raises:
+        ProducerIdNeeded: The epoch is exhausted and `new_producer_id` is None.
     """
-    after = before._replace(
-        previous_producer_id=before.producer_id,
+    updated = current._replace(
+        previous_producer_id=current.producer_id,
         state=TransactionState.PREPARE_COMMIT if is_commit else TransactionState.PREPARE_ABORT,
-        started_ms=now_ms if before.state in IDLE else before.started_ms,
+        started_ms=now_ms if current.state in IDLE_STATES else current.started_ms,
         updated_ms=now_ms,
         client_version=client_version,
     )
-    if client_version < EPOCH_BUMPING_VERSION:
-        return after
-    if before.is_exhausted and new_producer_id is None:
+    if client_version < TRANSACTION_VERSION_2:
+        return updated
+    if current.is_epoch_exhausted and new_producer_id is None:
         raise ProducerIdNeeded
-    return after._replace(
-        producer_epoch=min(before.producer_epoch + 1, MAX_EPOCH),
-        last_producer_epoch=before.producer_epoch,
-        next_producer_id=new_producer_id if before.is_exhausted and new_producer_id is not None else NO_PRODUCER_ID,
+    return updated._replace(
+        producer_epoch=min(current.producer_epoch + 1, MAX_EPOCH),
+        last_producer_epoch=current.producer_epoch,
+        next_producer_id=new_producer_id
+        if current.is_epoch_exhausted and new_producer_id is not None
+        else NO_PRODUCER_ID,
     )
 
 
-def fenced(before: Transaction, *, server_version: int, now_ms: int, new_producer_id: int | None) -> Transaction:
-    """Abort an open transaction over its producer's head: it cannot go on with the epoch it has.
+def prepare_fence_producer(
+    current: TransactionMetadata, *, transaction_version: int, now_ms: int, new_producer_id: int | None
+) -> TransactionMetadata:
+    """Transition to PrepareAbort with a bumped epoch, which fences the producer.
 
-    Raises: ProducerIdNeeded.
+    Raises:
+        ProducerIdNeeded: The epoch is exhausted and `new_producer_id` is None.
     """
-    if server_version < EPOCH_BUMPING_VERSION:
-        bumped_epoch = min(before.producer_epoch + 1, MAX_EPOCH)
-        before = before._replace(producer_epoch=bumped_epoch, last_producer_epoch=NO_PRODUCER_EPOCH)
-        server_version = 0
-    return decided(
-        before, is_commit=False, client_version=server_version, now_ms=now_ms, new_producer_id=new_producer_id
+    if transaction_version < TRANSACTION_VERSION_2:
+        bumped_epoch = min(current.producer_epoch + 1, MAX_EPOCH)
+        current = current._replace(producer_epoch=bumped_epoch, last_producer_epoch=NO_PRODUCER_EPOCH)
+        transaction_version = 0
+    return prepare_abort_or_commit(
+        current, is_commit=False, client_version=transaction_version, now_ms=now_ms, new_producer_id=new_producer_id
     )
 
 
-def completed(before: Transaction, *, now_ms: int) -> Transaction:
-    """End a decided transaction, all of whose markers are written."""
-    is_commit = before.state is TransactionState.PREPARE_COMMIT
-    after = before._replace(
-        previous_producer_id=before.producer_id,
+def prepare_complete(current: TransactionMetadata, *, now_ms: int) -> TransactionMetadata:
+    """Transition to CompleteCommit or CompleteAbort after all markers are written."""
+    is_commit = current.state is TransactionState.PREPARE_COMMIT
+    updated = current._replace(
+        previous_producer_id=current.producer_id,
         next_producer_id=NO_PRODUCER_ID,
         state=TransactionState.COMPLETE_COMMIT if is_commit else TransactionState.COMPLETE_ABORT,
         partitions=frozenset(),
         updated_ms=now_ms,
     )
-    if before.client_version >= EPOCH_BUMPING_VERSION and before.next_producer_id != NO_PRODUCER_ID:
-        return after._replace(producer_id=before.next_producer_id, producer_epoch=0)
-    return after
+    if current.client_version >= TRANSACTION_VERSION_2 and current.next_producer_id != NO_PRODUCER_ID:
+        return updated._replace(producer_id=current.next_producer_id, producer_epoch=0)
+    return updated
 
 
-def producer_after(decision: Transaction) -> Producer:
-    """Give who may write once a decided transaction is complete."""
-    return completed(decision, now_ms=decision.updated_ms).producer
+def producer_after_completion(prepared: TransactionMetadata) -> ProducerIdAndEpoch:
+    """Return the producer id and epoch that apply once a prepared transaction completes."""
+    return prepare_complete(prepared, now_ms=prepared.updated_ms).producer

@@ -1,1 +1,1 @@
-"""Commands on the cluster: command to records, pure; and the one that runs them."""
+"""The controller and the pure functions that turn admin commands into metadata records."""

@@ -1,6 +1,6 @@
-"""ACLs: created and deleted as plans on an image, and listed; pure.
+"""CreateAcls, DeleteAcls and DescribeAcls as pure functions of a metadata image.
 
-A rule that is there already is created once more with success and no record. Numbers are those of the protocol.
+Creating an existing ACL succeeds without writing a record. Enum values are the wire protocol codes.
 
 Source: AclControlManager, AclApis, AccessControlEntryFilter, ResourcePatternFilter; KIP-290.
 """
@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from broker.metadata.access import Acl, acl_record
-from broker.metadata.controller.plan import MAX_RECORDS_PER_COMMAND, Plan
-from broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation
-from broker.metadata.image import ClusterImage
-from protocol.stored.cluster import RemoveAccessControlEntryRecord
+from odradek.broker.metadata.access import Acl, acl_record
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation
+from odradek.broker.metadata.image import MetadataImage
+from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
 ANY = 1
 WILDCARD = "*"
@@ -23,7 +23,7 @@ CLUSTER_NAME = "kafka-cluster"
 
 
 class ResourceType(IntEnum):
-    """What a rule is about."""
+    """The type of resource that an ACL applies to."""
 
     ANY = 1
     TOPIC = 2
@@ -35,7 +35,7 @@ class ResourceType(IntEnum):
 
 
 class PatternType(IntEnum):
-    """How the name of a rule is meant; MATCH in a filter asks for all rules that apply to a name."""
+    """How an ACL's resource name is matched. In a filter, MATCH selects every ACL that applies to a name."""
 
     ANY = 1
     MATCH = 2
@@ -43,20 +43,20 @@ class PatternType(IntEnum):
     PREFIXED = 4
 
 
-class Permission(IntEnum):
-    """What a rule says."""
+class AclPermissionType(IntEnum):
+    """Whether an ACL allows or denies its operation."""
 
     ANY = 1
     DENY = 2
     ALLOW = 3
 
 
-LAST_OPERATION = 15
-"""Operations are numbered 1 (any) to this: two-phase commit."""
+MAX_OPERATION_CODE = 15
+"""Operation codes range from 1 (ANY) to 15 (TWO_PHASE_COMMIT)."""
 
 
 class AclFilter(NamedTuple):
-    """Which rules are meant; no name, principal or host stands for every one."""
+    """Selects ACLs. A resource name, principal or host of None matches any value."""
 
     resource_type: int
     resource_name: str | None
@@ -67,95 +67,129 @@ class AclFilter(NamedTuple):
     permission_type: int
 
 
-class DeleteResult(NamedTuple):
-    """What a filter has deleted, or why it could not."""
+class AclDeleteResult(NamedTuple):
+    """The ACLs that one filter deleted, or an error."""
 
     deleted: Sequence[Acl] = ()
     error: MetadataError | None = None
 
 
 def plan_create_acls(
-    image: ClusterImage, acls: Sequence[Acl], new_id: Callable[[], bytes]
-) -> Plan[list[MetadataError | None]]:
-    """Plan the creation of rules. One result an entry, in request order: why it was refused, or None."""
-    present = set(image.access.acls.values())
+    image: MetadataImage, acls: Sequence[Acl], new_id: Callable[[], bytes]
+) -> ControllerResult[list[MetadataError | None]]:
+    """Plan a CreateAcls request.
+
+    Args:
+        image: Metadata to validate against.
+        acls: The ACLs to create.
+        new_id: Generates a unique 16-byte ACL id.
+
+    Returns:
+        The records, and an error or None per ACL in request order.
+
+    Raises:
+        PolicyViolation: The request needs too many records.
+    """
+    existing = set(image.access.acls.values())
     records: list[object] = []
     results: list[MetadataError | None] = []
     for acl in acls:
         try:
-            _check_new(acl)
-        except MetadataError as refusal:
-            results.append(refusal)
+            _validate_new_acl(acl)
+        except MetadataError as error:
+            results.append(error)
             continue
-        if acl not in present:
-            present.add(acl)
+        if acl not in existing:
+            existing.add(acl)
             records.append(acl_record(new_id(), acl))
         results.append(None)
     if len(records) > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
-    return Plan(records, results)
+    return ControllerResult(records, results)
 
 
-def plan_delete_acls(image: ClusterImage, filters: Sequence[AclFilter]) -> Plan[list[DeleteResult]]:
-    """Plan the deletion of what filters match. One result a filter; a rule that two match is told by both."""
-    doomed: dict[bytes, None] = {}
-    results: list[DeleteResult] = []
-    for wanted in filters:
+def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> ControllerResult[list[AclDeleteResult]]:
+    """Plan a DeleteAcls request.
+
+    Args:
+        image: Metadata with the current ACLs.
+        filters: Select the ACLs to delete.
+
+    Returns:
+        The records, and one result per filter. An ACL appears under every filter that matches it.
+
+    Raises:
+        PolicyViolation: Too many ACLs match.
+    """
+    ids_to_delete: dict[bytes, None] = {}
+    results: list[AclDeleteResult] = []
+    for acl_filter in filters:
         try:
-            _check_filter(wanted)
-        except MetadataError as refusal:
-            results.append(DeleteResult(error=refusal))
+            _check_filter(acl_filter)
+        except MetadataError as error:
+            results.append(AclDeleteResult(error=error))
             continue
-        found = [(acl_id, acl) for acl_id, acl in image.access.acls.items() if matches(wanted, acl)]
-        doomed.update((acl_id, None) for acl_id, _ in found)
-        results.append(DeleteResult([acl for _, acl in found]))
-    if len(doomed) > MAX_RECORDS_PER_COMMAND:
+        matched = [(acl_id, acl) for acl_id, acl in image.access.acls.items() if matches(acl_filter, acl)]
+        ids_to_delete.update((acl_id, None) for acl_id, _ in matched)
+        results.append(AclDeleteResult([acl for _, acl in matched]))
+    if len(ids_to_delete) > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation(f"Cannot remove more than {MAX_RECORDS_PER_COMMAND} acls in a single delete operation.")
-    return Plan([RemoveAccessControlEntryRecord(id=acl_id) for acl_id in doomed], results)
+    return ControllerResult([RemoveAccessControlEntryRecord(id=acl_id) for acl_id in ids_to_delete], results)
 
 
-def matching_acls(image: ClusterImage, wanted: AclFilter) -> Iterator[Acl]:
-    """Yield the rules that a filter matches; numbers that mean nothing match nothing."""
-    return (acl for acl in image.access.acls.values() if matches(wanted, acl))
+def find_acls(image: MetadataImage, acl_filter: AclFilter) -> Iterator[Acl]:
+    """Find the ACLs that match a filter.
+
+    Args:
+        image: Metadata with the current ACLs.
+        acl_filter: The filter. Unknown enum codes match nothing.
+
+    Returns:
+        An iterator over the matches.
+    """
+    return (acl for acl in image.access.acls.values() if matches(acl_filter, acl))
 
 
-def _check_filter(wanted: AclFilter) -> None:
-    """Raise InvalidRequest unless all numbers of a filter that deletes mean something."""
+def _check_filter(acl_filter: AclFilter) -> None:
+    """Raise InvalidRequest if a deletion filter has an unknown enum code."""
     if (
-        wanted.resource_type not in ResourceType.__members__.values()
-        or wanted.pattern_type not in PatternType.__members__.values()
+        acl_filter.resource_type not in ResourceType.__members__.values()
+        or acl_filter.pattern_type not in PatternType.__members__.values()
     ):
         raise InvalidRequest("Unknown patternFilter.")
-    if not ANY <= wanted.operation <= LAST_OPERATION or wanted.permission_type not in Permission.__members__.values():
+    if (
+        not ANY <= acl_filter.operation <= MAX_OPERATION_CODE
+        or acl_filter.permission_type not in AclPermissionType.__members__.values()
+    ):
         raise InvalidRequest("Unknown entryFilter.")
 
 
-def matches(wanted: AclFilter, acl: Acl) -> bool:
-    """Tell whether a filter means a rule."""
+def matches(acl_filter: AclFilter, acl: Acl) -> bool:
+    """Return whether a filter matches an ACL."""
     return (
-        wanted.resource_type in (ANY, acl.resource_type)
-        and _matches_name(wanted, acl)
-        and wanted.principal in (None, acl.principal)
-        and wanted.host in (None, acl.host)
-        and wanted.operation in (ANY, acl.operation)
-        and wanted.permission_type in (ANY, acl.permission_type)
+        acl_filter.resource_type in (ANY, acl.resource_type)
+        and _matches_name(acl_filter, acl)
+        and acl_filter.principal in (None, acl.principal)
+        and acl_filter.host in (None, acl.host)
+        and acl_filter.operation in (ANY, acl.operation)
+        and acl_filter.permission_type in (ANY, acl.permission_type)
     )
 
 
-def _matches_name(wanted: AclFilter, acl: Acl) -> bool:
-    kind, name = wanted.pattern_type, wanted.resource_name
-    if kind not in (PatternType.ANY, PatternType.MATCH, acl.pattern_type):
+def _matches_name(acl_filter: AclFilter, acl: Acl) -> bool:
+    pattern_type, name = acl_filter.pattern_type, acl_filter.resource_name
+    if pattern_type not in (PatternType.ANY, PatternType.MATCH, acl.pattern_type):
         return False
     if name is None or name == acl.resource_name:
         return True
-    if kind != PatternType.MATCH:
+    if pattern_type != PatternType.MATCH:
         return False
     if acl.pattern_type == PatternType.PREFIXED:
         return name.startswith(acl.resource_name)
     return acl.resource_name == WILDCARD
 
 
-def _check_new(acl: Acl) -> None:
+def _validate_new_acl(acl: Acl) -> None:
     if acl.resource_type == ResourceType.CLUSTER and acl.resource_name != CLUSTER_NAME:
         raise InvalidRequest(f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}")
     if not acl.resource_name:
@@ -164,9 +198,9 @@ def _check_new(acl: Acl) -> None:
         raise InvalidRequest(f"Invalid resourceType {acl.resource_type}")
     if acl.pattern_type not in (PatternType.LITERAL, PatternType.PREFIXED):
         raise InvalidRequest(f"Invalid patternType {acl.pattern_type}")
-    if not ANY < acl.operation <= LAST_OPERATION:
+    if not ANY < acl.operation <= MAX_OPERATION_CODE:
         raise InvalidRequest(f"Invalid operation {acl.operation}")
-    if acl.permission_type not in (Permission.DENY, Permission.ALLOW):
+    if acl.permission_type not in (AclPermissionType.DENY, AclPermissionType.ALLOW):
         raise InvalidRequest(f"Invalid permissionType {acl.permission_type}")
     if ":" not in acl.principal:
         raise InvalidRequest(

@@ -1,22 +1,36 @@
-"""Broker registration: the records that make this broker a live member of its one-node cluster.
+"""Broker registration, fencing and unregistration.
 
-A broker registers fenced and is unfenced by a change record, as in Kafka; its broker epoch is the offset of the
-registration record. Other brokers that a taken-over log still shows alive are fenced: nobody heartbeats for them here.
+As in Kafka, a broker registers fenced and is then unfenced by a change record. Its epoch is the offset of its
+registration record. Other brokers in a log imported from Kafka are fenced, since they send no heartbeats.
 
-Source: ClusterControlManager.registerBroker, BrokerHeartbeatManager.
+Source: ClusterControlManager.registerBroker, BrokerHeartbeatManager, ReplicationControlManager.unregisterBroker and
+handleBrokerUnregistered.
 """
+
+from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from broker.metadata.controller.features import SUPPORTED_FEATURES
-from broker.metadata.image import BrokerImage, ClusterImage, EndpointImage
-from config.views import BrokerConfig, ListenerConfig
-from protocol.stored.cluster import (
+from odradek.broker.metadata.controller.features import SUPPORTED_FEATURES
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.errors import BrokerIdNotRegistered, InvalidRequest
+from odradek.broker.metadata.image import (
+    NO_LEADER,
+    BrokerImage,
+    EndpointImage,
+    MetadataImage,
+    PartitionDelta,
+    iter_partitions,
+)
+from odradek.config.views import BrokerConfig, ListenerConfig
+from odradek.protocol.stored.cluster import (
     BrokerEndpoint,
     BrokerFeature,
     BrokerRegistrationChangeRecord,
+    PartitionChangeRecord,
     RegisterBrokerRecord,
+    UnregisterBrokerRecord,
 )
 
 FENCE, UNFENCE = 1, -1
@@ -24,8 +38,52 @@ FENCE, UNFENCE = 1, -1
 SECURITY_PROTOCOLS = {"PLAINTEXT": 0, "SSL": 1, "SASL_PLAINTEXT": 2, "SASL_SSL": 3}
 
 
-class Registration(NamedTuple):
-    """What a broker says about itself when it starts."""
+def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -> ControllerResult[None]:
+    """Plan the removal of a broker that is left over in imported metadata.
+
+    Args:
+        image: Metadata to validate against.
+        broker_id: The broker to unregister.
+        node_id: This broker's id.
+
+    Returns:
+        Records that remove its leaderships, ISR memberships and registration.
+
+    Raises:
+        BrokerIdNotRegistered: The broker is unknown.
+        InvalidRequest: The broker is this node.
+    """
+    broker = image.brokers.get(broker_id)
+    if broker is None:
+        raise BrokerIdNotRegistered(f"Broker ID {broker_id} is not currently registered")
+    if broker_id == node_id:
+        raise InvalidRequest(
+            f"Broker ID {broker_id} is the only active broker in this cluster and cannot be unregistered."
+        )
+    records: list[object] = [
+        _remove_from_leader_and_isr(entry, broker_id)
+        for topic in image.topics_by_name.values()
+        for entry in iter_partitions(topic)
+        if broker_id == entry.image.leader or (broker_id in entry.image.isr and len(entry.image.isr) > 1)
+    ]
+    records.append(UnregisterBrokerRecord(broker_id=broker_id, broker_epoch=broker.epoch))
+    return ControllerResult(records, None)
+
+
+def _remove_from_leader_and_isr(entry: PartitionDelta, broker_id: int) -> PartitionChangeRecord:
+    """Remove a broker as leader and ISR member. The last ISR member stays, as it has the only copy."""
+    topic, partition_id, partition = entry
+    change = PartitionChangeRecord(partition_id=partition_id, topic_id=topic.topic_id)
+    remaining_isr = [member for member in partition.isr if member != broker_id]
+    if remaining_isr and len(remaining_isr) < len(partition.isr):
+        change.isr = remaining_isr
+    if partition.leader == broker_id:
+        change.leader = NO_LEADER
+    return change
+
+
+class BrokerRegistration(NamedTuple):
+    """The information that a broker registers at startup."""
 
     broker_id: int
     incarnation_id: bytes
@@ -34,24 +92,36 @@ class Registration(NamedTuple):
     log_dirs: tuple[bytes, ...]
 
 
-def registration_of(
+def build_registration(
     config: BrokerConfig, listeners: Iterable[ListenerConfig], directory_ids: Iterable[bytes], *, incarnation_id: bytes
-) -> Registration:
-    """Say about this broker what its configuration, bound listeners and online directories say."""
-    return Registration(
+) -> BrokerRegistration:
+    """Build this broker's registration.
+
+    Args:
+        config: Supplies the node id and rack.
+        listeners: The bound listeners.
+        directory_ids: Ids of the online log directories.
+        incarnation_id: A random UUID that identifies this run of the broker.
+
+    Returns:
+        The registration to pass to `Controller.start`.
+    """
+    return BrokerRegistration(
         broker_id=config.node_id,
         incarnation_id=incarnation_id,
         endpoints=tuple(
-            EndpointImage(one.name, one.advertised_host, one.advertised_port, SECURITY_PROTOCOLS[one.protocol])
-            for one in listeners
+            EndpointImage(
+                listener.name, listener.advertised_host, listener.advertised_port, SECURITY_PROTOCOLS[listener.protocol]
+            )
+            for listener in listeners
         ),
         rack=config.rack,
         log_dirs=tuple(directory_ids),
     )
 
 
-def register(registration: Registration, offset: int) -> BrokerImage:
-    """Return a broker as its registration at `offset` states it: fenced, with the offset as its epoch."""
+def new_broker_image(registration: BrokerRegistration, offset: int) -> BrokerImage:
+    """Return a newly registered broker: fenced, with the registration offset as its epoch."""
     return BrokerImage(
         broker_id=registration.broker_id,
         epoch=offset,
@@ -66,7 +136,7 @@ def register(registration: Registration, offset: int) -> BrokerImage:
 
 
 def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
-    """Return the record that states a broker whole."""
+    """Convert a broker image to its registration record."""
     return RegisterBrokerRecord(
         broker_id=broker.broker_id,
         incarnation_id=broker.incarnation_id,
@@ -87,7 +157,7 @@ def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
     )
 
 
-def plan_liveness(image: ClusterImage, broker_id: int) -> Sequence[BrokerRegistrationChangeRecord]:
+def plan_fencing(image: MetadataImage, broker_id: int) -> Sequence[BrokerRegistrationChangeRecord]:
     """Return the changes after which `broker_id` is the only unfenced broker."""
     return [
         BrokerRegistrationChangeRecord(

@@ -1,7 +1,7 @@
-"""AlterConfigs and IncrementalAlterConfigs as commands, and the configs of a creation: checked, then records; pure.
+"""Validates AlterConfigs, IncrementalAlterConfigs and new topic configs, and generates their records.
 
-A resource changes wholly or not at all, and stands alone: one that is refused does not hold up its neighbours. The
-order of checks is Kafka's: duplicates, the shape of the change, values, then existence.
+Each resource is altered atomically and succeeds or fails independently. Checks run in Kafka's order: duplicates,
+request structure, values, then existence. All functions are free of I/O.
 
 Source: ConfigAdminManager.preprocess, ConfigurationControlManager, ControllerConfigurationValidator.
 """
@@ -12,141 +12,190 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from broker.metadata.controller.exclusions import DeliveryExclusions
-from broker.metadata.controller.plan import MAX_RECORDS_PER_COMMAND, Plan
-from broker.metadata.errors import (
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.errors import (
     InvalidConfiguration,
     InvalidRequest,
     MetadataError,
     PolicyViolation,
     UnknownTopicOrPartition,
 )
-from broker.metadata.image import (
+from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     CLIENT_METRICS_RESOURCE,
     GROUP_RESOURCE,
     TOPIC_RESOURCE,
-    ClusterImage,
     ConfigResource,
+    MetadataImage,
 )
-from broker.metadata.names import check_topic_name
-from config.broker_changes import checked_broker_configs, usable_layer
-from config.errors import InvalidConfig
-from config.key import ConfigKey, ConfigType
-from config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
-from config.operations import Operation, changed_list
-from config.overrides import checked_topic_configs
-from config.resolve import Resolver
-from config.resource_changes import UnknownSetting, checked_client_metrics, checked_group_configs
-from protocol.stored.cluster import ConfigRecord
+from odradek.broker.metadata.topic_names import check_topic_name
+from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, apply_list_operation
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.validation import (
+    InvalidClientMetricsConfig,
+    check_scheduled_topics,
+    filter_valid_configs,
+    is_scheduled,
+    validate_broker_configs,
+    validate_client_metrics_configs,
+    validate_group_configs,
+    validate_topic_configs,
+)
+from odradek.protocol.stored.cluster import ConfigRecord
 
-_NO_LIST = "Can't {operation} to key {key} because its type is not LIST."
+_NOT_A_LIST_MESSAGE = "Can't {operation} to key {key} because its type is not LIST."
+
+
+class DeliveryConfigValidator:
+    """Detects conflicts between scheduled delivery and inherited broker configs within one request.
+
+    Each entry is validated against the result of the earlier entries, so the later of two conflicting changes is
+    rejected.
+    """
+
+    def __init__(self, image: MetadataImage, resolver: ConfigResolver) -> None:
+        self._image = image
+        self.resolver = resolver  # the config that topics would inherit
+        self._topics: dict[str, Mapping[str, str]] = {}  # topics altered by earlier entries
+
+    def update_topic(self, name: str, overrides: Mapping[str, str]) -> None:
+        """Record a topic's new overrides, which the caller has validated against `resolver`."""
+        self._topics[name] = overrides
+
+    def update_broker(self, name: str, values: Mapping[str, str]) -> None:
+        """Record a broker's new dynamic configs, or the cluster-wide defaults if `name` is empty.
+
+        Raises:
+            InvalidConfiguration: A scheduled topic would inherit a conflicting value.
+        """
+        source = ConfigSource.DYNAMIC_BROKER if name else ConfigSource.DYNAMIC_DEFAULT_BROKER
+        proposed = self.resolver.with_layers({source: filter_valid_configs(values, is_default=not name)})
+        try:
+            check_scheduled_topics(self._iter_scheduled_topics(), self.resolver, proposed)
+        except InvalidConfig as error:
+            raise InvalidConfiguration(str(error)) from error
+        self.resolver = proposed
+
+    def _iter_scheduled_topics(self) -> Iterator[tuple[str, Mapping[str, str]]]:
+        for (resource_type, name), overrides in self._image.configs.items():
+            if resource_type == TOPIC_RESOURCE and name not in self._topics and is_scheduled(overrides):
+                yield name, overrides
+        yield from self._topics.items()
 
 
 class ConfigChange(NamedTuple):
-    """What is to happen to one key."""
+    """An operation on one config key."""
 
     name: str
     value: str | None
-    operation: int = Operation.SET
-    """As it came: a number that is no operation is refused here."""
+    operation: int = AlterConfigOpType.SET
+    """The raw wire value, validated during planning."""
 
 
 class ResourceChange(NamedTuple):
-    """What is to happen to one resource."""
+    """The config changes for one resource."""
 
     resource: ConfigResource
     changes: tuple[ConfigChange, ...]
     replaces_all: bool = False
-    """Keys that are not named lose their value: the older of the two requests."""
+    """Delete the keys that are not listed, as the legacy AlterConfigs API does."""
 
 
-class AlterResult(NamedTuple):
-    """One entry of an alteration: changed, or why not."""
+class AlterConfigResult(NamedTuple):
+    """The outcome for one resource. `error` is None on success."""
 
     resource: ConfigResource
     error: MetadataError | None = None
 
 
 def plan_alter_configs(
-    image: ClusterImage, entries: Sequence[ResourceChange], resolver: Resolver, node_id: int
-) -> Plan[list[AlterResult]]:
-    """Plan an alteration above what the resolver supplies under `image`. One result an entry, in request order.
+    image: MetadataImage, entries: Sequence[ResourceChange], resolver: ConfigResolver, node_id: int
+) -> ControllerResult[list[AlterConfigResult]]:
+    """Plan config changes, with one result per entry in request order.
 
-    Raises PolicyViolation when the entries ask for more than one command may do.
+    Raises:
+        PolicyViolation: The request needs too many records.
     """
     counts = Counter(entry.resource for entry in entries)
-    exclusions = DeliveryExclusions(image, resolver)
+    delivery_validator = DeliveryConfigValidator(image, resolver)
     records: list[object] = []
-    results: list[AlterResult] = []
+    results: list[AlterConfigResult] = []
     for entry in entries:
         try:
             if counts[entry.resource] > 1:
                 raise InvalidRequest("Each resource must appear at most once.")
-            records.extend(_resource_records(image, entry, resolver, node_id, exclusions))
-        except MetadataError as refusal:
-            results.append(AlterResult(entry.resource, refusal))
+            records.extend(_plan_resource_change(image, entry, resolver, node_id, delivery_validator))
+        except MetadataError as error:
+            results.append(AlterConfigResult(entry.resource, error))
         else:
-            results.append(AlterResult(entry.resource))
+            results.append(AlterConfigResult(entry.resource))
     if len(records) > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
-    return Plan(records, results)
+    return ControllerResult(records, results)
 
 
-def checked_configs(configs: Iterable[tuple[str, str | None]], resolver: Resolver) -> dict[str, str]:
-    """Return the overrides of a new topic as they are to be stored. Raises InvalidConfiguration."""
+def validate_new_topic_configs(configs: Iterable[tuple[str, str | None]], resolver: ConfigResolver) -> dict[str, str]:
+    """Return a new topic's overrides in their stored form, or raise InvalidConfiguration."""
     try:
-        return checked_topic_configs(dict(configs), resolver)
-    except InvalidConfig as invalid:
-        raise InvalidConfiguration(str(invalid)) from invalid
+        return validate_topic_configs(dict(configs), resolver)
+    except InvalidConfig as error:
+        raise InvalidConfiguration(str(error)) from error
 
 
 def topic_config_records(topic: str, configs: Mapping[str, str]) -> list[ConfigRecord]:
-    """Return one record an override."""
-    return list(_records((TOPIC_RESOURCE, topic), configs))
+    """Return one record per override."""
+    return list(_build_config_records((TOPIC_RESOURCE, topic), configs))
 
 
-def _resource_records(
-    image: ClusterImage, entry: ResourceChange, resolver: Resolver, node_id: int, exclusions: DeliveryExclusions
+def _plan_resource_change(
+    image: MetadataImage,
+    entry: ResourceChange,
+    resolver: ConfigResolver,
+    node_id: int,
+    delivery_validator: DeliveryConfigValidator,
 ) -> Iterator[ConfigRecord]:
-    _check_shape(entry)
-    kind, name = entry.resource
-    before = image.configs.get(entry.resource, {})
-    if kind == TOPIC_RESOURCE:
+    _check_well_formed(entry)
+    resource_type, name = entry.resource
+    current = image.configs.get(entry.resource, {})
+    if resource_type == TOPIC_RESOURCE:
         if not name:
             raise InvalidRequest("Default topic resources are not allowed.")
         check_topic_name(name)
-        after = _topic_values(entry, before, exclusions.resolver)
+        updated = _alter_topic_configs(entry, current, delivery_validator.resolver)
         if name not in image.topics_by_name:
             raise UnknownTopicOrPartition(f"The topic '{name}' does not exist.")
-        exclusions.take_topic(name, after)
-    elif kind == BROKER_RESOURCE:
+        delivery_validator.update_topic(name, updated)
+    elif resource_type == BROKER_RESOURCE:
         _check_broker_name(name, node_id)
-        after = _broker_values(entry, before, resolver)
-        exclusions.take_broker(name, after)
-    elif kind == GROUP_RESOURCE:
+        updated = _alter_broker_configs(entry, current, resolver)
+        delivery_validator.update_broker(name, updated)
+    elif resource_type == GROUP_RESOURCE:
         if not name:
             raise InvalidRequest("Default group resources are not allowed.")
-        after = _group_values(entry, before, resolver)
-    elif kind == CLIENT_METRICS_RESOURCE:
+        updated = _alter_group_configs(entry, current, resolver)
+    elif resource_type == CLIENT_METRICS_RESOURCE:
         if not name:
             raise InvalidRequest("Subscription name can't be empty")
-        after = _client_metrics_values(entry, before)
+        updated = _alter_client_metrics_configs(entry, current)
     else:
-        raise InvalidRequest(f"Unknown resource type {kind}")
-    changed: dict[str, str | None] = {key: value for key, value in after.items() if before.get(key) != value}
-    changed |= {key: None for key in before if key not in after}
-    return _records(entry.resource, changed)
+        raise InvalidRequest(f"Unknown resource type {resource_type}")
+    changed: dict[str, str | None] = {key: value for key, value in updated.items() if current.get(key) != value}
+    changed |= {key: None for key in current if key not in updated}
+    return _build_config_records(entry.resource, changed)
 
 
-def _check_shape(entry: ResourceChange) -> None:
+def _check_well_formed(entry: ResourceChange) -> None:
     if len({change.name for change in entry.changes}) < len(entry.changes):
         raise InvalidRequest("Error due to duplicate config keys")
-    nulls = [change.name for change in entry.changes if change.value is None and change.operation != Operation.DELETE]
-    if nulls:
-        raise InvalidRequest(f"Null value not supported for : {', '.join(nulls)}")
+    null_keys = [
+        change.name for change in entry.changes if change.value is None and change.operation != AlterConfigOpType.DELETE
+    ]
+    if null_keys:
+        raise InvalidRequest(f"Null value not supported for : {', '.join(null_keys)}")
     for change in entry.changes:
-        if change.operation not in Operation.__members__.values():
+        if change.operation not in AlterConfigOpType.__members__.values():
             raise InvalidRequest(f"Unknown operations type {change.operation}")
 
 
@@ -161,72 +210,78 @@ def _check_broker_name(name: str, node_id: int) -> None:
         raise InvalidRequest(f"Unexpected broker id, expected {node_id}, but received {name}")
 
 
-def _topic_values(entry: ResourceChange, before: Mapping[str, str], resolver: Resolver) -> dict[str, str]:
-    values = _applied(entry, before, TOPIC_KEYS.get, _NO_LIST)
+def _alter_topic_configs(entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver) -> dict[str, str]:
+    values = _apply_changes(entry, current, TOPIC_KEYS.get, _NOT_A_LIST_MESSAGE)
     try:
-        return checked_topic_configs(values, resolver, before)
+        return validate_topic_configs(values, resolver, current)
+    except InvalidConfig as error:
+        raise InvalidConfiguration(str(error)) from error
+
+
+def _alter_group_configs(entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver) -> dict[str, str]:
+    try:
+        return validate_group_configs(_apply_changes(entry, current, GROUP_KEYS.get, _NOT_A_LIST_MESSAGE), resolver)
+    except InvalidConfig as error:
+        raise InvalidConfiguration(str(error)) from error
+
+
+def _alter_client_metrics_configs(entry: ResourceChange, current: Mapping[str, str]) -> dict[str, str]:
+    # Kafka's controller does not know the types of these keys, so it rejects list operations on them.
+    values = _apply_changes(entry, current, lambda _: None, _NOT_A_LIST_MESSAGE)
+    try:
+        return validate_client_metrics_configs(values)
+    except InvalidClientMetricsConfig as error:
+        raise InvalidRequest(str(error)) from error
     except InvalidConfig as invalid:
         raise InvalidConfiguration(str(invalid)) from invalid
 
 
-def _group_values(entry: ResourceChange, before: Mapping[str, str], resolver: Resolver) -> dict[str, str]:
-    try:
-        return checked_group_configs(_applied(entry, before, GROUP_KEYS.get, _NO_LIST), resolver)
-    except InvalidConfig as invalid:
-        raise InvalidConfiguration(str(invalid)) from invalid
-
-
-def _client_metrics_values(entry: ResourceChange, before: Mapping[str, str]) -> dict[str, str]:
-    # The reference's controller does not know the types of these keys, so nothing can be appended to its lists.
-    values = _applied(entry, before, lambda _: None, _NO_LIST)
-    try:
-        return checked_client_metrics(values)
-    except UnknownSetting as unknown:
-        raise InvalidRequest(str(unknown)) from unknown
-    except InvalidConfig as invalid:
-        raise InvalidConfiguration(str(invalid)) from invalid
-
-
-def _broker_values(entry: ResourceChange, before: Mapping[str, str], resolver: Resolver) -> dict[str, str]:
-    is_default = not entry.resource[1]
-    usable = usable_layer(before, is_default=is_default)
-    # What counts no more neither hinders a change nor is lost by one that does not name it.
-    named = {change.name for change in entry.changes}
-    kept = {} if entry.replaces_all else {key: before[key] for key in before if key not in usable and key not in named}
-    values = _applied(entry, usable, find_broker_key, "Config value {verb} is not allowed for config key: {key}")
-    try:
-        return kept | checked_broker_configs(values, resolver, is_default=is_default)
-    except InvalidConfig as invalid:
-        # The reference answers a broker with INVALID_REQUEST where it answers a topic with INVALID_CONFIG.
-        raise InvalidRequest(str(invalid)) from invalid
-
-
-def _applied(
-    entry: ResourceChange,
-    before: Mapping[str, str],
-    find_row: Callable[[str], ConfigKey | None],
-    no_list: str,
+def _alter_broker_configs(
+    entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
 ) -> dict[str, str]:
-    """Return the resource's values after the change, not checked yet."""
-    values = {} if entry.replaces_all else dict(before)
+    is_default = not entry.resource[1]
+    usable = filter_valid_configs(current, is_default=is_default)
+    # Stored configs that are no longer valid skip validation, and are preserved unless the request alters them.
+    altered_keys = {change.name for change in entry.changes}
+    preserved = (
+        {}
+        if entry.replaces_all
+        else {key: current[key] for key in current if key not in usable and key not in altered_keys}
+    )
+    values = _apply_changes(entry, usable, find_broker_key, "Config value {verb} is not allowed for config key: {key}")
+    try:
+        return preserved | validate_broker_configs(values, resolver, is_default=is_default)
+    except InvalidConfig as error:
+        # Kafka returns INVALID_REQUEST for broker configs but INVALID_CONFIG for topic configs.
+        raise InvalidRequest(str(error)) from error
+
+
+def _apply_changes(
+    entry: ResourceChange,
+    current: Mapping[str, str],
+    find_definition: Callable[[str], ConfigKey | None],
+    not_a_list_message: str,
+) -> dict[str, str]:
+    """Return the resource's unvalidated values after applying the changes."""
+    values = {} if entry.replaces_all else dict(current)
     for change in entry.changes:
-        operation = Operation(change.operation)
-        if operation is Operation.DELETE:
+        operation = AlterConfigOpType(change.operation)
+        if operation is AlterConfigOpType.DELETE:
             values.pop(change.name, None)
             continue
         text = change.value or ""
-        if operation is not Operation.SET:
-            row = find_row(change.name)
-            if row is None or row.type is not ConfigType.LIST:
+        if operation is not AlterConfigOpType.SET:
+            definition = find_definition(change.name)
+            if definition is None or definition.type is not ConfigType.LIST:
                 raise InvalidConfiguration(
-                    no_list.format(operation=operation.name, verb=operation.name.lower(), key=change.name)
+                    not_a_list_message.format(operation=operation.name, verb=operation.name.lower(), key=change.name)
                 )
-            text = changed_list(row, values.get(change.name), operation, text)
+            text = apply_list_operation(definition, values.get(change.name), operation, text)
         values[change.name] = text
     return values
 
 
-def _records(resource: ConfigResource, values: Mapping[str, str | None]) -> Iterator[ConfigRecord]:
-    kind, name = resource
+def _build_config_records(resource: ConfigResource, values: Mapping[str, str | None]) -> Iterator[ConfigRecord]:
+    resource_type, name = resource
     for key, value in values.items():
-        yield ConfigRecord(resource_type=kind, resource_name=name, name=key, value=value)
+        yield ConfigRecord(resource_type=resource_type, resource_name=name, name=key, value=value)

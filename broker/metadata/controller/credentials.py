@@ -1,7 +1,8 @@
-"""SCRAM credentials: altered as a plan on an image, and described without their secrets; pure.
+"""Altering and describing SCRAM credentials, as pure functions of a metadata image.
 
-A user stands once in a request, whatever the mechanism: who names one twice gets an error and keeps what there was.
-The client sends the salted password; what is stored proves a password but cannot be used to log in elsewhere.
+A user may appear only once per request, regardless of mechanism. Otherwise the user gets an error and is left
+unchanged. The client sends the salted password. The stored keys can verify a password but cannot be used to log in
+elsewhere.
 
 Source: ScramControlManager, ScramImage, ScramFormatter; RFC 5802.
 """
@@ -15,10 +16,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from broker.metadata.access import Credential, CredentialKey, credential_record
-from broker.metadata.controller.features import METADATA_VERSION
-from broker.metadata.controller.plan import MAX_RECORDS_PER_COMMAND, Plan
-from broker.metadata.errors import (
+from odradek.broker.metadata.access import CredentialKey, ScramCredential, credential_record
+from odradek.broker.metadata.controller.features import METADATA_VERSION
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.errors import (
     DuplicateResource,
     MetadataError,
     PolicyViolation,
@@ -27,20 +28,20 @@ from broker.metadata.errors import (
     UnsupportedMechanism,
     UnsupportedVersion,
 )
-from broker.metadata.image import ClusterImage
-from protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
+from odradek.broker.metadata.image import MetadataImage
+from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
 
 HASHES = {1: "sha256", 2: "sha512"}
-"""Mechanism, numbered as on the wire, to the hash it is made of."""
+"""Hash algorithm by SCRAM mechanism code."""
 
 MIN_ITERATIONS, MAX_ITERATIONS = 4_096, 16_384
 
-FIRST_LEVEL_WITH_SCRAM = 11
-"""The `metadata.version` from which readers know these records."""
+MIN_SCRAM_METADATA_VERSION = 11
+"""The first `metadata.version` that supports SCRAM records."""
 
 
 class Upsertion(NamedTuple):
-    """A credential to be set."""
+    """A credential to create or replace."""
 
     user: str
     mechanism: int
@@ -52,15 +53,15 @@ class Upsertion(NamedTuple):
         return f"Upsertion({self.user!r}, {self.mechanism}, {self.iterations}, [hidden])"
 
 
-class AlterResult(NamedTuple):
-    """One user: altered, or why not."""
+class AlterCredentialResult(NamedTuple):
+    """The outcome for one user. `error` is None on success."""
 
     user: str
     error: MetadataError | None = None
 
 
-class DescribeResult(NamedTuple):
-    """One user's mechanisms with their iterations, or why there are none."""
+class DescribeCredentialResult(NamedTuple):
+    """A user's (mechanism, iterations) pairs, or an error."""
 
     user: str
     credentials: Sequence[tuple[int, int]] = ()
@@ -68,40 +69,62 @@ class DescribeResult(NamedTuple):
 
 
 def plan_alter_credentials(
-    image: ClusterImage, deletions: Sequence[CredentialKey], upsertions: Sequence[Upsertion]
-) -> Plan[list[AlterResult]]:
-    """Plan an alteration. One result a user, in the order first named."""
+    image: MetadataImage, deletions: Sequence[CredentialKey], upsertions: Sequence[Upsertion]
+) -> ControllerResult[list[AlterCredentialResult]]:
+    """Plan an AlterUserScramCredentials request.
+
+    Args:
+        image: Metadata to validate against.
+        deletions: The (user, mechanism) pairs to delete.
+        upsertions: The credentials to create or replace.
+
+    Returns:
+        The records, and one result per user in order of first appearance.
+
+    Raises:
+        PolicyViolation: The request needs too many records.
+    """
     changes: list[tuple[str, Callable[[], object]]] = [
-        *((user, partial(_deletion, image, user, mechanism)) for user, mechanism in deletions),
-        *((one.user, partial(_upsertion, one)) for one in upsertions),
+        *((user, partial(_build_deletion_record, image, user, mechanism)) for user, mechanism in deletions),
+        *((upsertion.user, partial(_build_upsertion_record, upsertion)) for upsertion in upsertions),
     ]
     records: dict[str, object] = {}
     errors: dict[str, MetadataError | None] = {}
-    for user, record_of in changes:
+    for user, build_record in changes:
         if errors.get(user) is not None:
             continue
         errors[user] = None
         try:
             if records.pop(user, None) is not None:
                 raise DuplicateResource("A user credential cannot be altered twice in the same request")
-            if image.features.get(METADATA_VERSION, 0) < FIRST_LEVEL_WITH_SCRAM:
+            if image.features.get(METADATA_VERSION, 0) < MIN_SCRAM_METADATA_VERSION:
                 raise UnsupportedVersion("The current metadata.version does not support SCRAM")
-            records[user] = record_of()
-        except MetadataError as refusal:
-            errors[user] = refusal
+            records[user] = build_record()
+        except MetadataError as error:
+            errors[user] = error
     if len(records) > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
-    return Plan(list(records.values()), [AlterResult(user, error) for user, error in errors.items()])
+    return ControllerResult(
+        list(records.values()), [AlterCredentialResult(user, error) for user, error in errors.items()]
+    )
 
 
-def describe_credentials(image: ClusterImage, users: Sequence[str] | None) -> list[DescribeResult]:
-    """Describe some users in the order first named, or all by name."""
+def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> list[DescribeCredentialResult]:
+    """Describe credentials without their secrets.
+
+    Args:
+        image: Metadata with the current credentials.
+        users: The users to describe. None or empty selects all users, sorted by name.
+
+    Returns:
+        One result per distinct user, in order of first appearance.
+    """
     credentials = image.access.credentials
-    of_user: dict[str, list[tuple[int, int]]] = {}
+    by_user: dict[str, list[tuple[int, int]]] = {}
     for (user, mechanism), credential in sorted(credentials.items(), key=lambda entry: entry[0]):
-        of_user.setdefault(user, []).append((mechanism, credential.iterations))
+        by_user.setdefault(user, []).append((mechanism, credential.iterations))
     if not users:
-        return [DescribeResult(user, found) for user, found in of_user.items()]
+        return [DescribeCredentialResult(user, mechanisms) for user, mechanisms in by_user.items()]
     results = []
     for user, count in Counter(users).items():
         error: MetadataError | None = None
@@ -109,34 +132,34 @@ def describe_credentials(image: ClusterImage, users: Sequence[str] | None) -> li
             error = DuplicateResource(
                 f"Cannot describe SCRAM credentials for the same user twice in a single request: {user}"
             )
-        elif user not in of_user:
+        elif user not in by_user:
             error = ResourceNotFound(f"Attempt to describe a user credential that does not exist: {user}")
-        results.append(DescribeResult(user, () if error else of_user[user], error))
+        results.append(DescribeCredentialResult(user, () if error else by_user[user], error))
     return results
 
 
-def _deletion(image: ClusterImage, user: str, mechanism: int) -> RemoveUserScramCredentialRecord:
+def _build_deletion_record(image: MetadataImage, user: str, mechanism: int) -> RemoveUserScramCredentialRecord:
     _check_key(user, mechanism)
     if (user, mechanism) not in image.access.credentials:
         raise ResourceNotFound("Attempt to delete a user credential that does not exist")
     return RemoveUserScramCredentialRecord(name=user, mechanism=mechanism)
 
 
-def _upsertion(one: Upsertion) -> UserScramCredentialRecord:
-    _check_key(one.user, one.mechanism)
-    if one.iterations < MIN_ITERATIONS:
+def _build_upsertion_record(upsertion: Upsertion) -> UserScramCredentialRecord:
+    _check_key(upsertion.user, upsertion.mechanism)
+    if upsertion.iterations < MIN_ITERATIONS:
         raise UnacceptableCredential("Too few iterations")
-    if one.iterations > MAX_ITERATIONS:
+    if upsertion.iterations > MAX_ITERATIONS:
         raise UnacceptableCredential("Too many iterations")
-    name = HASHES[one.mechanism]
-    client_key = hmac.digest(one.salted_password, b"Client Key", name)
-    credential = Credential(
-        salt=one.salt,
-        stored_key=hashlib.new(name, client_key).digest(),
-        server_key=hmac.digest(one.salted_password, b"Server Key", name),
-        iterations=one.iterations,
+    hash_name = HASHES[upsertion.mechanism]
+    client_key = hmac.digest(upsertion.salted_password, b"Client Key", hash_name)
+    credential = ScramCredential(
+        salt=upsertion.salt,
+        stored_key=hashlib.new(hash_name, client_key).digest(),
+        server_key=hmac.digest(upsertion.salted_password, b"Server Key", hash_name),
+        iterations=upsertion.iterations,
     )
-    return credential_record((one.user, one.mechanism), credential)
+    return credential_record((upsertion.user, upsertion.mechanism), credential)
 
 
 def _check_key(user: str, mechanism: int) -> None:

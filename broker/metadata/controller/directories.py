@@ -1,8 +1,7 @@
-"""What becomes of partitions with the log directories they lie in: elections at a start, leaders lost with a disk.
+"""Log directory assignments, startup elections and leadership changes after a directory failure.
 
-Metadata name a directory for each replica, the broker knows where its logs really are; where both differ, what is there
-counts and is recorded. A partition whose directory is away has no leader. Its in-sync set stays: the last member of it
-has the records, and leads again once the directory is back.
+If a replica's actual directory differs from the metadata, the actual one is recorded. A partition in an offline
+directory has no leader. Its last ISR member stays in the ISR and is re-elected when the directory comes back online.
 
 Source: KIP-858, KIP-1066; ReplicationControlManager.handleDirectoriesOffline, handleBrokerUnfenced,
 handleAssignReplicasToDirs, handleDirectoriesCordoned.
@@ -13,150 +12,161 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from broker.metadata.controller.features import tells_cordoned_dirs
-from broker.metadata.controller.plan import Plan
-from broker.metadata.image import NO_LEADER, ClusterImage, PartitionDelta, PartitionImage, partitions_of
-from protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
-from storage.types import TopicPartition
+from odradek.broker.metadata.controller.features import supports_cordoned_dirs
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionDelta, PartitionImage, iter_partitions
+from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
+from odradek.storage.types import TopicPartition
 
-Whereabouts = Mapping[TopicPartition, bytes]
-"""The id of the directory that holds each partition's current log, also where that directory has just failed."""
+DirectoryAssignments = Mapping[TopicPartition, bytes]
+"""The id of the directory that holds each partition's current log, even if that directory has failed."""
 
 
-def plan_elections_at_start(image: ClusterImage, broker_id: int, where: Whereabouts) -> list[PartitionChangeRecord]:
-    """Return one change a partition that `broker_id` hosts: it leads again, in a new leader epoch, or it is away.
+def plan_startup_elections(
+    image: MetadataImage, broker_id: int, assignments: DirectoryAssignments
+) -> list[PartitionChangeRecord]:
+    """Re-elect the broker for each of its partitions, or clear the leader if the directory is offline.
 
-    A start is an election: clients and logs must tell what was written before from what comes after.
+    The leader epoch is bumped so that clients and logs can distinguish records written before and after the restart.
     """
-    registered = image.brokers[broker_id]
+    broker = image.brokers[broker_id]
     changes = []
-    for replica in _replicas(image, broker_id):
-        actual = where.get(replica.placed.topic_partition, replica.directory)
-        if not registered.has_online_dir(actual):
+    for replica in _iter_replicas(image, broker_id):
+        actual_dir = assignments.get(replica.partition.topic_partition, replica.directory)
+        if not broker.has_online_dir(actual_dir):
             if replica.image.leader == broker_id:
-                changes.append(_without_leader(replica, broker_id))
-        elif _may_lead(replica.image, broker_id):
-            changes.append(_election(replica, broker_id, actual))
+                changes.append(_clear_leader(replica, broker_id))
+        elif _is_electable(replica.image, broker_id):
+            changes.append(_elect_leader(replica, broker_id, actual_dir))
     return changes
 
 
 def plan_dirs_offline(
-    image: ClusterImage, broker_id: int, offline: Collection[bytes], where: Whereabouts
-) -> Plan[None]:
-    """Plan the report of directories that have failed: their partitions lose their leader, the broker the directories.
+    image: MetadataImage, broker_id: int, offline: Collection[bytes], assignments: DirectoryAssignments
+) -> ControllerResult[None]:
+    """Plan the removal of failed directories from the registration, leaving their partitions leaderless.
 
-    A partition that was recorded there, but is served from elsewhere, is recorded where it is.
+    A partition that is assigned to a failed directory but stored in another one has its assignment corrected.
     """
     records: list[object] = []
-    for replica in _replicas(image, broker_id):
-        actual = where.get(replica.placed.topic_partition, replica.directory)
-        if actual in offline:
-            if replica.image.leader == broker_id or actual != replica.directory:
-                records.append(_without_leader(replica, broker_id, actual))
+    for replica in _iter_replicas(image, broker_id):
+        actual_dir = assignments.get(replica.partition.topic_partition, replica.directory)
+        if actual_dir in offline:
+            if replica.image.leader == broker_id or actual_dir != replica.directory:
+                records.append(_clear_leader(replica, broker_id, actual_dir))
         elif replica.directory in offline:
-            records.append(_change(replica, directories=_assigned(replica, actual)))
+            records.append(_build_change_record(replica, directories=_replace_directory(replica, actual_dir)))
     broker = image.brokers[broker_id]
-    left = [directory for directory in broker.log_dirs if directory not in offline]
-    if len(left) < len(broker.log_dirs):
-        records.append(BrokerRegistrationChangeRecord(broker_id=broker_id, broker_epoch=broker.epoch, log_dirs=left))
-    return Plan(records, None)
+    remaining = [directory for directory in broker.log_dirs if directory not in offline]
+    if len(remaining) < len(broker.log_dirs):
+        records.append(
+            BrokerRegistrationChangeRecord(broker_id=broker_id, broker_epoch=broker.epoch, log_dirs=remaining)
+        )
+    return ControllerResult(records, None)
 
 
-def plan_assign_directories(image: ClusterImage, broker_id: int, directories: Whereabouts) -> Plan[None]:
-    """Plan the report of where replicas of `broker_id` landed; what is already known or gone yields no record.
+def plan_assign_directories(
+    image: MetadataImage, broker_id: int, directories: DirectoryAssignments
+) -> ControllerResult[None]:
+    """Plan directory assignments, skipping unchanged replicas and deleted partitions.
 
-    One that landed in a directory which has failed meanwhile has no leader any more.
+    A partition whose new directory has failed in the meantime loses its leader.
     """
     records: list[object] = []
-    for replica in _replicas(image, broker_id, directories):
-        landed = directories[replica.placed.topic_partition]
-        if landed == replica.directory:
+    for replica in _iter_replicas(image, broker_id, directories):
+        actual_dir = directories[replica.partition.topic_partition]
+        if actual_dir == replica.directory:
             continue
-        if image.brokers[broker_id].has_online_dir(landed):
-            records.append(_change(replica, directories=_assigned(replica, landed)))
+        if image.brokers[broker_id].has_online_dir(actual_dir):
+            records.append(_build_change_record(replica, directories=_replace_directory(replica, actual_dir)))
         else:
-            records.append(_without_leader(replica, broker_id, landed))
-    return Plan(records, None)
+            records.append(_clear_leader(replica, broker_id, actual_dir))
+    return ControllerResult(records, None)
 
 
-def plan_cordon_directories(image: ClusterImage, broker_id: int, cordoned: Collection[bytes]) -> Plan[None]:
-    """Plan the report of which directories are cordoned; none, too, is said once. Older readers are told nothing."""
+def plan_cordon_directories(
+    image: MetadataImage, broker_id: int, cordoned: Collection[bytes]
+) -> ControllerResult[None]:
+    """Plan an update of the cordoned directories, if `metadata.version` supports it.
+
+    The first report is recorded even if it is empty.
+    """
     broker = image.brokers[broker_id]
-    known = broker.cordoned_log_dirs
-    if not tells_cordoned_dirs(image) or (known is not None and set(known) == set(cordoned)):
-        return Plan([], None)
+    recorded = broker.cordoned_log_dirs
+    if not supports_cordoned_dirs(image) or (recorded is not None and set(recorded) == set(cordoned)):
+        return ControllerResult([], None)
     change = BrokerRegistrationChangeRecord(
         broker_id=broker_id, broker_epoch=broker.epoch, cordoned_log_dirs=list(cordoned)
     )
-    return Plan([change], None)
+    return ControllerResult([change], None)
 
 
 class _Replica(NamedTuple):
-    """A broker's replica of a partition: the partition, and which of its directories is the broker's."""
+    """A partition and the broker's index in its replica list."""
 
-    placed: PartitionDelta
+    partition: PartitionDelta
     position: int
 
     @property
     def image(self) -> PartitionImage:
-        return self.placed.image
+        return self.partition.image
 
     @property
     def directory(self) -> bytes:
         return self.image.directories[self.position]
 
 
-def _replicas(
-    image: ClusterImage, broker_id: int, partitions: Collection[TopicPartition] | None = None
+def _iter_replicas(
+    image: MetadataImage, broker_id: int, partitions: Collection[TopicPartition] | None = None
 ) -> Iterator[_Replica]:
-    """Yield the replicas of a broker: all, or those of some partitions."""
+    """Yield a broker's replicas, optionally limited to `partitions`."""
     if partitions is None:
-        every = (placed for topic in image.topics_by_name.values() for placed in partitions_of(topic))
+        entries = (entry for topic in image.topics_by_name.values() for entry in iter_partitions(topic))
     else:
-        every = (
+        entries = (
             PartitionDelta(image.topics_by_name[tp.topic], tp.partition, partition)
             for tp in partitions
             if (partition := image.partition(tp)) is not None
         )
-    for placed in every:
-        if broker_id in placed.image.replicas:
-            yield _Replica(placed, placed.image.replicas.index(broker_id))
+    for entry in entries:
+        if broker_id in entry.image.replicas:
+            yield _Replica(entry, entry.image.replicas.index(broker_id))
 
 
-def _may_lead(partition: PartitionImage, broker_id: int) -> bool:
-    """Tell whether the broker is in sync, or is the eligible leader that a clean stop of a Kafka node left behind."""
+def _is_electable(partition: PartitionImage, broker_id: int) -> bool:
+    """Return whether the broker is in the ISR, or is an eligible leader after a clean Kafka shutdown."""
     if broker_id in partition.isr:
         return partition.leader in (NO_LEADER, broker_id)
     return not partition.isr and broker_id in (partition.eligible_leader_replicas or partition.replicas)
 
 
-def _election(replica: _Replica, broker_id: int, directory: bytes) -> PartitionChangeRecord:
-    change = _change(replica, leader=broker_id)
+def _elect_leader(replica: _Replica, broker_id: int, directory: bytes) -> PartitionChangeRecord:
+    change = _build_change_record(replica, leader=broker_id)
     if broker_id not in replica.image.isr:
         change.isr, change.eligible_leader_replicas, change.last_known_elr = [broker_id], [], []
     if directory != replica.directory:
-        change.directories = _assigned(replica, directory)
+        change.directories = _replace_directory(replica, directory)
     return change
 
 
-def _without_leader(replica: _Replica, broker_id: int, directory: bytes | None = None) -> PartitionChangeRecord:
-    """Let a replica go out of sync, unless nobody would be left; name its directory where that is news."""
-    change = _change(replica, leader=NO_LEADER)
-    others = [member for member in replica.image.isr if member != broker_id]
-    if others and len(others) < len(replica.image.isr):
-        change.isr = others
+def _clear_leader(replica: _Replica, broker_id: int, directory: bytes | None = None) -> PartitionChangeRecord:
+    """Clear the leader, shrink the ISR unless it would become empty, and record a changed directory."""
+    change = _build_change_record(replica, leader=NO_LEADER)
+    remaining_isr = [member for member in replica.image.isr if member != broker_id]
+    if remaining_isr and len(remaining_isr) < len(replica.image.isr):
+        change.isr = remaining_isr
     if directory is not None and directory != replica.directory:
-        change.directories = _assigned(replica, directory)
+        change.directories = _replace_directory(replica, directory)
     return change
 
 
-def _assigned(replica: _Replica, directory: bytes) -> list[bytes]:
+def _replace_directory(replica: _Replica, directory: bytes) -> list[bytes]:
     directories = list(replica.image.directories)
     directories[replica.position] = directory
     return directories
 
 
-def _change(replica: _Replica, **values: object) -> PartitionChangeRecord:
-    """Begin the change of a partition; naming a leader, even the same one, begins a new leader epoch."""
-    topic, number, _ = replica.placed
-    return PartitionChangeRecord(partition_id=number, topic_id=topic.topic_id, **values)  # type: ignore[arg-type]
+def _build_change_record(replica: _Replica, **values: object) -> PartitionChangeRecord:
+    """Build a partition change. Setting a leader, even the same one, bumps the leader epoch."""
+    topic, partition_id, _ = replica.partition
+    return PartitionChangeRecord(partition_id=partition_id, topic_id=topic.topic_id, **values)  # type: ignore[arg-type]

@@ -1,21 +1,22 @@
-"""Feature levels: what this broker can run at, what a new cluster starts with, what clients are told.
+"""Supported, bootstrap and finalized feature levels, and UpdateFeatures.
 
-A level is finalized only when its behaviour is there. Odradek has no share or streams groups and no eligible leader
-replicas yet, so those features are neither supported nor finalized: clients then use the older flows. A directory that
-comes from an Apache Kafka node may carry higher levels in its log; they stay there, and clients see what this broker
-supports. A log that says nothing of a feature, like those of versions before it came, is at level 0 until an
-administrator upgrades it.
+Share groups, streams groups and eligible leader replicas are not implemented, so those features are neither supported
+nor finalized. Higher levels in a log imported from Apache Kafka are preserved, but clients only see supported levels. A
+feature that is absent from the log is at level 0 until an administrator upgrades it.
 
-Source: KIP-584, KIP-1022; MetadataVersion, KRaftVersion.
+Source: FeatureControlManager, QuorumFeatures, MetadataVersion, KRaftVersion; KIP-584, KIP-1022.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from enum import IntEnum
+from typing import NamedTuple
 
-from broker.metadata.errors import UnsupportedMetadataVersion
-from broker.metadata.image import ClusterImage, FeatureRange
-from protocol.stored.cluster import (
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.errors import InvalidUpdateVersion, UnsupportedMetadataVersion
+from odradek.broker.metadata.image import FeatureRange, MetadataImage
+from odradek.protocol.stored.cluster import (
     BrokerRegistrationChangeRecord,
     FeatureLevelRecord,
     PartitionChangeRecord,
@@ -29,23 +30,23 @@ GROUP_VERSION = "group.version"
 TRANSACTION_VERSION = "transaction.version"
 
 METADATA_VERSION_LEVEL = 29
-"""4.2-IV1: what a new cluster starts at, so that Apache Kafka 4.2 can take it over too; all we do is there below it."""
-NEWEST_METADATA_VERSION_LEVEL = 30
-"""4.3-IV0, where Apache Kafka 4.3 starts a new cluster: a log that was formatted by it is served and written at it."""
+"""4.2-IV1, the bootstrap level. It covers everything Odradek needs, and Apache Kafka 4.2 can read it."""
+MAX_METADATA_VERSION_LEVEL = 30
+"""4.3-IV0, the bootstrap level of Apache Kafka 4.3. Logs formatted by that version stay at this level."""
 KRAFT_VERSION_LEVEL = 1
-"""Voters are kept in the log itself, as `kafka-storage format --standalone` sets it up."""
+"""The voter set is stored in the log, as with `kafka-storage format --standalone`."""
 GROUP_VERSION_LEVEL = 1
-"""Groups of the consumer protocol (KIP-848)."""
+"""Enables the consumer rebalance protocol (KIP-848)."""
 TRANSACTION_VERSION_LEVEL = 2
-"""KIP-890: 1 adds fields to the transaction log, from 2 on the end of every transaction bumps the producer's epoch."""
+"""KIP-890: level 1 adds transaction log fields, and level 2 bumps the epoch after every transaction."""
 
 SUPPORTED_FEATURES = (
     FeatureRange(GROUP_VERSION, 0, GROUP_VERSION_LEVEL),
     FeatureRange(KRAFT_VERSION, 0, KRAFT_VERSION_LEVEL),
-    FeatureRange(METADATA_VERSION, 7, NEWEST_METADATA_VERSION_LEVEL),
+    FeatureRange(METADATA_VERSION, 7, MAX_METADATA_VERSION_LEVEL),
     FeatureRange(TRANSACTION_VERSION, 0, TRANSACTION_VERSION_LEVEL),
 )
-"""By name, as registrations and ApiVersions list them."""
+"""Sorted by name, as in broker registrations and ApiVersions responses."""
 
 _SUPPORTED = {feature.name: feature for feature in SUPPORTED_FEATURES}
 
@@ -59,8 +60,15 @@ def bootstrap_records() -> list[FeatureLevelRecord]:
     ]
 
 
-def finalized_features(image: ClusterImage) -> list[tuple[str, int]]:
-    """Return the finalized levels that clients may rely on, by name; level 0 counts as not finalized."""
+def finalized_features(image: MetadataImage) -> list[tuple[str, int]]:
+    """List the finalized features to report to clients.
+
+    Args:
+        image: Metadata with the stored levels.
+
+    Returns:
+        Sorted (name, level) pairs, capped at the supported level. Unsupported features and level 0 are omitted.
+    """
     finalized = {**image.features, KRAFT_VERSION: image.kraft_version}
     return sorted(
         (name, min(level, _SUPPORTED[name].max_level))
@@ -69,8 +77,8 @@ def finalized_features(image: ClusterImage) -> list[tuple[str, int]]:
     )
 
 
-def transaction_version(image: ClusterImage) -> int:
-    """Return the finalized `transaction.version`, of those this broker supports."""
+def transaction_version(image: MetadataImage) -> int:
+    """Return the image's finalized `transaction.version`, capped at the supported level."""
     return min(image.features.get(TRANSACTION_VERSION, 0), TRANSACTION_VERSION_LEVEL)
 
 
@@ -80,30 +88,144 @@ def check_metadata_version(levels: Mapping[str, int]) -> None:
     supported = _SUPPORTED[METADATA_VERSION]
     if level is not None and not supported.min_level <= level <= supported.max_level:
         raise UnsupportedMetadataVersion(
-            f"the metadata log is at {METADATA_VERSION} {level}; this broker runs at levels "
+            f"the metadata log is at {METADATA_VERSION} {level}; this broker supports levels "
             f"{supported.min_level} to {supported.max_level} (up to Apache Kafka 4.3)"
         )
 
 
 def record_version(record: object, level: int) -> int | None:
-    """Return the version to write `record` in at a `metadata.version` level; None means its only one."""
-    steps = _VERSION_STEPS.get(type(record))
-    if steps is None:
+    """Return the record version for a `metadata.version` level, or None if the type has only one version."""
+    thresholds = _RECORD_VERSION_THRESHOLDS.get(type(record))
+    if thresholds is None:
         return None
-    return sum(level >= since for since in steps)
+    return sum(level >= min_level for min_level in thresholds)
 
 
-def tells_cordoned_dirs(image: ClusterImage) -> bool:
-    """Tell whether registrations say which log directories are cordoned, as they do from 4.3-IV0 on."""
+def supports_cordoned_dirs(image: MetadataImage) -> bool:
+    """Return whether broker registrations include cordoned log directories (4.3-IV0 and later)."""
     return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS
 
 
 _CONTROLLED_SHUTDOWN, _MIGRATION, _DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS, _CORDONED_DIRS = 7, 8, 17, 23, 30
 
-_VERSION_STEPS: dict[type, tuple[int, ...]] = {
+_RECORD_VERSION_THRESHOLDS: dict[type, tuple[int, ...]] = {
     PartitionRecord: (_DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS),
     PartitionChangeRecord: (_DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS),
     RegisterBrokerRecord: (_CONTROLLED_SHUTDOWN, _MIGRATION, _DIRECTORY_ASSIGNMENT, _CORDONED_DIRS),
     BrokerRegistrationChangeRecord: (_CONTROLLED_SHUTDOWN, _DIRECTORY_ASSIGNMENT, _CORDONED_DIRS),
 }
-"""The levels at which each further version of a record became legal."""
+"""The `metadata.version` levels that introduced version 1, 2 and so on of each record type."""
+
+
+class UpgradeType(IntEnum):
+    """The permitted direction of an update, with its wire protocol code."""
+
+    UPGRADE = 1
+    SAFE_DOWNGRADE = 2
+    UNSAFE_DOWNGRADE = 3
+
+
+class FeatureUpdate(NamedTuple):
+    """A requested feature level."""
+
+    name: str
+    level: int
+    upgrade_type: int
+    """The raw wire value, validated during planning."""
+
+
+_RECORD_FORMAT_CHANGE_LEVELS = (7, 8, 11, 13, 14, 15, 17, 23, 30)
+"""Supported `metadata.version` levels that changed a record format (MetadataVersion.checkIfMetadataChanged)."""
+
+
+def plan_update_features(
+    image: MetadataImage, updates: Sequence[FeatureUpdate], node_id: int
+) -> ControllerResult[None]:
+    """Plan an atomic UpdateFeatures request.
+
+    Every registered broker must support the new level. `metadata.version` cannot be downgraded across a record format
+    change, which would lose data. `kraft.version` is stored in control records and cannot be changed here.
+
+    Args:
+        image: Metadata to validate against.
+        updates: The requested levels. The last update of a feature wins.
+        node_id: This node's id, for error messages.
+
+    Returns:
+        One record per changed level.
+
+    Raises:
+        InvalidUpdateVersion: Any update is invalid.
+    """
+    records: list[object] = []
+    for update in {update.name: update for update in updates}.values():
+        error_message = _validate_update(image, update, node_id)
+        if error_message is not None:
+            raise InvalidUpdateVersion(
+                f"The update failed for all features since the following feature had an error: {error_message}"
+            )
+        if update.level != _current_level(image, update.name):
+            records.append(FeatureLevelRecord(name=update.name, feature_level=update.level))
+    return ControllerResult(records, None)
+
+
+def _current_level(image: MetadataImage, name: str) -> int:
+    return image.kraft_version if name == KRAFT_VERSION else image.features.get(name, 0)
+
+
+def _validate_update(image: MetadataImage, update: FeatureUpdate, node_id: int) -> str | None:
+    """Return the error message for an invalid update, or None."""
+    reason = _invalid_update_reason(image, update, node_id)
+    if reason is not None:
+        return f"Invalid update version {update.level} for feature {update.name}. {reason}"
+    current = _current_level(image, update.name)
+    if update.name == METADATA_VERSION and any(
+        update.level < changed_level <= current for changed_level in _RECORD_FORMAT_CHANGE_LEVELS
+    ):
+        reason = (
+            "Unsafe metadata downgrade is not supported in this version."
+            if update.upgrade_type == UpgradeType.UNSAFE_DOWNGRADE
+            else "Refusing to perform the requested downgrade because it might delete metadata information."
+        )
+        return f"Unsupported metadata.version downgrade from {current} to {update.level}. {reason}"
+    return None
+
+
+def _invalid_update_reason(image: MetadataImage, update: FeatureUpdate, node_id: int) -> str | None:
+    name, level, upgrade_type = update
+    if upgrade_type not in UpgradeType.__members__.values():
+        return "The controller does not support the given upgrade type."
+    if level < 0:
+        return "A feature version cannot be less than 0."
+    unsupported = _unsupported_level_reason(f"Local controller {node_id}", SUPPORTED_FEATURES, name, level)
+    for broker in image.brokers.values():
+        unsupported = unsupported or _unsupported_level_reason(
+            f"Broker {broker.broker_id}", broker.features, name, level
+        )
+    if unsupported is not None:
+        return unsupported
+    current = _current_level(image, name)
+    if level < current and upgrade_type == UpgradeType.UPGRADE:
+        return (
+            "Can't downgrade the version of this feature without setting the upgrade type to either safe or unsafe "
+            "downgrade."
+        )
+    if level > current and upgrade_type != UpgradeType.UPGRADE:
+        return "Can't downgrade to a newer version."
+    if name == KRAFT_VERSION and level != current:
+        return f"Changing kraft.version from {current} is not supported."
+    return None
+
+
+def _unsupported_level_reason(node: str, features: Iterable[FeatureRange], name: str, level: int) -> str | None:
+    supported = next((feature for feature in features if feature.name == name), None)
+    if supported is None:
+        # An unsupported feature is implicitly at level 0.
+        return f"{node} does not support this feature." if level else _unknown_feature_reason(name)
+    if not supported.min_level <= level <= supported.max_level:
+        return f"{node} only supports versions {supported.min_level}-{supported.max_level}"
+    return None
+
+
+def _unknown_feature_reason(name: str) -> str | None:
+    return None if any(feature.name == name for feature in SUPPORTED_FEATURES) else f"Feature {name} not found."

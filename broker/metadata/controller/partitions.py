@@ -1,28 +1,105 @@
-"""Adding partitions as a command, and partition image → record. Source: ReplicationControlManager.createPartitions."""
+"""Replica placement and CreatePartitions, as pure functions of a metadata image.
+
+Placement is trivial on a single node, but validation errors match Kafka's. If the broker has several log directories, a
+new replica stays unassigned until the log manager chooses one and reports it.
+
+Source: ReplicationControlManager.createPartitions.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
-from broker.metadata.controller.plan import MAX_RECORDS_PER_COMMAND, Charge, Plan, uncharged
-from broker.metadata.errors import (
+from odradek.broker.metadata.controller.result import (
+    MAX_RECORDS_PER_COMMAND,
+    ChargeMutationQuota,
+    ControllerResult,
+    unlimited_quota,
+)
+from odradek.broker.metadata.errors import (
     InvalidPartitions,
     InvalidReplicaAssignment,
+    InvalidReplicationFactor,
     InvalidRequest,
     MetadataError,
     PolicyViolation,
     ThrottlingQuotaExceeded,
     UnknownTopicOrPartition,
 )
-from broker.metadata.image import ClusterImage, PartitionImage
-from broker.metadata.placement import check_assignment, new_partition, place_replicas
-from protocol.stored.cluster import PartitionRecord
+from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
+from odradek.protocol.stored.cluster import PartitionRecord
+from odradek.protocol.uuids import ZERO_UUID
+
+UNASSIGNED_DIR = ZERO_UUID
+
+
+def place_replicas(
+    brokers: Mapping[int, BrokerImage],
+    partition_count: int,
+    replication_factor: int,
+    cordoned_brokers: Container[int] = (),
+) -> list[list[int]]:
+    """Return the replicas of each new partition, leader first, or raise InvalidReplicationFactor."""
+    usable = [broker.broker_id for _, broker in sorted(brokers.items()) if broker.broker_id not in cordoned_brokers]
+    unfenced = [broker_id for broker_id in usable if not brokers[broker_id].fenced]
+    if not unfenced:
+        raise InvalidReplicationFactor("All brokers are currently fenced, or have all their log directories cordoned.")
+    if replication_factor > len(usable):
+        raise InvalidReplicationFactor(
+            f"The target replication factor of {replication_factor} cannot be reached because only {len(usable)} "
+            "broker(s) are registered or some brokers have all their log directories cordoned."
+        )
+    return [
+        [unfenced[(first + step) % len(unfenced)] for step in range(min(replication_factor, len(unfenced)))]
+        for first in range(partition_count)
+    ]
+
+
+def check_assignment(brokers: Mapping[int, BrokerImage], replicas: Sequence[int], expected_size: int | None) -> None:
+    """Raise InvalidReplicaAssignment unless `replicas` is valid and, if given, has `expected_size`."""
+    if not replicas:
+        raise InvalidReplicaAssignment("The manual partition assignment includes an empty replica list.")
+    unknown = next((broker for broker in sorted(replicas) if broker not in brokers), None)
+    if unknown is not None:
+        raise InvalidReplicaAssignment(
+            f"The manual partition assignment includes broker {unknown}, but no such broker is registered."
+        )
+    if len(set(replicas)) != len(replicas):
+        duplicate = next(broker for broker in sorted(replicas) if list(replicas).count(broker) > 1)
+        raise InvalidReplicaAssignment(
+            f"The manual partition assignment includes the broker {duplicate} more than once."
+        )
+    if expected_size is not None and len(replicas) != expected_size:
+        raise InvalidReplicaAssignment(
+            f"The manual partition assignment includes a partition with {len(replicas)} replica(s), but this is not "
+            f"consistent with previous partitions, which have {expected_size} replica(s)."
+        )
+
+
+def new_partition(brokers: Mapping[int, BrokerImage], replicas: Sequence[int]) -> PartitionImage | None:
+    """Return a partition led by its first unfenced replica at epoch 0, or None if all are fenced."""
+    isr = tuple(broker for broker in replicas if not brokers[broker].fenced)
+    if not isr:
+        return None
+    return PartitionImage(
+        leader=isr[0],
+        leader_epoch=0,
+        partition_epoch=0,
+        replicas=tuple(replicas),
+        isr=isr,
+        directories=tuple(default_dir(brokers[broker]) for broker in replicas),
+    )
+
+
+def default_dir(broker: BrokerImage) -> bytes:
+    """Return the broker's only log directory, or UNASSIGNED_DIR if the broker has to choose one."""
+    return broker.log_dirs[0] if len(broker.log_dirs) == 1 else UNASSIGNED_DIR
 
 
 class NewPartitions(NamedTuple):
-    """A topic to extend to `total_count` partitions; `assignments` holds the replicas of each new one, if chosen."""
+    """A request to grow a topic to `total_count` partitions, with optional replicas for each new one."""
 
     name: str
     total_count: int
@@ -30,16 +107,16 @@ class NewPartitions(NamedTuple):
 
 
 class CreatePartitionsResult(NamedTuple):
-    """One topic of an extension."""
+    """The outcome for one topic. `error` is None on success."""
 
     name: str
     error: MetadataError | None = None
 
 
-def partition_record(topic_id: bytes, number: int, partition: PartitionImage) -> PartitionRecord:
-    """Return the record that states a partition whole; empty leader sets of KIP-966 are left out as Kafka does."""
+def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:
+    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka."""
     return PartitionRecord(
-        partition_id=number,
+        partition_id=partition_id,
         topic_id=topic_id,
         replicas=list(partition.replicas),
         isr=list(partition.isr),
@@ -56,14 +133,14 @@ def partition_record(topic_id: bytes, number: int, partition: PartitionImage) ->
 
 
 def plan_create_partitions(
-    image: ClusterImage,
+    image: MetadataImage,
     topics: Sequence[NewPartitions],
-    full_brokers: Container[int] = (),
-    charge: Charge = uncharged,
-) -> Plan[list[CreatePartitionsResult]]:
-    """Plan an extension. One result a topic, in request order; a name that stands twice yields one, refused.
+    cordoned_brokers: Container[int] = (),
+    charge_quota: ChargeMutationQuota = unlimited_quota,
+) -> ControllerResult[list[CreatePartitionsResult]]:
+    """Plan a CreatePartitions request, with one result per distinct topic in request order.
 
-    `full_brokers` get new partitions only where the client chose them.
+    Duplicate topics are rejected. `cordoned_brokers` receive replicas only through manual assignment.
     """
     counts = Counter(topic.name for topic in topics)
     records: list[object] = []
@@ -72,51 +149,53 @@ def plan_create_partitions(
         try:
             if counts[name] > 1:
                 raise InvalidRequest("Duplicate topic name.")
-            added = _added_partitions(image, request, full_brokers)
+            added = _build_added_partitions(image, request, cordoned_brokers)
             if len(records) + len(added) > MAX_RECORDS_PER_COMMAND:
                 raise PolicyViolation("Excessively large number of partitions per request.")
-            if not charge(len(added)):
+            if not charge_quota(len(added)):
                 raise ThrottlingQuotaExceeded
-        except MetadataError as refusal:
-            results.append(CreatePartitionsResult(name, refusal))
+        except MetadataError as error:
+            results.append(CreatePartitionsResult(name, error))
             continue
         topic = image.topics_by_name[name]
         first = len(topic.partitions)
         records.extend(partition_record(topic.topic_id, first + i, partition) for i, partition in enumerate(added))
         results.append(CreatePartitionsResult(name))
-    return Plan(records, results)
+    return ControllerResult(records, results)
 
 
-def _added_partitions(
-    image: ClusterImage, request: NewPartitions, full_brokers: Container[int]
+def _build_added_partitions(
+    image: MetadataImage, request: NewPartitions, cordoned_brokers: Container[int]
 ) -> list[PartitionImage]:
     topic = image.topics_by_name.get(request.name)
     if topic is None:
         raise UnknownTopicOrPartition("This server does not host this topic-partition.")
-    present = len(topic.partitions)
-    if request.total_count == present:
-        raise InvalidPartitions(f"Topic already has {present} partition(s).")
-    if request.total_count < present:
+    current_count = len(topic.partitions)
+    if request.total_count == current_count:
+        raise InvalidPartitions(f"Topic already has {current_count} partition(s).")
+    if request.total_count < current_count:
         raise InvalidPartitions(
-            f"The topic {request.name} currently has {present} partition(s); "
+            f"The topic {request.name} currently has {current_count} partition(s); "
             f"{request.total_count} would not be an increase."
         )
-    additional = request.total_count - present
+    additional = request.total_count - current_count
     if additional > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Excessively large number of partitions per request.")
-    size = len(topic.partitions[0].replicas)
+    replication_factor = len(topic.partitions[0].replicas)
     if request.assignments is None:
-        placed: Sequence[Sequence[int]] = place_replicas(image.brokers, additional, size, full_brokers)
+        assignments: Sequence[Sequence[int]] = place_replicas(
+            image.brokers, additional, replication_factor, cordoned_brokers
+        )
     else:
-        placed = request.assignments
-        if len(placed) != additional:
+        assignments = request.assignments
+        if len(assignments) != additional:
             raise InvalidReplicaAssignment(
-                f"Attempted to add {additional} additional partition(s), but only {len(placed)} assignment(s) "
+                f"Attempted to add {additional} additional partition(s), but only {len(assignments)} assignment(s) "
                 "were specified."
             )
-        for replicas in placed:
-            check_assignment(image.brokers, replicas, size)
-    partitions = [new_partition(image.brokers, replicas) for replicas in placed]
+        for replicas in assignments:
+            check_assignment(image.brokers, replicas, replication_factor)
+    partitions = [new_partition(image.brokers, replicas) for replicas in assignments]
     if None in partitions:
         raise InvalidReplicaAssignment("All brokers specified in the manual partition assignment are fenced.")
     return [partition for partition in partitions if partition is not None]

@@ -1,4 +1,6 @@
-"""Producer id blocks: the log keeps only the next free id, so a block lost in a crash is never given out again.
+"""Producer id block allocation.
+
+The log stores only the next free id, so a block lost in a crash is never reused.
 
 Source: ProducerIdControlManager, KIP-730.
 """
@@ -7,21 +9,21 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from broker.metadata.controller.plan import Plan
-from broker.metadata.image import ClusterImage
-from protocol.stored.cluster import ProducerIdsRecord
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.image import MetadataImage
+from odradek.protocol.stored.cluster import ProducerIdsRecord
 
 BLOCK_SIZE = 1_000
 
 
 class ProducerIdBlock(NamedTuple):
-    """Ids from `first` on, `size` of them."""
+    """A range of `size` producer ids starting at `first`."""
 
     first: int
     size: int
 
 
-def plan_allocate_block(image: ClusterImage, broker_id: int) -> Plan[ProducerIdBlock]:
+def plan_allocate_block(image: MetadataImage, broker_id: int) -> ControllerResult[ProducerIdBlock]:
     """Plan the allocation of the next block to `broker_id`."""
     first = max(0, image.next_producer_id)
     broker = image.brokers.get(broker_id)
@@ -30,4 +32,4 @@ def plan_allocate_block(image: ClusterImage, broker_id: int) -> Plan[ProducerIdB
         broker_epoch=-1 if broker is None else broker.epoch,
         next_producer_id=first + BLOCK_SIZE,
     )
-    return Plan([record], ProducerIdBlock(first, BLOCK_SIZE))
+    return ControllerResult([record], ProducerIdBlock(first, BLOCK_SIZE))

@@ -1,7 +1,7 @@
-"""Client quotas: altered as a plan on an image, and described; pure.
+"""AlterClientQuotas and DescribeClientQuotas as pure functions of a metadata image.
 
-An entity is a user, a client id, both, or an address; each part is a name or the default of its type. An entity changes
-wholly or not at all, and stands alone. Nothing is said here about what a quota does.
+An entity is a user, a client id, both, or an IP address. Each component is a name or the default for its type. Each
+entity is altered atomically and independently. Enforcement is in the quota package.
 
 Source: ClientQuotaControlManager, ClientQuotasImage, QuotaConfig; KIP-546, KIP-612.
 """
@@ -14,25 +14,25 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from broker.metadata.access import QuotaEntity, quota_record
-from broker.metadata.controller.plan import MAX_RECORDS_PER_COMMAND, Plan
-from broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
-from broker.metadata.image import ClusterImage
+from odradek.broker.metadata.access import QuotaEntity, quota_record
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
+from odradek.broker.metadata.image import MetadataImage
 
 USER, CLIENT_ID, IP = "user", "client-id", "ip"
 ENTITY_TYPES = (USER, CLIENT_ID, IP)
 
 _LONG, _INT = ("LONG", 2.0**63), ("INT", 2.0**31 - 1)
-_KEYS_OF_CLIENTS: Mapping[str, tuple[str, float] | None] = {
+_CLIENT_QUOTA_KEYS: Mapping[str, tuple[str, float] | None] = {
     "producer_byte_rate": _LONG,
     "consumer_byte_rate": _LONG,
     "request_percentage": None,
     "controller_mutation_rate": None,
 }
-_KEYS_OF_ADDRESSES: Mapping[str, tuple[str, float] | None] = {"connection_creation_rate": _INT}
-"""Key to its whole-number type and the largest value of it; None takes fractions."""
+_IP_QUOTA_KEYS: Mapping[str, tuple[str, float] | None] = {"connection_creation_rate": _INT}
+"""Maps each key to its integer type and maximum, or to None if fractional values are allowed."""
 
-_TOLERATED_FRACTION = 1e-6
+_INTEGER_TOLERANCE = 1e-6
 
 
 class QuotaChange(NamedTuple):
@@ -43,30 +43,30 @@ class QuotaChange(NamedTuple):
 
 
 class QuotaAlteration(NamedTuple):
-    """What is to happen to one entity."""
+    """The quota changes for one entity."""
 
     entity: QuotaEntity
     changes: tuple[QuotaChange, ...]
 
 
 class QuotaResult(NamedTuple):
-    """One entity: altered, or why not."""
+    """The outcome for one entity. `error` is None on success."""
 
     entity: QuotaEntity
     error: MetadataError | None = None
 
 
-class Match(IntEnum):
-    """How a part of an entity is asked for, numbered as on the wire."""
+class QuotaMatchType(IntEnum):
+    """How a filter matches an entity component, with its wire protocol code."""
 
     EXACT = 0
     DEFAULT = 1
     SPECIFIED = 2
-    """Any entity that has the type."""
+    """Any entity with a component of this type."""
 
 
 class QuotaFilter(NamedTuple):
-    """One part of an entity that is asked for; the match as it came."""
+    """A filter on one entity component. `match_type` is the raw wire value."""
 
     entity_type: str
     match_type: int
@@ -74,122 +74,144 @@ class QuotaFilter(NamedTuple):
 
 
 def plan_alter_quotas(
-    image: ClusterImage, alterations: Sequence[QuotaAlteration], unknown_hosts: Collection[str]
-) -> Plan[list[QuotaResult]]:
-    """Plan an alteration. One result an entity, in the order first named.
+    image: MetadataImage, alterations: Sequence[QuotaAlteration], unknown_hosts: Collection[str]
+) -> ControllerResult[list[QuotaResult]]:
+    """Plan an AlterClientQuotas request.
 
-    `unknown_hosts` are those among the addresses that are none and that nobody could resolve.
+    Args:
+        image: Metadata with the current quotas.
+        alterations: The requested changes.
+        unknown_hosts: IP entity names that are neither IP addresses nor resolvable host names.
+
+    Returns:
+        The records, and one result per entity in order of first appearance.
+
+    Raises:
+        PolicyViolation: The request needs too many records.
     """
-    counts = Counter(one.entity for one in alterations)
+    counts = Counter(alteration.entity for alteration in alterations)
     records: list[object] = []
     results: list[QuotaResult] = []
-    for one in {one.entity: one for one in alterations}.values():
+    for alteration in {alteration.entity: alteration for alteration in alterations}.values():
         try:
-            if counts[one.entity] > 1:
-                raise InvalidRequest(f"Ignoring duplicate entity {_spelt(one.entity)}")
-            records.extend(_records(image, one, unknown_hosts))
-        except MetadataError as refusal:
-            results.append(QuotaResult(one.entity, refusal))
+            if counts[alteration.entity] > 1:
+                raise InvalidRequest(f"Ignoring duplicate entity {_format_entity(alteration.entity)}")
+            records.extend(_plan_alteration(image, alteration, unknown_hosts))
+        except MetadataError as error:
+            results.append(QuotaResult(alteration.entity, error))
         else:
-            results.append(QuotaResult(one.entity))
+            results.append(QuotaResult(alteration.entity))
     if len(records) > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
-    return Plan(records, results)
+    return ControllerResult(records, results)
 
 
 def describe_quotas(
-    image: ClusterImage, filters: Iterable[QuotaFilter], *, strict: bool
+    image: MetadataImage, filters: Iterable[QuotaFilter], *, strict: bool
 ) -> Iterator[tuple[QuotaEntity, Mapping[str, float]]]:
-    """Yield the entities that have every part asked for, and no others when strict.
+    """Find the quota entities that match every filter.
 
-    Raises: InvalidRequest; UnsupportedVersion for a type of entity nobody knows.
+    Args:
+        image: Metadata with the current quotas.
+        filters: At most one filter per entity type.
+        strict: Exclude entities that have additional components.
+
+    Yields:
+        Each matching entity and its quota values.
+
+    Raises:
+        InvalidRequest: A filter or the combination of filters is invalid.
+        UnsupportedVersion: An entity type is unknown.
     """
-    wanted = _checked_filters(filters)
+    filters_by_type = _validate_filters(filters)
     for entity, values in image.access.quotas.items():
         names = dict(entity)
-        if strict and len(names) != len(wanted):
+        if strict and len(names) != len(filters_by_type):
             continue
         if all(
-            kind in names and (one.match_type == Match.SPECIFIED or names[kind] == one.name)
-            for kind, one in wanted.items()
+            entity_type in names
+            and (component.match_type == QuotaMatchType.SPECIFIED or names[entity_type] == component.name)
+            for entity_type, component in filters_by_type.items()
         ):
             yield entity, values
 
 
-def _records(image: ClusterImage, one: QuotaAlteration, unknown_hosts: Collection[str]) -> Iterator[object]:
-    twice = [key for key, count in Counter(change.key for change in one.changes).items() if count > 1]
-    if twice:
-        raise InvalidRequest(f"Duplicate quota key {twice[0]} of entity {_spelt(one.entity)}")
-    legal = _keys_of(one.entity, unknown_hosts)
-    before = image.access.quotas.get(one.entity, {})
+def _plan_alteration(
+    image: MetadataImage, alteration: QuotaAlteration, unknown_hosts: Collection[str]
+) -> Iterator[object]:
+    duplicates = [key for key, count in Counter(change.key for change in alteration.changes).items() if count > 1]
+    if duplicates:
+        raise InvalidRequest(f"Duplicate quota key {duplicates[0]} of entity {_format_entity(alteration.entity)}")
+    valid_keys = _validate_entity(alteration.entity, unknown_hosts)
+    current = image.access.quotas.get(alteration.entity, {})
     changes: list[object] = []
-    for key, value in one.changes:
+    for key, value in alteration.changes:
         if value is not None:
-            _check_value(legal, key, value)
-        if before.get(key) != value:
-            changes.append(quota_record(one.entity, key, value))
+            _check_value(valid_keys, key, value)
+        if current.get(key) != value:
+            changes.append(quota_record(alteration.entity, key, value))
     return iter(changes)
 
 
-def _keys_of(entity: QuotaEntity, unknown_hosts: Collection[str]) -> Mapping[str, tuple[str, float] | None]:
-    """Return the keys that an entity may have. Raises InvalidRequest when there can be no such entity."""
+def _validate_entity(entity: QuotaEntity, unknown_hosts: Collection[str]) -> Mapping[str, tuple[str, float] | None]:
+    """Return the quota keys that apply to an entity, or raise InvalidRequest if it is invalid."""
     names = dict(entity)
-    for kind, name in entity:
-        if kind not in ENTITY_TYPES:
-            raise InvalidRequest(f"Unhandled client quota entity type: {kind}")
+    for entity_type, name in entity:
+        if entity_type not in ENTITY_TYPES:
+            raise InvalidRequest(f"Unhandled client quota entity type: {entity_type}")
         if name == "":
-            raise InvalidRequest(f"Empty {kind} not supported")
+            raise InvalidRequest(f"Empty {entity_type} not supported")
     if not names:
         raise InvalidRequest("Invalid empty client quota entity")
     if IP not in names:
-        return _KEYS_OF_CLIENTS
+        return _CLIENT_QUOTA_KEYS
     if len(names) > 1:
         raise InvalidRequest("Invalid quota entity combination, IP entity should not be combined with User or ClientId")
     if names[IP] in unknown_hosts:
         raise InvalidRequest(f"{names[IP]} is not a valid IP or resolvable host.")
-    return _KEYS_OF_ADDRESSES
+    return _IP_QUOTA_KEYS
 
 
-def _check_value(legal: Mapping[str, tuple[str, float] | None], key: str, value: float) -> None:
-    if key not in legal:
+def _check_value(valid_keys: Mapping[str, tuple[str, float] | None], key: str, value: float) -> None:
+    if key not in valid_keys:
         raise InvalidRequest(f"Invalid configuration key {key}")
     if math.isnan(value) or value <= 0:
         raise InvalidRequest(f"Quota {key} must be greater than 0")
-    whole = legal[key]
-    if whole is None:
+    integer_type = valid_keys[key]
+    if integer_type is None:
         return
-    name, largest = whole
-    if value > largest:
+    name, max_value = integer_type
+    if value > max_value:
         raise InvalidRequest(f"Proposed value for {key} is too large for {'an' if name == 'INT' else 'a'} {name}.")
-    if value % 1.0 > _TOLERATED_FRACTION:
+    if value % 1.0 > _INTEGER_TOLERANCE:
         raise InvalidRequest(f"{key} cannot be a fractional value.")
 
 
-def _checked_filters(filters: Iterable[QuotaFilter]) -> dict[str, QuotaFilter]:
-    wanted: dict[str, QuotaFilter] = {}
-    for one in filters:
-        kind = one.entity_type
-        if not kind:
+def _validate_filters(filters: Iterable[QuotaFilter]) -> dict[str, QuotaFilter]:
+    filters_by_type: dict[str, QuotaFilter] = {}
+    for component in filters:
+        entity_type = component.entity_type
+        if not entity_type:
             raise InvalidRequest("Invalid empty entity type.")
-        if kind in wanted:
-            raise InvalidRequest(f"Entity type {kind} cannot appear more than once in the filter.")
-        if kind not in ENTITY_TYPES:
-            raise UnsupportedVersion(f"Unsupported entity type {kind}")
-        if one.match_type not in Match.__members__.values():
-            raise InvalidRequest(f"Unknown match type {one.match_type}")
-        if one.match_type == Match.EXACT and one.name is None:
+        if entity_type in filters_by_type:
+            raise InvalidRequest(f"Entity type {entity_type} cannot appear more than once in the filter.")
+        if entity_type not in ENTITY_TYPES:
+            raise UnsupportedVersion(f"Unsupported entity type {entity_type}")
+        if component.match_type not in QuotaMatchType.__members__.values():
+            raise InvalidRequest(f"Unknown match type {component.match_type}")
+        if component.match_type == QuotaMatchType.EXACT and component.name is None:
             raise InvalidRequest("Request specified MATCH_TYPE_EXACT, but set match string to null.")
-        if one.match_type != Match.EXACT and one.name is not None:
-            match = Match(one.match_type).name
+        if component.match_type != QuotaMatchType.EXACT and component.name is not None:
+            match = QuotaMatchType(component.match_type).name
             raise InvalidRequest(f"Request specified MATCH_TYPE_{match}, but also specified a match string.")
-        wanted[kind] = one
-    if IP in wanted and len(wanted) > 1:
+        filters_by_type[entity_type] = component
+    if IP in filters_by_type and len(filters_by_type) > 1:
         raise InvalidRequest(
             "Invalid entity filter component combination. IP filter component should not be used with user or "
             "clientId filter component."
         )
-    return wanted
+    return filters_by_type
 
 
-def _spelt(entity: QuotaEntity) -> str:
-    return "ClientQuotaEntity(entries={" + ", ".join(f"{kind}={name}" for kind, name in entity) + "})"
+def _format_entity(entity: QuotaEntity) -> str:
+    return "ClientQuotaEntity(entries={" + ", ".join(f"{entity_type}={name}" for entity_type, name in entity) + "})"

@@ -1,4 +1,4 @@
-"""Writes the dashboards beside this folder: python docker/grafana/generator (part of `make docs`)."""
+"""Generates the Grafana dashboards: `python docker/grafana/generator` (run by `make docs`)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 from boards import groups, overview, process, requests, storage, topics
 from shapes import render
 
-BOARDS = (overview.BOARD, topics.BOARD, groups.BOARD, storage.BOARD, requests.BOARD, process.BOARD)
+DASHBOARDS = (overview.BOARD, topics.BOARD, groups.BOARD, storage.BOARD, requests.BOARD, process.BOARD)
 
 
 def main(directory: Path) -> None:
-    """Write one file for each dashboard, named by its uid."""
-    for board in BOARDS:
-        text = json.dumps(render(board), indent=2, ensure_ascii=False)
-        (directory / f"{board.uid}.json").write_text(f"{text}\n", encoding="utf-8")
+    """Write each dashboard to `<uid>.json` in the directory."""
+    for dashboard in DASHBOARDS:
+        text = json.dumps(render(dashboard), indent=2, ensure_ascii=False)
+        (directory / f"{dashboard.uid}.json").write_text(f"{text}\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a dashboard is made of, and the JSON that Grafana wants for it."""
+"""Dashboard building blocks and their conversion to Grafana's JSON model."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 SCHEMA_VERSION = 39  # Grafana 10 and later
 COLUMNS = 24
-SOURCE = {"type": "prometheus", "uid": "${datasource}"}
-CHOSEN = ('job="odradek"', 'instance=~"$instance"')
+DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
+INSTANCE_MATCHERS = ('job="odradek"', 'instance=~"$instance"')
 GREEN, YELLOW, RED = "green", "yellow", "red"
 
 Json = dict[str, Any]
@@ -17,18 +17,18 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True)
 class Query:
-    """An expression and what its series are called."""
+    """A PromQL expression and its legend format."""
 
     expr: str
     legend: str = ""
-    # A table and the like want the values of now, a curve those of the time that is shown.
+    # Tables and stats use instant queries; time series use range queries.
     instant: bool = False
     form: str = "time_series"
 
 
 @dataclass(frozen=True)
 class Panel:
-    """One picture; its kind is a panel type of Grafana."""
+    """A dashboard panel. `kind` is the Grafana panel type."""
 
     title: str
     help: str
@@ -37,20 +37,20 @@ class Panel:
     kind: str = "timeseries"
     width: int = 8
     height: int = 7
-    # From which value on which colour; below the first it is green.
+    # (lower bound, color) pairs. Values below the first bound are green.
     thresholds: tuple[tuple[float, str], ...] = ()
     texts: Mapping[float, str] = field(default_factory=dict)
     stacked: bool = False
     max: float | None = None
-    # Of a table: labels and values in their order, with the names and units of the columns.
+    # Tables only: (field, title, unit) for each column, in display order.
     columns: tuple[tuple[str, str, str], ...] = ()
-    # Of a stat whose text is a label.
+    # Stats only: display the legend instead of the value.
     text_of_label: bool = False
 
 
 @dataclass(frozen=True)
 class Row:
-    """A heading and the panels below it, from left to right."""
+    """A titled row of panels, laid out from left to right."""
 
     title: str
     panels: tuple[Panel, ...]
@@ -58,7 +58,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Variable:
-    """A choice at the head of a dashboard: the values of a label."""
+    """A template variable that selects among the values of a label."""
 
     name: str
     metric: str
@@ -68,7 +68,7 @@ class Variable:
 
 @dataclass(frozen=True)
 class Dashboard:
-    """One page."""
+    """A Grafana dashboard."""
 
     uid: str
     title: str
@@ -80,25 +80,25 @@ class Dashboard:
 INSTANCE = Variable("instance", 'kafka_server_kafkaserver_brokerstate{job="odradek"}', "instance", "Broker")
 
 
-def curves(title: str, help: str, *queries: tuple[str, str], **more: Any) -> Panel:
-    """Make a panel of curves from pairs of an expression and a legend."""
-    return Panel(title, help, tuple(Query(expr, legend) for expr, legend in queries), **more)
+def time_series(title: str, help: str, *queries: tuple[str, str], **options: Any) -> Panel:
+    """Create a time series panel from (expression, legend) pairs."""
+    return Panel(title, help, tuple(Query(expr, legend) for expr, legend in queries), **options)
 
 
-def stat(title: str, help: str, expr: str, **more: Any) -> Panel:
-    """Make a panel that shows one number in large."""
-    more = {"width": 4, "height": 4, **more}
-    return Panel(title, help, (Query(expr, more.pop("legend", ""), instant=True),), kind="stat", **more)
+def stat(title: str, help: str, expr: str, **options: Any) -> Panel:
+    """Create a stat panel, which shows a single value."""
+    options = {"width": 4, "height": 4, **options}
+    return Panel(title, help, (Query(expr, options.pop("legend", ""), instant=True),), kind="stat", **options)
 
 
-def table(title: str, help: str, columns: Sequence[tuple[str, str, str]], *exprs: str, **more: Any) -> Panel:
-    """Make a table: one row for each set of labels, one column for each expression."""
+def table(title: str, help: str, columns: Sequence[tuple[str, str, str]], *exprs: str, **options: Any) -> Panel:
+    """Create a table panel with one row per label set and one column per expression."""
     queries = tuple(Query(expr, instant=True, form="table") for expr in exprs)
-    return Panel(title, help, queries, kind="table", columns=tuple(columns), **{"width": 24, "height": 8, **more})
+    return Panel(title, help, queries, kind="table", columns=tuple(columns), **{"width": 24, "height": 8, **options})
 
 
 def quantiles(histogram: str, *labels: str, by: str = "", legend: str = "") -> tuple[tuple[str, str], ...]:
-    """Give the queries of median and 99th percentile of a histogram, each with a legend."""
+    """Return (expression, legend) pairs for a histogram's p50 and p99."""
     grouping = f"le, {by}" if by else "le"
     buckets = f"sum by ({grouping}) ({per_second(f'{histogram}_bucket', *labels)})"
     return tuple(
@@ -107,23 +107,23 @@ def quantiles(histogram: str, *labels: str, by: str = "", legend: str = "") -> t
     )
 
 
-def of(metric: str, *labels: str) -> str:
-    """Give a metric of the chosen brokers; labels choose among its series."""
-    return f"{metric}{{{', '.join((*CHOSEN, *labels))}}}"
+def series(metric: str, *labels: str) -> str:
+    """Return a selector for a metric on the selected brokers, with optional extra label matchers."""
+    return f"{metric}{{{', '.join((*INSTANCE_MATCHERS, *labels))}}}"
 
 
 def per_second(metric: str, *labels: str) -> str:
-    """Give how fast a counter of the chosen brokers grows."""
-    return f"rate({of(metric, *labels)}[$__rate_interval])"
+    """Return the per-second rate expression for a counter on the selected brokers."""
+    return f"rate({series(metric, *labels)}[$__rate_interval])"
 
 
-def render(board: Dashboard) -> Json:
-    """Return the model of a dashboard."""
-    variables = (INSTANCE, *board.variables)
+def render(dashboard: Dashboard) -> Json:
+    """Return the dashboard's JSON model."""
+    variables = (INSTANCE, *dashboard.variables)
     return {
-        "uid": board.uid,
-        "title": board.title,
-        "description": board.help,
+        "uid": dashboard.uid,
+        "title": dashboard.title,
+        "description": dashboard.help,
         "tags": ["kafka", "odradek"],
         "schemaVersion": SCHEMA_VERSION,
         "version": 1,
@@ -143,12 +143,12 @@ def render(board: Dashboard) -> Json:
                 "keepTime": True,
             }
         ],
-        "templating": {"list": [_source_variable(), *map(_variable, variables)]},
-        "panels": list(_placed(board.rows)),
+        "templating": {"list": [_datasource_variable(), *map(_render_variable, variables)]},
+        "panels": list(_layout_panels(dashboard.rows)),
     }
 
 
-def _source_variable() -> Json:
+def _datasource_variable() -> Json:
     return {
         "name": "datasource",
         "label": "Prometheus",
@@ -160,18 +160,18 @@ def _source_variable() -> Json:
     }
 
 
-def _variable(one: Variable) -> Json:
-    query = f"label_values({one.metric}, {one.label})"
+def _render_variable(variable: Variable) -> Json:
+    query = f"label_values({variable.metric}, {variable.label})"
     return {
-        "name": one.name,
-        "label": one.title,
+        "name": variable.name,
+        "label": variable.title,
         "type": "query",
-        "datasource": SOURCE,
+        "datasource": DATASOURCE,
         "definition": query,
         "query": {"query": query, "refId": "Variable"},
         "multi": True,
         "includeAll": True,
-        # Not `.*`: that would take the sums over all topics too, which have no such label.
+        # `.*` would also match the all-topics totals, which lack the label.
         "allValue": ".+",
         "current": {"selected": True, "text": ["All"], "value": ["$__all"]},
         "refresh": 2,
@@ -180,13 +180,13 @@ def _variable(one: Variable) -> Json:
     }
 
 
-def _placed(rows: Iterable[Row]) -> Iterable[Json]:
-    """Lay the panels out in lines as wide as the page, and number them."""
-    number, y = 0, 0
+def _layout_panels(rows: Iterable[Row]) -> Iterable[Json]:
+    """Assign ids and grid positions to the panels, wrapping at the grid width."""
+    panel_id, y = 0, 0
     for row in rows:
-        number += 1
+        panel_id += 1
         yield {
-            "id": number,
+            "id": panel_id,
             "type": "row",
             "title": row.title,
             "collapsed": False,
@@ -197,33 +197,33 @@ def _placed(rows: Iterable[Row]) -> Iterable[Json]:
         for panel in row.panels:
             if x + panel.width > COLUMNS:
                 y, x, line_height = y + line_height, 0, 0
-            number += 1
-            yield _panel(panel, number, {"h": panel.height, "w": panel.width, "x": x, "y": y})
+            panel_id += 1
+            yield _render_panel(panel, panel_id, {"h": panel.height, "w": panel.width, "x": x, "y": y})
             x, line_height = x + panel.width, max(line_height, panel.height)
         y += line_height
 
 
-def _panel(panel: Panel, number: int, place: Json) -> Json:
+def _render_panel(panel: Panel, panel_id: int, grid_pos: Json) -> Json:
     model: Json = {
-        "id": number,
+        "id": panel_id,
         "type": panel.kind,
         "title": panel.title,
         "description": panel.help,
-        "datasource": SOURCE,
-        "gridPos": place,
-        "targets": [_target(query, chr(ord("A") + at)) for at, query in enumerate(panel.queries)],
+        "datasource": DATASOURCE,
+        "gridPos": grid_pos,
+        "targets": [_render_target(query, chr(ord("A") + index)) for index, query in enumerate(panel.queries)],
         "fieldConfig": {"defaults": _defaults(panel), "overrides": _overrides(panel)},
         "options": _options(panel),
     }
     if panel.kind == "table":
-        model["transformations"] = _columns(panel)
+        model["transformations"] = _table_transformations(panel)
     return model
 
 
-def _target(query: Query, ref: str) -> Json:
+def _render_target(query: Query, ref: str) -> Json:
     return {
         "refId": ref,
-        "datasource": SOURCE,
+        "datasource": DATASOURCE,
         "expr": query.expr,
         "legendFormat": query.legend or "__auto",
         "format": query.form,
@@ -296,15 +296,15 @@ def _overrides(panel: Panel) -> list[Json]:
     ]
 
 
-def _columns(panel: Panel) -> list[Json]:
-    """Join the answers by their labels, and show the columns that are wanted under their names."""
+def _table_transformations(panel: Panel) -> list[Json]:
+    """Merge the query results by label, then select, order and rename the columns."""
     return [
         {"id": "merge", "options": {}},
         {"id": "filterFieldsByName", "options": {"include": {"names": [name for name, _, _ in panel.columns]}}},
         {
             "id": "organize",
             "options": {
-                "indexByName": {name: at for at, (name, _, _) in enumerate(panel.columns)},
+                "indexByName": {name: index for index, (name, _, _) in enumerate(panel.columns)},
                 "renameByName": {name: title for name, title, _ in panel.columns},
             },
         },

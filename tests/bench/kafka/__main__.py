@@ -2,6 +2,6 @@
 
 import sys
 
-from tests.bench.kafka.run import main
+from tests.bench.kafka.cli import main
 
 sys.exit(main())

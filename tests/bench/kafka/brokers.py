@@ -1,19 +1,19 @@
-"""The two brokers that are compared: how each is configured and started.
+"""Configures and starts the two brokers under comparison.
 
-Both get the same settings: those in which Kafka's own ``config/server.properties`` for one node differs from the
-defaults. Kafka is started as its ``kafka-server-start.sh`` would, Odradek as its command does. Neither is pinned.
+Both use the overrides in Kafka's single-node `config/server.properties`. Kafka gets the JVM options of
+`kafka-server-start.sh`. Neither broker is pinned to a core.
 """
 
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.harness import java
-from tests.harness.broker import BrokerProcess, KafkaProcess
+from tests.support import java
+from tests.support.broker import BrokerProcess, KafkaProcess
 
-OURS = "odradek"
+ODRADEK = "odradek"
 KAFKA = "kafka"
-SIDES = (OURS, KAFKA)
-BARE = "bare loop"
+SIDES = (ODRADEK, KAFKA)
+BASELINE = "bare loop"
 
 SINGLE_NODE = {
     "group.initial.rebalance.delay.ms": "0",
@@ -25,15 +25,15 @@ SINGLE_NODE = {
 }
 
 TUNED_BOTH = {"socket.send.buffer.bytes": "1048576", "socket.receive.buffer.bytes": "1048576"}
-"""What an operator would change whichever broker it is: room for a few large requests in each socket."""
+"""Tuning for both brokers: socket buffers that hold several large requests."""
 
 TUNED_KAFKA = {"num.network.threads": "2", "num.io.threads": "2"}
-"""As many threads as a machine of two cores can run: the defaults are for larger ones."""
+"""Thread counts for a two-core machine. The defaults assume a larger one."""
 
-TUNED_OURS = {"odradek.log.writeback.window.bytes": "0"}
-"""Leave it to the kernel when data is written to disk, as Kafka does."""
+TUNED_ODRADEK = {"odradek.log.writeback.window.bytes": "0"}
+"""Leave writeback to the kernel, as Kafka does."""
 
-# The options of kafka-server-start.sh and kafka-run-class.sh; tuned, the heap is touched before the broker serves.
+# The options of kafka-server-start.sh and kafka-run-class.sh. The tuned variant also pre-touches the heap.
 HEAP = ("-Xmx1G", "-Xms1G")
 JVM_OPTIONS = (
     "-server",
@@ -51,11 +51,11 @@ class OdradekUnderTest(BrokerProcess):
     """Odradek, with its byte code compiled as in an installation."""
 
     def __init__(self, directory: Path, *, tuned: bool = False, properties: Mapping[str, str] | None = None) -> None:
-        more = {**TUNED_BOTH, **TUNED_OURS} if tuned else {}
-        super().__init__(directory, {**more, **(properties or {})}, environment={"PYTHONDONTWRITEBYTECODE": ""})
+        tuning = {**TUNED_BOTH, **TUNED_ODRADEK} if tuned else {}
+        super().__init__(directory, {**tuning, **(properties or {})}, environment={"PYTHONDONTWRITEBYTECODE": ""})
 
     def default_properties(self) -> dict[str, str]:
-        """Return what both have, and where the ports and directories are."""
+        """Return the shared config plus ports and directories."""
         return {
             "node.id": "1",
             "listeners": f"PLAINTEXT://{self.host}:{self.port}",
@@ -72,12 +72,12 @@ class KafkaUnderTest(KafkaProcess):
     stop_timeout_s = 240.0
 
     def __init__(self, directory: Path, *, tuned: bool = False, properties: Mapping[str, str] | None = None) -> None:
-        more = {**TUNED_BOTH, **TUNED_KAFKA} if tuned else {}
+        tuning = {**TUNED_BOTH, **TUNED_KAFKA} if tuned else {}
         self._tuned = tuned
-        super().__init__(directory, {**more, **(properties or {})})
+        super().__init__(directory, {**tuning, **(properties or {})})
 
     def default_properties(self) -> dict[str, str]:
-        """Return what both have, and what a node with its own controller needs."""
+        """Return the shared config plus the combined-mode controller config."""
         properties = super().default_properties()
         del properties["log.initial.task.delay.ms"]
         return {**properties, **SINGLE_NODE}
@@ -92,9 +92,11 @@ class KafkaUnderTest(KafkaProcess):
 Broker = OdradekUnderTest | KafkaUnderTest
 
 
-def make(side: str, directory: Path, *, tuned: bool = False, properties: Mapping[str, str] | None = None) -> Broker:
-    """Make a broker of a side on a fresh directory and prepare it, so that a start is all that is left to do."""
-    kind = OdradekUnderTest if side == OURS else KafkaUnderTest
-    broker = kind(directory, tuned=tuned, properties=properties)
+def create_broker(
+    side: str, directory: Path, *, tuned: bool = False, properties: Mapping[str, str] | None = None
+) -> Broker:
+    """Create a broker with a freshly prepared directory, ready to start."""
+    broker_class = OdradekUnderTest if side == ODRADEK else KafkaUnderTest
+    broker = broker_class(directory, tuned=tuned, properties=properties)
     broker.prepare()
     return broker

@@ -1,22 +1,22 @@
-"""Compaction of a log in which every key comes eight times: megabytes a second from its order to its checkpoint."""
+"""Measures compaction throughput in MB/s for a log with eight records per key."""
 
 import os
 import time
 
-from protocol.records.builder import build_batch
+from odradek.protocol.records.builder import build_batch
 from tests.bench.kafka.session import Session
-from tests.bench.load import MEBIBYTE, connect, pump
+from tests.bench.load import MEBIBYTE, connect, send_pipelined
 from tests.bench.members import frame
-from tests.harness.raw import RawClient, eventually, produce_values
+from tests.support.raw_client import RawClient, eventually, produce_values
 
 PROPERTIES = {"log.cleaner.backoff.ms": "100"}
-"""Of the brokers in this session, so that what is measured is the work and not the wait for its turn."""
+"""A short cleaner backoff, so that the measurement excludes scheduling delay."""
 LOG_BYTES = 256 * MEBIBYTE
 BATCH_RECORDS = 900
-TIMES = 8
+RECORDS_PER_KEY = 8
 PRODUCE_VERSION = 9
-WITHIN_S = 120.0
-_CONFIG_OF_TOPIC = 2
+TIMEOUT_S = 120.0
+_TOPIC_RESOURCE = 2
 _SET = 0
 
 
@@ -27,50 +27,50 @@ def run(session: Session, name: str) -> None:
     size, records = _fill(session, name)
     checkpoint = session.broker.data_directory / "cleaner-offset-checkpoint"
     before = session.cpu_seconds()
-    began = time.perf_counter()
-    _set(session.client, name, "min.cleanable.dirty.ratio", "0.01")
-    eventually(lambda: f"\n{name} 0 " in checkpoint.read_text(), within_s=WITHIN_S, every_s=0.005, what="cleaned")
-    seconds = time.perf_counter() - began
-    session.note(name, size / 1e6 / seconds)
-    session.note_cpu(name, session.cpu_seconds() - before, records)
+    started = time.perf_counter()
+    _set_topic_config(session.client, name, "min.cleanable.dirty.ratio", "0.01")
+    eventually(lambda: f"\n{name} 0 " in checkpoint.read_text(), timeout_s=TIMEOUT_S, interval_s=0.005, what="cleaned")
+    seconds = time.perf_counter() - started
+    session.add_sample(name, size / 1e6 / seconds)
+    session.add_cpu_sample(name, session.cpu_seconds() - before, records)
     _check(session, name, size)
 
 
 def _fill(session: Session, topic: str) -> tuple[int, int]:
-    """Write the log and one record more into a new segment; return the bytes and records that may be cleaned."""
+    """Fill and roll the log, and return the cleanable bytes and records."""
     now = int(time.time() * 1000)
     frames = []
     size = 0
-    for number in range(session.scaled(LOG_BYTES // (TIMES * BATCH_RECORDS * 1000))):
+    for number in range(session.scaled(LOG_BYTES // (RECORDS_PER_KEY * BATCH_RECORDS * 1000))):
         value = os.urandom(980)
-        records = [(b"key-%08d" % (number * BATCH_RECORDS + one), value) for one in range(BATCH_RECORDS)]
+        records = [(b"key-%08d" % (number * BATCH_RECORDS + item), value) for item in range(BATCH_RECORDS)]
         batch = bytes(build_batch(records, timestamp=now))
-        size += len(batch) * TIMES
+        size += len(batch) * RECORDS_PER_KEY
         frames.append(frame("produce", PRODUCE_VERSION, **produce_values(topic, {0: batch}, acks=1)))
     client = session.client
     client.socket.sendall(frames[0])
-    answer_size = len(client.receive_frame()) + 4
+    response_size = len(client.receive_frame()) + 4
     with connect(client.address) as connection:
-        pump(connection, (frames * TIMES)[1:], lambda _: answer_size, 4)
-    session.check_held(topic, 1, len(frames) * TIMES * BATCH_RECORDS)
-    _set(client, topic, "segment.ms", "1")
+        send_pipelined(connection, (frames * RECORDS_PER_KEY)[1:], lambda _: response_size, 4)
+    session.check_record_count(topic, 1, len(frames) * RECORDS_PER_KEY * BATCH_RECORDS)
+    _set_topic_config(client, topic, "segment.ms", "1")
     last = bytes(build_batch([(b"last", b"")], timestamp=now + 60_000))
     session.client.append(topic, last)
-    return size, len(frames) * TIMES * BATCH_RECORDS
+    return size, len(frames) * RECORDS_PER_KEY * BATCH_RECORDS
 
 
 def _check(session: Session, topic: str, size: int) -> None:
-    """Insist that an eighth is left."""
+    """Check that about an eighth of the log remains."""
 
-    def left() -> bool:
+    def is_compacted() -> bool:
         files = (session.broker.data_directory / f"{topic}-0").glob("*.log")
-        return sum(path.stat().st_size for path in files) < size / TIMES * 1.1
+        return sum(path.stat().st_size for path in files) < size / RECORDS_PER_KEY * 1.1
 
-    eventually(left, what="an eighth of the log")
+    eventually(is_compacted, what="an eighth of the log")
 
 
-def _set(client: RawClient, topic: str, name: str, value: str) -> None:
+def _set_topic_config(client: RawClient, topic: str, name: str, value: str) -> None:
     change = {"name": name, "config_operation": _SET, "value": value}
-    resource = {"resource_type": _CONFIG_OF_TOPIC, "resource_name": topic, "configs": [change]}
-    answer = client.request("incremental_alter_configs", 1, resources=[resource], validate_only=False)
-    assert all(one.error_code == 0 for one in answer.responses), answer
+    resource = {"resource_type": _TOPIC_RESOURCE, "resource_name": topic, "configs": [change]}
+    response = client.request("incremental_alter_configs", 1, resources=[resource], validate_only=False)
+    assert all(item.error_code == 0 for item in response.responses), response

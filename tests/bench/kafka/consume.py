@@ -1,4 +1,4 @@
-"""Consume with Kafka's ConsumerPerformance: warm and cold data, and ten groups that read one topic side by side."""
+"""ConsumerPerformance workloads: cached data, uncached data, and ten concurrent groups."""
 
 import os
 import time
@@ -6,11 +6,11 @@ from pathlib import Path
 
 from tests.bench.kafka import produce
 from tests.bench.kafka.session import Session
-from tests.harness.raw import eventually
+from tests.support.raw_client import eventually
 
 PASSES = 3
 GROUPS = 10
-READS = {
+SOURCE_TOPICS = {
     "consume-1k": "produce-1k",
     "consume-100b": "produce-100b",
     "consume-100b-lz4": "produce-100b-lz4",
@@ -18,46 +18,43 @@ READS = {
 
 
 def warm(session: Session, name: str) -> None:
-    """Read a topic a few times from the page cache, each time in a new group; note the rate over all passes."""
-    topic = READS[name]
-    count = produce.filled(session, topic)
+    """Read a cached topic several times with new groups, and record the overall rate."""
+    topic = SOURCE_TOPICS[name]
+    count = produce.ensure_filled(session, topic)
     before = session.cpu_seconds()
     seconds = 0.0
     for number in range(PASSES):
         consumed = session.tools.consume(topic, count=count, group=f"{name}-{number}")
         seconds += consumed.count / consumed.rate
-    session.note(name, PASSES * count / seconds)
-    session.note_cpu(name, session.cpu_seconds() - before, PASSES * count)
+    session.add_sample(name, PASSES * count / seconds)
+    session.add_cpu_sample(name, session.cpu_seconds() - before, PASSES * count)
 
 
 def cold(session: Session, name: str) -> None:
-    """Read a topic that only the disk has."""
+    """Read a topic that is not in the page cache."""
     topic = "produce-1k"
-    count = produce.filled(session, topic)
+    count = produce.ensure_filled(session, topic)
     for path in sorted(session.broker.data_directory.glob(f"{topic}-*/*.log")):
-        if path.parent.name.removeprefix(f"{topic}-").isdecimal():  # not of a topic with a longer name
+        if path.parent.name.removeprefix(f"{topic}-").isdecimal():  # skip topics that only share the prefix
             _drop_from_page_cache(path)
     before = session.cpu_seconds()
     consumed = session.tools.consume(topic, count=count, group=name)
-    session.note(name, consumed.rate)
-    session.note_cpu(name, session.cpu_seconds() - before, count)
+    session.add_sample(name, consumed.rate)
+    session.add_cpu_sample(name, session.cpu_seconds() - before, count)
 
 
 def _drop_from_page_cache(path: Path) -> None:
-    """Write a file to the disk and have the kernel forget its pages; insist that it has.
-
-    It keeps pages that a processor has touched a moment ago until that processor lets them go, so it is asked again.
-    """
+    """Flush a file and evict it from the page cache, retrying because recently used pages can linger."""
     file = os.open(path, os.O_RDONLY)
     try:
         os.fsync(file)
         size = os.fstat(file).st_size
 
-        def is_forgotten() -> bool:
+        def try_evict() -> bool:
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
             return not size or not _is_resident(file, size // 2)
 
-        eventually(is_forgotten, within_s=5.0, every_s=0.05, what=f"{path} out of the page cache")
+        eventually(try_evict, timeout_s=5.0, interval_s=0.05, what=f"{path} out of the page cache")
     finally:
         os.close(file)
 
@@ -71,12 +68,12 @@ def _is_resident(file: int, position: int) -> bool:
 
 
 def groups(session: Session, name: str) -> None:
-    """Have ten groups of one consumer each read the same topic at once; note what all of them get in a second."""
+    """Read one topic with ten single-member groups concurrently, and record the total rate."""
     topic = "produce-1k"
-    count = produce.filled(session, topic)
+    count = produce.ensure_filled(session, topic)
     before = session.cpu_seconds()
-    began = time.perf_counter()
+    started = time.perf_counter()
     session.tools.consume_together(topic, count=count, group=name, consumers=GROUPS)
-    seconds = time.perf_counter() - began
-    session.note(name, GROUPS * count / seconds)
-    session.note_cpu(name, session.cpu_seconds() - before, GROUPS * count)
+    seconds = time.perf_counter() - started
+    session.add_sample(name, GROUPS * count / seconds)
+    session.add_cpu_sample(name, session.cpu_seconds() - before, GROUPS * count)

@@ -1,13 +1,13 @@
-"""Resident memory under load: after the produce and consume work of the goals, and the most there was until then."""
+"""Measures current and peak resident memory after the produce and consume workloads."""
 
 from tests.bench.kafka import consume, process
 from tests.bench.kafka.session import Session
 
 
 def run(session: Session, name: str) -> None:
-    """Note both in megabytes, once the loads have run."""
-    for topic in consume.READS.values():
+    """Record current and peak RSS in megabytes."""
+    for topic in consume.SOURCE_TOPICS.values():
         if topic not in session.filled:
             raise RuntimeError(f"the load {topic} has not run: choose it as well")
-    session.note(name, process.resident_megabytes(session.broker.pid))
-    session.note(f"{name}-peak", process.peak_megabytes(session.broker.pid))
+    session.add_sample(name, process.resident_megabytes(session.broker.pid))
+    session.add_sample(f"{name}-peak", process.peak_megabytes(session.broker.pid))

@@ -1,4 +1,4 @@
-"""What a process and its children have used: processor seconds, resident memory and its peak."""
+"""Reads the CPU time and resident memory of a process tree from /proc."""
 
 import re
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ _TICKS_PER_S = 100
 
 
 def tree(pid: int) -> Iterator[int]:
-    """Yield a process and all that it has started and that live."""
+    """Yield the pid of a process and of all its live descendants."""
     yield pid
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         try:
@@ -20,8 +20,8 @@ def tree(pid: int) -> Iterator[int]:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Give what the process, its living children and those it has waited for have used."""
-    return sum(_cpu_ticks(one) for one in tree(pid)) / _TICKS_PER_S
+    """Return the CPU seconds used by the process and its live and reaped children."""
+    return sum(_cpu_ticks(item) for item in tree(pid)) / _TICKS_PER_S
 
 
 def _cpu_ticks(pid: int) -> int:
@@ -33,12 +33,12 @@ def _cpu_ticks(pid: int) -> int:
 
 
 def resident_megabytes(pid: int) -> float:
-    """Give the resident memory of the process and its children."""
-    return sum(_status_kilobytes(one, "VmRSS") for one in tree(pid)) / 1000
+    """Return the resident memory of the process and its children."""
+    return sum(_status_kilobytes(item, "VmRSS") for item in tree(pid)) / 1000
 
 
 def peak_megabytes(pid: int) -> float:
-    """Give the most resident memory that the process itself has had."""
+    """Return the peak resident memory of the process, excluding children."""
     return _status_kilobytes(pid, "VmHWM") / 1000
 
 

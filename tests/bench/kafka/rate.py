@@ -1,4 +1,4 @@
-"""Latency of a Java producer at a fixed rate of 5,000 records a second, which sends each record at once."""
+"""Measures the latency of a Java producer at 5,000 records per second with linger.ms=0."""
 
 from tests.bench.kafka.session import Session
 
@@ -10,7 +10,7 @@ PARTITIONS = 12
 
 
 def run(session: Session, name: str) -> None:
-    """Note the mean, and p50 and p99 in whole milliseconds, which is what the tool gives."""
+    """Record the mean, p50 and p99. The tool reports percentiles in whole milliseconds."""
     count = session.scaled(COUNT)
     session.client.create_topic(name, PARTITIONS)
     before = session.cpu_seconds()
@@ -22,10 +22,10 @@ def run(session: Session, name: str) -> None:
         per_second=PER_SECOND,
         properties=PROPERTIES,
     )
-    used = session.cpu_seconds() - before
-    session.check_held(name, PARTITIONS, count)
-    session.note(f"{name}-mean", produced.mean_ms)
-    session.note(f"{name}-p50", produced.p50_ms)
-    session.note(f"{name}-p99", produced.p99_ms)
-    session.note_cpu(f"{name}-mean", used, count)
+    cpu_used = session.cpu_seconds() - before
+    session.check_record_count(name, PARTITIONS, count)
+    session.add_sample(f"{name}-mean", produced.mean_ms)
+    session.add_sample(f"{name}-p50", produced.p50_ms)
+    session.add_sample(f"{name}-p99", produced.p99_ms)
+    session.add_cpu_sample(f"{name}-mean", cpu_used, count)
     session.client.delete_topic(name)

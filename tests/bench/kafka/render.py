@@ -1,23 +1,23 @@
-"""From results to text: tables of medians, spreads, ratios and verdicts, and the document around them."""
+"""Renders benchmark results as console tables and as the Markdown report."""
 
 import math
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.bench.kafka.brokers import OURS
-from tests.bench.kafka.results import CPU, Measured, Results
+from tests.bench.kafka.brokers import ODRADEK
+from tests.bench.kafka.results import CPU, Measurement, Results
 from tests.bench.kafka.rows import SECTIONS, Row, Section
 
-BEFORE = Path(__file__).with_name("reading.md")
-AFTER = Path(__file__).with_name("shortfalls.md")
-"""The words around the tables, written by hand, so that a new run keeps them."""
+INTRODUCTION_FILE = Path(__file__).with_name("reading.md")
+CONCLUSION_FILE = Path(__file__).with_name("shortfalls.md")
+"""Handwritten text that is included before and after the generated tables."""
 
-EVEN = 0.05
-"""Ratios this near to 1 are called even where no goal was set."""
+PARITY_TOLERANCE = 0.05
+"""Without a goal, a ratio within this distance of 1 is reported as even."""
 
 
-def number(value: float | None) -> str:
-    """Show three digits that count, and all before the point."""
+def format_number(value: float | None) -> str:
+    """Format a value with about three significant digits, keeping all integer digits."""
     if value is None:
         return "-"
     if abs(value) >= 100:
@@ -26,62 +26,62 @@ def number(value: float | None) -> str:
 
 
 def ratio_text(value: float | None) -> str:
-    """Show a ratio."""
+    """Format a ratio, as a fraction if it is small."""
     if value is None or value == math.inf:
         return "-"
     return f"{value:.2f}" if value >= 0.2 else f"1/{1 / value:.1f}" if value > 0 else "0"
 
 
 def verdict(row: Row, ratio: float | None, failures: Iterable[str] = ()) -> str:
-    """Say whether the goal is met; without a goal, who is ahead."""
+    """Return whether the goal is met or, without a goal, which broker is ahead."""
     if ratio is None:
         return "**failed**" if list(failures) else "-"
-    if row.reach is not None and row.aim is not None:
-        if row.is_met(ratio, row.aim):
+    if row.target is not None and row.stretch_target is not None:
+        if row.is_met(ratio, row.stretch_target):
             return "aim"
-        return "reached" if row.is_met(ratio, row.reach) else "**short**"
-    if abs(ratio - 1) <= EVEN:
+        return "reached" if row.is_met(ratio, row.target) else "**short**"
+    if abs(ratio - 1) <= PARITY_TOLERANCE:
         return "even"
     return "ahead" if row.is_met(ratio, 1.0) else "behind"
 
 
 def goal_text(row: Row) -> str:
-    """Show what was to be reached and what was hoped for."""
-    if row.reach is None or row.aim is None:
+    """Format the target and the stretch target."""
+    if row.target is None or row.stretch_target is None:
         return ""
     sign = "≤" if row.lower_is_better else "≥"
-    return f"{sign} {ratio_text(row.reach)}; {ratio_text(row.aim)}"
+    return f"{sign} {ratio_text(row.target)}; {ratio_text(row.stretch_target)}"
 
 
 def cells(row: Row, results: Results) -> list[str]:
-    """Give what a row shows, heading by heading."""
-    measured = results.keys.get(row.key, Measured())
-    used = results.keys.get(row.key + CPU, Measured())
-    ratio = measured.ratio(OURS, row.beside)
+    """Return a row's table cells in column order."""
+    measured = results.keys.get(row.key, Measurement())
+    cpu_used = results.keys.get(row.key + CPU, Measurement())
+    ratio = measured.ratio(ODRADEK, row.compared_with)
     return [
         row.title,
         row.unit,
-        _with_spread(measured, OURS),
-        _with_spread(measured, row.beside),
+        _with_spread(measured, ODRADEK),
+        _with_spread(measured, row.compared_with),
         ratio_text(ratio),
         goal_text(row),
         verdict(row, ratio, results.failures_of(row.key)),
-        number(used.median(OURS)),
-        number(used.median(row.beside)),
-        ratio_text(used.ratio(OURS, row.beside)),
+        format_number(cpu_used.median(ODRADEK)),
+        format_number(cpu_used.median(row.compared_with)),
+        ratio_text(cpu_used.ratio(ODRADEK, row.compared_with)),
     ]
 
 
-def _with_spread(measured: Measured, side: str) -> str:
+def _with_spread(measured: Measurement, side: str) -> str:
     spread = measured.spread(side)
     if spread is None:
         return "-"
-    return f"{number(measured.median(side))} ({number(spread[0])}-{number(spread[1])})"
+    return f"{format_number(measured.median(side))} ({format_number(spread[0])}-{format_number(spread[1])})"
 
 
 def section_lines(section: Section, results: Results) -> list[str]:
     """Write a section as a table."""
-    other = section.beside.capitalize()
+    other = section.compared_with.capitalize()
     headings = ("", "unit", "Odradek", other, "ratio", "goal", "verdict", "CPU: Odradek", other, "ratio")
     rulers = ("---", "---", "---:", "---:", "---:", "---", "---", "---:", "---:", "---:")
     rows = (_line(cells(row, results)) for row in section.rows)
@@ -93,65 +93,73 @@ def _line(texts: Iterable[str]) -> str:
 
 
 def table(results: Results) -> str:
-    """Show the rows that a run has measured, for the one who waits for it."""
+    """Format the measured rows for the console."""
     lines = []
     for section in SECTIONS:
         for row in section.rows:
             measured = results.keys.get(row.key)
             if measured is not None:
-                title, unit, ours, theirs, ratio, _, said, *used = cells(row, results)
+                title, unit, ours, theirs, ratio, _, verdict_text, *cpu_used = cells(row, results)
                 lines.append(
-                    f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<14} {ratio:>6} {said:<10} cpu {' '.join(used)}"
+                    f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<14} {ratio:>6} {verdict_text:<10} cpu "
+                    f"{' '.join(cpu_used)}"
                 )
     failures = [f"{key}: {text}" for key, measured in results.keys.items() for text in measured.failures]
     return "\n".join([*lines, *failures])
 
 
 def progress(results: Results, side: str, seconds: float) -> str:
-    """Show in a line what a workload has just given."""
-    found = ", ".join(f"{key} {number(measured.median(side))}" for key, measured in results.keys.items())
+    """Format a one-line summary of a completed workload."""
+    found = ", ".join(f"{key} {format_number(measured.median(side))}" for key, measured in results.keys.items())
     return f"    {found} ({seconds:.1f} s)"
 
 
 def missing(results: Results) -> list[str]:
-    """Name the rows without samples of both sides or a failure that says why."""
+    """Return the keys of rows that have neither samples for both sides nor a recorded failure."""
     return [
         row.key
         for section in SECTIONS
         for row in section.rows
-        if results.keys.get(row.key, Measured()).ratio(OURS, row.beside) is None and not results.failures_of(row.key)
+        if results.keys.get(row.key, Measurement()).ratio(ODRADEK, row.compared_with) is None
+        and not results.failures_of(row.key)
     ]
 
 
 def document(results: Results) -> str:
-    """Write the page."""
-    lines = [BEFORE.read_text(encoding="utf-8").strip(), ""]
-    lines += ["## Where", "", *(f"- {name}: {value}" for name, value in results.facts.items()), *_origins(results), ""]
+    """Render the Markdown report."""
+    lines = [INTRODUCTION_FILE.read_text(encoding="utf-8").strip(), ""]
+    lines += [
+        "## Where",
+        "",
+        *(f"- {name}: {value}" for name, value in results.environment.items()),
+        *_origins(results),
+        "",
+    ]
     lines += ["## Numbers", ""]
     for section in SECTIONS:
         lines += section_lines(section, results)
     lines += _failures(results)
-    lines += [AFTER.read_text(encoding="utf-8").strip(), ""]
+    lines += [CONCLUSION_FILE.read_text(encoding="utf-8").strip(), ""]
     return "\n".join(lines)
 
 
 def _origins(results: Results) -> list[str]:
-    """Say how the rows were measured: most in one line, the others by name."""
+    """List the date, commit and command that produced each group of rows."""
     by_origin: dict[str, list[str]] = {}
     for section in SECTIONS:
         for row in section.rows:
-            one = results.keys.get(row.key)
-            if one is not None:
-                how = f"measured {one.date} at commit {one.commit} by `{one.command}`, {one.rounds} rounds"
-                by_origin.setdefault(how, []).append(row.key)
+            item = results.keys.get(row.key)
+            if item is not None:
+                origin = f"measured {item.date} at commit {item.commit} by `{item.command}`, {item.rounds} rounds"
+                by_origin.setdefault(origin, []).append(row.key)
     ordered = sorted(by_origin.items(), key=lambda item: -len(item[1]))
     lines = []
-    for index, (how, keys) in enumerate(ordered):
+    for index, (origin, keys) in enumerate(ordered):
         what = "all rows" if len(ordered) == 1 else "all other rows" if index == 0 else ", ".join(keys)
-        lines.append(f"- {how}: {what}")
+        lines.append(f"- {origin}: {what}")
     return lines
 
 
 def _failures(results: Results) -> list[str]:
-    found = [f"- `{key}`: {text.splitlines()[0]}" for key, one in results.keys.items() for text in one.failures]
+    found = [f"- `{key}`: {text.splitlines()[0]}" for key, item in results.keys.items() for text in item.failures]
     return ["### What could not be measured", "", *found, ""] if found else []

@@ -1,7 +1,7 @@
-"""What was measured: samples of both brokers under a key each, kept as JSON, into which later runs merge.
+"""Benchmark samples by key and broker, stored as JSON and merged across runs.
 
-`<row>` has the row's own quantity; `<row>.cpu` the broker's processor seconds per million records of the same work.
-Each key says of itself when it was measured, at which commit, and what failed.
+`<row>` holds the row's measurement, and `<row>.cpu` the broker's CPU seconds per million records. Each key also records
+its date, commit and failures.
 """
 
 import dataclasses
@@ -16,8 +16,8 @@ CPU = ".cpu"
 
 
 @dataclasses.dataclass(slots=True)
-class Measured:
-    """The samples of one key, by broker, and where they come from."""
+class Measurement:
+    """One key's samples by broker, with their provenance."""
 
     samples: dict[str, list[float]] = dataclasses.field(default_factory=dict)
     failures: list[str] = dataclasses.field(default_factory=list)
@@ -26,86 +26,86 @@ class Measured:
     command: str = ""
 
     def median(self, side: str) -> float | None:
-        """Give the median of a broker's samples, if there are any."""
-        found = self.samples.get(side)
-        return statistics.median(found) if found else None
+        """Return the median of a broker's samples, or None."""
+        samples = self.samples.get(side)
+        return statistics.median(samples) if samples else None
 
     def spread(self, side: str) -> tuple[float, float] | None:
-        """Give the least and the most."""
-        found = self.samples.get(side)
-        return (min(found), max(found)) if found else None
+        """Return the minimum and maximum of a broker's samples, or None."""
+        samples = self.samples.get(side)
+        return (min(samples), max(samples)) if samples else None
 
     @property
     def rounds(self) -> int:
-        """Count the samples that each side has at least."""
+        """The smallest sample count of any side."""
         return min((len(samples) for samples in self.samples.values()), default=0)
 
     def ratio(self, ours: str, theirs: str) -> float | None:
-        """Give the ratio of the medians, if both are there; that of nothing to nothing is 1."""
-        mine, other = self.median(ours), self.median(theirs)
-        if mine is None or other is None:
+        """Return the ratio of the medians, or None if one is missing. 0/0 is treated as 1."""
+        numerator, other = self.median(ours), self.median(theirs)
+        if numerator is None or other is None:
             return None
-        return mine / other if other else 1.0 if mine == other else math.inf
+        return numerator / other if other else 1.0 if numerator == other else math.inf
 
 
 class Results:
     """All keys of a run or of a file."""
 
-    def __init__(self, keys: Mapping[str, Measured] | None = None, facts: Mapping[str, str] | None = None) -> None:
+    def __init__(self, keys: Mapping[str, Measurement] | None = None, facts: Mapping[str, str] | None = None) -> None:
         self.keys = dict(keys or {})
-        self.facts = dict(facts or {})
+        self.environment = dict(facts or {})
 
-    def note(self, key: str, side: str, value: float) -> None:
+    def add_sample(self, key: str, side: str, value: float) -> None:
         """Add a sample."""
-        self.keys.setdefault(key, Measured()).samples.setdefault(side, []).append(value)
+        self.keys.setdefault(key, Measurement()).samples.setdefault(side, []).append(value)
 
     def fail(self, key: str, text: str) -> None:
-        """Say that a sample is missing, and why."""
-        self.keys.setdefault(key, Measured()).failures.append(text)
+        """Record why a sample is missing."""
+        self.keys.setdefault(key, Measurement()).failures.append(text)
 
     def failures_of(self, key: str) -> list[str]:
-        """Give what has kept a key from being measured: failures of its workload, whose name it begins with."""
-        return [text for name, one in self.keys.items() if key.startswith(name) for text in one.failures]
+        """Return the failures of all workloads whose name is a prefix of `key`."""
+        return [text for name, item in self.keys.items() if key.startswith(name) for text in item.failures]
 
-    def extend(self, more: "Results") -> None:
+    def extend(self, other: "Results") -> None:
         """Add the samples of another part of the same run."""
-        for key, measured in more.keys.items():
+        for key, measured in other.keys.items():
             for side, samples in measured.samples.items():
                 for value in samples:
-                    self.note(key, side, value)
+                    self.add_sample(key, side, value)
             for text in measured.failures:
                 self.fail(key, text)
 
     def stamp(self, *, commit: str, date: str, command: str) -> None:
-        """Say of all keys where they come from."""
+        """Set the provenance of all keys."""
         for measured in self.keys.values():
             measured.commit, measured.date, measured.command = commit, date, command
 
     def merge(self, later: "Results") -> None:
-        """Take over each key of a later run as a whole: samples of two runs are never mixed."""
+        """Replace keys with those of a later run. Samples from different runs are never mixed."""
         self.keys.update(later.keys)
-        self.facts.update(later.facts)
+        self.environment.update(later.environment)
 
     def to_json(self) -> str:
-        """Write all of it."""
+        """Serialize the results."""
         keys = {key: dataclasses.asdict(measured) for key, measured in sorted(self.keys.items())}
-        return json.dumps({"facts": self.facts, "keys": keys}, indent=1) + "\n"
+        return json.dumps({"facts": self.environment, "keys": keys}, indent=1) + "\n"
 
 
 def from_json(text: str) -> Results:
-    """Read what `to_json` has written."""
+    """Parse the output of `to_json`."""
     stored: Any = json.loads(text)
-    return Results({key: Measured(**row) for key, row in stored["keys"].items()}, stored["facts"])
+    return Results({key: Measurement(**row) for key, row in stored["keys"].items()}, stored["facts"])
 
 
 def load(path: Path) -> Results:
-    """Read a file; one that is not there has nothing."""
+    """Load results from a file, or return empty results if it does not exist."""
     return from_json(path.read_text(encoding="utf-8")) if path.exists() else Results()
 
 
 def save(path: Path, results: Results) -> None:
-    """Replace a file."""
+    """Write results to a file atomically."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    fresh = path.with_suffix(".tmp")
-    fresh.write_text(results.to_json(), encoding="utf-8")
-    fresh.replace(path)
+    temp_path = path.with_suffix(".tmp")
+    temp_path.write_text(results.to_json(), encoding="utf-8")
+    temp_path.replace(path)

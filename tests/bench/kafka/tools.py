@@ -1,14 +1,14 @@
-"""Kafka's own ProducerPerformance and ConsumerPerformance in one JVM that lives as long as the broker it drives.
+"""Runs Kafka's ProducerPerformance and ConsumerPerformance in one JVM per session.
 
-A JVM for each run would measure how its compilers warm up. What a tool prints is read strictly: fewer records than were
-asked for, or a line in another form, is a failure and never a number.
+A new JVM for each run would measure JIT warm-up. Output is parsed strictly: a wrong record count or an unexpected
+format is a failure.
 """
 
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from tests.harness.tool_host import Done, ToolHost
+from tests.support.tool_host import CommandResult, ToolHost
 
 # As Kafka's scripts start these tools, with a heap that holds ten consumers.
 JVM_OPTIONS = ("-Xmx1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-Xshare:auto")
@@ -25,12 +25,12 @@ _PRODUCER = "kafka-producer-perf-test"
 _CONSUMER = "kafka-consumer-perf-test"
 
 
-class ToolFailed(Exception):
-    """A tool did not do all that it was told to, or said it in a form that is not known."""
+class PerfToolError(Exception):
+    """A tool did not complete its work, or its output could not be parsed."""
 
 
-class Produced(NamedTuple):
-    """What ProducerPerformance says: records per second and latencies in milliseconds, without the warm-up."""
+class ProducerSummary(NamedTuple):
+    """ProducerPerformance results, excluding warm-up. The rate is in records per second."""
 
     count: int
     rate: float
@@ -39,37 +39,37 @@ class Produced(NamedTuple):
     p99_ms: float
 
 
-class Consumed(NamedTuple):
-    """What ConsumerPerformance says: all records, and their rate since partitions were assigned."""
+class ConsumerSummary(NamedTuple):
+    """ConsumerPerformance results. The rate is in records per second since partition assignment."""
 
     count: int
     rate: float
 
 
-def parse_produced(text: str, *, count: int, warm_up: int) -> Produced:
-    """Read the summary: of the steady state where there was a warm-up."""
-    lines = {bool(found["steady"]): found for found in _PRODUCED.finditer(text)}
+def parse_produced(text: str, *, count: int, warm_up: int) -> ProducerSummary:
+    """Parse the summary line, using the steady-state one if there was a warm-up."""
+    lines = {bool(parsed["steady"]): parsed for parsed in _PRODUCED.finditer(text)}
     if False not in lines or (warm_up and True not in lines):
-        raise ToolFailed(f"no summary:\n{text[-2000:]}")
+        raise PerfToolError(f"no summary:\n{text[-2000:]}")
     if int(lines[False]["count"]) != count:
-        raise ToolFailed(f"{lines[False]['count']} of {count} records were acknowledged:\n{text[-2000:]}")
-    found = lines[bool(warm_up)]
-    return Produced(int(found["count"]), *(float(found[name]) for name in ("rate", "mean", "p50", "p99")))
+        raise PerfToolError(f"{lines[False]['count']} of {count} records were acknowledged:\n{text[-2000:]}")
+    parsed = lines[bool(warm_up)]
+    return ProducerSummary(int(parsed["count"]), *(float(parsed[name]) for name in ("rate", "mean", "p50", "p99")))
 
 
-def parse_consumed(text: str, *, count: int) -> list[Consumed]:
-    """Read what each consumer of a run says."""
+def parse_consumed(text: str, *, count: int) -> list[ConsumerSummary]:
+    """Parse each consumer's summary line."""
     rows = [line.split(", ") for line in text.splitlines() if line.count(", ") == _CONSUMED_FIELDS - 1]
     try:
-        found = [Consumed(int(row[4]), float(row[9])) for row in rows]
+        parsed = [ConsumerSummary(int(row[4]), float(row[9])) for row in rows]
     except ValueError as error:
-        raise ToolFailed(f"unknown form:\n{text[-2000:]}") from error
-    if not found:
-        raise ToolFailed(f"no summary:\n{text[-2000:]}")
-    for one in found:
-        if one.count != count:
-            raise ToolFailed(f"{one.count} of {count} records were consumed:\n{text[-2000:]}")
-    return found
+        raise PerfToolError(f"unexpected output format:\n{text[-2000:]}") from error
+    if not parsed:
+        raise PerfToolError(f"no summary:\n{text[-2000:]}")
+    for item in parsed:
+        if item.count != count:
+            raise PerfToolError(f"{item.count} of {count} records were consumed:\n{text[-2000:]}")
+    return parsed
 
 
 class PerfTools:
@@ -100,8 +100,8 @@ class PerfTools:
         warm_up: int = 0,
         per_second: int = -1,
         properties: Mapping[str, str],
-    ) -> Produced:
-        """Produce so many records, all of which must be acknowledged."""
+    ) -> ProducerSummary:
+        """Produce `count` records, all of which must be acknowledged."""
         arguments = [
             *("--bootstrap-server", self._bootstrap, "--topic", topic, "--num-records", str(count)),
             *("--record-size", str(record_size), "--throughput", str(per_second)),
@@ -109,24 +109,24 @@ class PerfTools:
             *("--reporting-interval", "3600000"),
             *("--command-property", *(f"{name}={value}" for name, value in properties.items())),
         ]
-        done = self._host.attempt(_PRODUCER, *arguments, timeout_s=TIMEOUT_S)
-        return parse_produced(_output(done, _PRODUCER, arguments), count=count, warm_up=warm_up)
+        completed = self._host.run_unchecked(_PRODUCER, *arguments, timeout_s=TIMEOUT_S)
+        return parse_produced(_output(completed, _PRODUCER, arguments), count=count, warm_up=warm_up)
 
-    def consume(self, topic: str, *, count: int, group: str) -> Consumed:
-        """Read so many records from the beginning in a group of one."""
+    def consume(self, topic: str, *, count: int, group: str) -> ConsumerSummary:
+        """Consume `count` records from the beginning with a single-member group."""
         arguments = self._consumer_arguments(topic, count, group)
-        done = self._host.attempt(_CONSUMER, *arguments, timeout_s=TIMEOUT_S)
-        [consumed] = parse_consumed(_output(done, _CONSUMER, arguments), count=count)
+        completed = self._host.run_unchecked(_CONSUMER, *arguments, timeout_s=TIMEOUT_S)
+        [consumed] = parse_consumed(_output(completed, _CONSUMER, arguments), count=count)
         return consumed
 
-    def consume_together(self, topic: str, *, count: int, group: str, consumers: int) -> list[Consumed]:
-        """Have several consumers, each in a group of its own, read the same records side by side."""
+    def consume_together(self, topic: str, *, count: int, group: str, consumers: int) -> list[ConsumerSummary]:
+        """Consume the same records concurrently with several single-member groups."""
         arguments = self._consumer_arguments(topic, count, f"{group}-#")
-        done = self._host.attempt_together(_CONSUMER, consumers, *arguments, timeout_s=TIMEOUT_S)
-        found = parse_consumed(_output(done, _CONSUMER, arguments), count=count)
-        if len(found) != consumers:
-            raise ToolFailed(f"{len(found)} of {consumers} consumers have ended well:\n{done.text[-2000:]}")
-        return found
+        completed = self._host.run_concurrently(_CONSUMER, consumers, *arguments, timeout_s=TIMEOUT_S)
+        parsed = parse_consumed(_output(completed, _CONSUMER, arguments), count=count)
+        if len(parsed) != consumers:
+            raise PerfToolError(f"{len(parsed)} of {consumers} consumers succeeded:\n{completed.text[-2000:]}")
+        return parsed
 
     def _consumer_arguments(self, topic: str, count: int, group: str) -> list[str]:
         return [
@@ -135,7 +135,7 @@ class PerfTools:
         ]
 
 
-def _output(done: Done, name: str, arguments: list[str]) -> str:
-    if done.code != 0:
-        raise ToolFailed(f"{name} {' '.join(arguments)} ended with {done.code}:\n{done.text[-2000:]}")
-    return done.out
+def _output(completed: CommandResult, name: str, arguments: list[str]) -> str:
+    if completed.code != 0:
+        raise PerfToolError(f"{name} {' '.join(arguments)} ended with {completed.code}:\n{completed.text[-2000:]}")
+    return completed.out

@@ -1,13 +1,13 @@
-"""Which workloads there are, in which kind of session each runs, and in which order.
+"""The workload registry, grouped by session type.
 
-A session is one broker on a fresh directory; what a later workload of it reads, an earlier one has written.
+Order matters within a session, because later workloads read the topics that earlier ones wrote.
 """
 
 import dataclasses
 from collections.abc import Callable, Mapping
 
 from tests.bench.kafka import (
-    bare,
+    baseline,
     compaction,
     consume,
     idle,
@@ -15,8 +15,8 @@ from tests.bench.kafka import (
     partitions,
     produce,
     rate,
-    small,
-    stops,
+    restarts,
+    small_requests,
     tail,
 )
 from tests.bench.kafka.session import Session
@@ -25,55 +25,59 @@ Workload = Callable[[Session, str], None]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Kind:
-    """Sessions of one kind: their workloads by name, and how their brokers differ from the defaults."""
+class SessionType:
+    """The workloads and broker config for one type of session."""
 
     workloads: Mapping[str, Workload]
     prefix: str = ""
     tuned: bool = False
     warms_up: bool = False
     properties: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    most_rounds: int = 1_000
+    max_rounds: int = 1_000
 
 
 def _main() -> dict[str, Workload]:
     return {
-        **dict.fromkeys(produce.SHAPES, produce.run),
-        **dict.fromkeys(consume.READS, consume.warm),
+        **dict.fromkeys(produce.WORKLOADS, produce.run),
+        **dict.fromkeys(consume.SOURCE_TOPICS, consume.warm),
         "memory": memory.run,
         "groups-10": consume.groups,
         "consume-1k-cold": consume.cold,
         "rate-java": rate.run,
-        "rate-raw": small.fixed_rate,
-        **dict.fromkeys(small.IN_FLIGHT, small.one_in_flight),
+        "rate-raw": small_requests.fixed_rate,
+        **dict.fromkeys(small_requests.IN_FLIGHT, small_requests.one_in_flight),
         "tail-50": tail.run,
         "idle-5k": idle.run,
-        "recovery": stops.recovery,
-        "clean": stops.clean,
+        "recovery": restarts.recovery,
+        "clean": restarts.clean,
     }
 
 
 _TUNED = ("produce-1k", "produce-100b", "consume-1k", "rate-raw", "one-in-flight-1", "one-in-flight-64")
 
-KINDS = {
-    "main": Kind(_main(), warms_up=True),
-    "compaction": Kind({"compaction": compaction.run}, properties=compaction.PROPERTIES, most_rounds=3),
-    "partitions": Kind({"partitions": partitions.run}, most_rounds=3),
-    "tuned": Kind({name: _main()[name] for name in _TUNED}, prefix="tuned-", tuned=True, warms_up=True, most_rounds=3),
+SESSION_TYPES = {
+    "main": SessionType(_main(), warms_up=True),
+    "compaction": SessionType({"compaction": compaction.run}, properties=compaction.PROPERTIES, max_rounds=3),
+    "partitions": SessionType({"partitions": partitions.run}, max_rounds=3),
+    "tuned": SessionType(
+        {name: _main()[name] for name in _TUNED}, prefix="tuned-", tuned=True, warms_up=True, max_rounds=3
+    ),
 }
 
 
 def names() -> list[str]:
-    """Name all workloads, as they are chosen and shown."""
-    return [*(kind.prefix + name for kind in KINDS.values() for name in kind.workloads), bare.NAME]
+    """Return the full names of all workloads."""
+    return [*(kind.prefix + name for kind in SESSION_TYPES.values() for name in kind.workloads), baseline.NAME]
 
 
-def chosen(kind: Kind, only: list[str]) -> dict[str, Workload]:
-    """Give the workloads of a kind that were asked for."""
-    return {name: workload for name, workload in kind.workloads.items() if wanted(kind.prefix + name, only)}
+def select(kind: SessionType, only: list[str]) -> dict[str, Workload]:
+    """Return the workloads of a session type that match `only`."""
+    return {name: workload for name, workload in kind.workloads.items() if is_selected(kind.prefix + name, only)}
 
 
-def wanted(name: str, only: list[str]) -> bool:
-    """Tell whether a workload was asked for: by its name, by the beginning of several names, or as one of all."""
-    whole = names()
-    return not only or any(name == one or (one not in whole and name.startswith(one)) for one in only)
+def is_selected(name: str, only: list[str]) -> bool:
+    """Return True if `only` is empty or matches the workload by name or prefix."""
+    all_names = names()
+    return not only or any(
+        name == pattern or (pattern not in all_names and name.startswith(pattern)) for pattern in only
+    )

@@ -1,8 +1,4 @@
-"""Scheduled topics under load: what pending batches cost, how punctual and how smooth their release is.
-
-One file each for pending batches in many partitions, for parked long polls, for one pending batch behind a long log,
-and for what produce and fetch pay.
-"""
+"""Scheduled delivery benchmarks: pending batches, long polls, long logs and per-request CPU cost."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +8,7 @@ from tests.bench.scheduled import cost, long_log, pending, polls
 
 
 def run(directory: Path, rounds: int) -> Iterator[Result]:
-    """Run all, which takes some minutes; all but the costs are measured once, on brokers of their own."""
+    """Run all benchmarks, which takes several minutes. Only the CPU cost is measured in multiple rounds."""
     yield from pending.run(directory)
     yield from polls.run(directory)
     yield from long_log.run(directory)

@@ -1,69 +1,75 @@
-"""What produce and fetch take of the broker's processor: an immediate topic, and scheduled ones in every state."""
+"""Measures broker CPU time per produce and fetch for immediate and scheduled topics."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.bench.load import PinnedBroker, Result, connect, pump
-from tests.bench.scheduled.topics import FETCH, Usage, batch_at, now_ms, poll_frame, started
-from tests.harness import wire
-from tests.harness.raw import RawClient, produce_values
+from tests.bench.load import PinnedBroker, Result, connect, send_pipelined
+from tests.bench.scheduled.topics import FETCH_VERSION, Usage, batch_at, now_ms, poll_frame, running_broker
+from tests.support import wire
+from tests.support.raw_client import RawClient, produce_values
 
 REQUESTS = 30_000
 PER_BLOCK = 50
 WINDOW = 4
-DUE, HELD = -60_000, 86_400_000
-"""Times from now of what is active, and of what stays pending."""
+DUE_DELAY_MS, PENDING_DELAY_MS = -60_000, 86_400_000
+"""Timestamps relative to now for batches that are already due and for those that stay pending."""
 
-KINDS = {
-    "immediate": ({"delivery_mode": "immediate"}, DUE, False),
-    "scheduled, due": ({"delivery_mode": "scheduled"}, DUE, False),
-    "scheduled, due, monotonic": ({"delivery_mode": "scheduled", "delivery_schedule_monotonic": "true"}, DUE, False),
-    "scheduled, behind a pending batch": ({"delivery_mode": "scheduled"}, DUE, True),
-    "scheduled, each pending": ({"delivery_mode": "scheduled"}, HELD, True),
+SCENARIOS = {
+    "immediate": ({"delivery_mode": "immediate"}, DUE_DELAY_MS, False),
+    "scheduled, due": ({"delivery_mode": "scheduled"}, DUE_DELAY_MS, False),
+    "scheduled, due, monotonic": (
+        {"delivery_mode": "scheduled", "delivery_schedule_monotonic": "true"},
+        DUE_DELAY_MS,
+        False,
+    ),
+    "scheduled, behind a pending batch": ({"delivery_mode": "scheduled"}, DUE_DELAY_MS, True),
+    "scheduled, each pending": ({"delivery_mode": "scheduled"}, PENDING_DELAY_MS, True),
 }
-"""The topic's keys, the time of what is appended over and over, whether a pending batch is in front of it."""
+"""(topic config, delay of the appended batches, whether a pending batch precedes them)"""
 
 
 def run(directory: Path, rounds: int) -> Iterator[Result]:
-    """Take the kinds in turn, round after round, on one broker."""
-    produced: dict[str, list[float]] = {kind: [] for kind in KINDS}
-    fetched: dict[str, list[float]] = {kind: [] for kind in KINDS}
-    with started(directory / "cost") as (broker, client):
+    """Measure every scenario in each round, on one broker."""
+    produced: dict[str, list[float]] = {scenario: [] for scenario in SCENARIOS}
+    fetched: dict[str, list[float]] = {scenario: [] for scenario in SCENARIOS}
+    with running_broker(directory / "cost") as (broker, client):
         for number in range(rounds):
-            for kind in KINDS:
-                topic = f"{kind.replace(' ', '-').replace(',', '')}-{number}"
-                produced[kind].append(_produce(broker, client, kind, topic))
-                fetched[kind].append(_fetch(broker, client, topic))
+            for scenario in SCENARIOS:
+                topic = f"{scenario.replace(' ', '-').replace(',', '')}-{number}"
+                produced[scenario].append(_produce(broker, client, scenario, topic))
+                fetched[scenario].append(_fetch(broker, client, topic))
                 client.delete_topic(topic)
-    for what, samples in (("produce", produced), ("fetch", fetched)):
-        yield from (Result(f"{what}: {kind}", "us", samples[kind]) for kind in KINDS)
+    for operation, samples in (("produce", produced), ("fetch", fetched)):
+        yield from (Result(f"{operation}: {scenario}", "us", samples[scenario]) for scenario in SCENARIOS)
 
 
-def _produce(broker: PinnedBroker, client: RawClient, kind: str, topic: str) -> float:
-    configs, after_ms, is_behind = KINDS[kind]
+def _produce(broker: PinnedBroker, client: RawClient, scenario: str, topic: str) -> float:
+    configs, after_ms, has_pending_head = SCENARIOS[scenario]
     client.create_topic(topic, **configs)
-    client.append(topic, batch_at(now_ms() + DUE), acks=1)
-    if is_behind:
-        client.append(topic, batch_at(now_ms() + HELD), acks=1)
+    client.append(topic, batch_at(now_ms() + DUE_DELAY_MS), acks=1)
+    if has_pending_head:
+        client.append(topic, batch_at(now_ms() + PENDING_DELAY_MS), acks=1)
     _, frame = client.frame("produce", 9, **produce_values(topic, {0: batch_at(now_ms() + after_ms)}, acks=1))
-    return _through(broker, client, frame)
+    return _measure_cpu_us(broker, client, frame)
 
 
 def _fetch(broker: PinnedBroker, client: RawClient, topic: str) -> float:
-    """Fetch one batch from the beginning of the log, which every kind may see."""
+    """Fetch the log's first batch, which is visible in every scenario."""
     size = len(batch_at(0))
     frame = poll_frame(topic, 0, 0, 0).replace((1 << 20).to_bytes(4, "big"), size.to_bytes(4, "big"))
     client.socket.sendall(frame)
-    [[row]] = [entry.partitions for entry in wire.decode_answer("fetch", FETCH, client.receive_frame())[1].responses]
+    [[row]] = [
+        entry.partitions for entry in wire.decode_response("fetch", FETCH_VERSION, client.receive_frame())[1].responses
+    ]
     assert len(row.records) == size
-    return _through(broker, client, frame)
+    return _measure_cpu_us(broker, client, frame)
 
 
-def _through(broker: PinnedBroker, client: RawClient, frame: bytes) -> float:
-    """Send the request over and over; return the processor time of one."""
+def _measure_cpu_us(broker: PinnedBroker, client: RawClient, frame: bytes) -> float:
+    """Send the request repeatedly and return the CPU microseconds per request."""
     client.socket.sendall(frame)
-    answer_size = (len(client.receive_frame()) + 4) * PER_BLOCK
+    response_size = (len(client.receive_frame()) + 4) * PER_BLOCK
     with connect(client.address) as connection:
         usage = Usage(broker)
-        pump(connection, [frame * PER_BLOCK] * (REQUESTS // PER_BLOCK), lambda _: answer_size, WINDOW)
+        send_pipelined(connection, [frame * PER_BLOCK] * (REQUESTS // PER_BLOCK), lambda _: response_size, WINDOW)
         return usage.cpu_us() / REQUESTS

@@ -1,14 +1,14 @@
-"""One pending batch in front of 1 GiB of small active batches, and one at their end.
+"""Measures a log with 1 GiB of small due batches between two pending batches.
 
-What is behind the first is read, header by header, when that one is released: its times say nothing of where the next
-pending one is. That must not be felt by others, nor by those who start the broker.
+When the first pending batch becomes due, the broker scans batch headers to find the next one. The scan must not delay
+other clients or startup.
 """
 
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.bench.load import MEBIBYTE, Result, connect, pump
+from tests.bench.load import MEBIBYTE, Result, connect, send_pipelined
 from tests.bench.scheduled.probe import Probe
 from tests.bench.scheduled.topics import (
     UNCERTAINTY_MS,
@@ -17,11 +17,11 @@ from tests.bench.scheduled.topics import (
     now_ms,
     poll_frame,
     restart,
-    started,
-    until_right,
+    running_broker,
     wait_for,
+    wait_until_visible,
 )
-from tests.harness.raw import RawClient, produce_values
+from tests.support.raw_client import RawClient, produce_values
 
 BATCH_BYTES = 1024
 BATCHES = 1024 * MEBIBYTE // BATCH_BYTES
@@ -39,40 +39,40 @@ def run(directory: Path) -> Iterator[Result]:
 
 
 def _measure(directory: Path, name: str, segment_bytes: int) -> Iterator[Result]:
-    with started(directory) as (broker, client):
+    with running_broker(directory) as (broker, client):
         client.create_topic(TOPIC, delivery_mode="scheduled", segment_bytes=str(segment_bytes))
-        at = now_ms() + HEAD_AFTER_MS
-        client.append(TOPIC, batch_at(at), acks=1)
+        due_ms = now_ms() + HEAD_AFTER_MS
+        client.append(TOPIC, batch_at(due_ms), acks=1)
         _fill(client)
         end = BATCHES + 1
-        client.append(TOPIC, batch_at(at + 86_400_000), acks=1)
+        client.append(TOPIC, batch_at(due_ms + 86_400_000), acks=1)
         assert client.end_offset(TOPIC) == 0
-        wait_for(at)
+        wait_for(due_ms)
         probe, usage = Probe(client.address), Usage(broker)
         client.socket.sendall(poll_frame(TOPIC, 0, 0, 120_000))
         client.receive_frame()
-        first_ms = time.time() * 1000 - at - UNCERTAINTY_MS
-        until_right(client, TOPIC, 1, end)
-        right_ms = time.time() * 1000 - at - UNCERTAINTY_MS
+        first_ms = time.time() * 1000 - due_ms - UNCERTAINTY_MS
+        wait_until_visible(client, TOPIC, 1, end)
+        caught_up_ms = time.time() * 1000 - due_ms - UNCERTAINTY_MS
         cpu_us = usage.cpu_us()
-        waits = probe.waits_ms()
-        yield Result(f"1 GiB behind a pending batch, {name}: first", "ms", [first_ms])
-        yield Result("... watermark right, after due", "ms", [right_ms])
-        yield Result("... longest wait of another client", "ms", waits[-1:])
-        yield Result("... p99 of its waits", "ms", [waits[len(waits) * 99 // 100]])
+        latencies = probe.stop()
+        yield Result(f"1 GiB after a pending batch, {name}: first", "ms", [first_ms])
+        yield Result("... watermark caught up, after due", "ms", [caught_up_ms])
+        yield Result("... longest wait of another client", "ms", latencies[-1:])
+        yield Result("... p99 of its waits", "ms", [latencies[len(latencies) * 99 // 100]])
         yield Result("... processor time", "ms", [cpu_us / 1000])
-        ready, right = restart(broker, lambda again: again.end_offset(TOPIC) == end)
+        ready, caught_up = restart(broker, lambda again: again.end_offset(TOPIC) == end)
         yield Result("... restart after SIGKILL: ready", "s", [ready], "<= 2")
-        yield Result("... exec to the watermark right", "s", [right])
+        yield Result("... exec to watermark caught up", "s", [caught_up])
 
 
 def _fill(client: RawClient) -> None:
     batch = batch_at(now_ms() - 60_000, BATCH_BYTES - 61 - 12)
     _, frame = client.frame("produce", 9, **produce_values(TOPIC, {0: batch}, acks=1))
     client.socket.sendall(frame)
-    answer_size = (len(client.receive_frame()) + 4) * PER_BLOCK
+    response_size = (len(client.receive_frame()) + 4) * PER_BLOCK
     with connect(client.address) as connection:
         blocks = [frame * PER_BLOCK] * (BATCHES // PER_BLOCK)
-        pump(connection, blocks[1:], lambda _: answer_size, WINDOW)
+        send_pipelined(connection, blocks[1:], lambda _: response_size, WINDOW)
         remaining = PER_BLOCK - 1
-        pump(connection, [frame * remaining], lambda _: answer_size // PER_BLOCK * remaining, 1)
+        send_pipelined(connection, [frame * remaining], lambda _: response_size // PER_BLOCK * remaining, 1)

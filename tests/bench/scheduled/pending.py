@@ -1,6 +1,6 @@
-"""100,000 pending batches in 100 and in 1,000 partitions: memory, rest, restart, the release of all at one instant.
+"""Measures 100,000 pending batches in 100 and 1,000 partitions: memory, idle CPU, restart and release.
 
-What they take of memory is seen beside the same batches in an immediate topic.
+Memory is compared with that of the same batches in an immediate topic.
 """
 
 import statistics
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from tests.bench.fleet import Fleet, fleet
+from tests.bench.connection_pool import ConnectionPool, open_pool
 from tests.bench.load import PinnedBroker, Result
 from tests.bench.scheduled.probe import Probe
 from tests.bench.scheduled.topics import (
@@ -20,20 +20,20 @@ from tests.bench.scheduled.topics import (
     now_ms,
     poll_frame,
     restart,
-    started,
-    until_right,
+    running_broker,
     visible_ends,
     wait_for,
+    wait_until_visible,
 )
-from tests.harness.raw import RawClient
-from tests.harness.scraped import scrape
+from tests.support.metrics_scraper import scrape
+from tests.support.raw_client import RawClient
 
 BATCHES = 100_000
-ACTIVE = 10
-"""Batches of each partition that are visible, in front of the pending ones."""
+VISIBLE_BATCHES = 10
+"""Visible batches per partition, before the pending ones."""
 
 DAY_MS = 86_400_000
-REST_S = 10.0
+IDLE_S = 10.0
 RESTARTS = 3
 TOPIC = "t"
 WAKE_UPS = "odradek_delivery_scheduler_wakeups_total"
@@ -41,30 +41,32 @@ SETTLED_S = 1.0
 
 
 def run(directory: Path) -> Iterator[Result]:
-    """Measure each number of partitions on brokers of its own."""
+    """Measure each partition count on fresh brokers."""
     for partitions in (100, 1_000):
-        yield from _held(directory / f"held-{partitions}", partitions)
-        yield from _released(directory / f"released-{partitions}", partitions)
+        yield from _measure_pending(directory / f"held-{partitions}", partitions)
+        yield from _measure_release(directory / f"released-{partitions}", partitions)
 
 
-def _held(directory: Path, partitions: int) -> Iterator[Result]:
-    """Pending batches that stay pending; beside them as many visible ones of an immediate topic."""
-    ends = {"immediate": ACTIVE + BATCHES // partitions, "scheduled": ACTIVE}
-    grown: dict[str, int] = {}
+def _measure_pending(directory: Path, partitions: int) -> Iterator[Result]:
+    """Compare batches that stay pending with the same batches in an immediate topic."""
+    ends = {"immediate": VISIBLE_BATCHES + BATCHES // partitions, "scheduled": VISIBLE_BATCHES}
+    growth_bytes: dict[str, int] = {}
     ready: dict[str, list[float]] = {}
-    right: dict[str, list[float]] = {}
+    caught_up: dict[str, list[float]] = {}
     for mode, end in ends.items():
-        with started(directory / mode) as (broker, client):
-            grown[mode] = _take_in(broker, client, partitions, mode)
+        with running_broker(directory / mode) as (broker, client):
+            growth_bytes[mode] = _measure_memory_growth(broker, client, partitions, mode)
             if mode == "scheduled":
-                yield Result(f"{BATCHES:,} pending, {partitions:,} partitions: memory", "MB", [grown[mode] / 1e6])
-                each = (grown["scheduled"] - grown["immediate"]) / BATCHES
-                yield Result("... each, beyond an immediate topic's", "bytes", [each], "~ 0")
-                yield from _rest(broker)
-            is_right = partial(_ends_at, partitions=partitions, end=end)
-            again = [restart(broker, is_right) for _ in range(RESTARTS)]
-            ready[mode], right[mode] = ([seconds[part] for seconds in again] for part in (0, 1))
-    for what, seconds in (("restart after SIGKILL: ready", ready), ("exec to all watermarks right", right)):
+                yield Result(
+                    f"{BATCHES:,} pending, {partitions:,} partitions: memory", "MB", [growth_bytes[mode] / 1e6]
+                )
+                bytes_per_batch = (growth_bytes["scheduled"] - growth_bytes["immediate"]) / BATCHES
+                yield Result("... each, beyond an immediate topic's", "bytes", [bytes_per_batch], "~ 0")
+                yield from _measure_idle(broker)
+            is_caught_up = partial(_ends_at, partitions=partitions, end=end)
+            restart_times = [restart(broker, is_caught_up) for _ in range(RESTARTS)]
+            ready[mode], caught_up[mode] = ([seconds[part] for seconds in restart_times] for part in (0, 1))
+    for what, seconds in (("restart after SIGKILL: ready", ready), ("exec to all watermarks caught up", caught_up)):
         yield Result(f"... {what}", "s", seconds["scheduled"], "<= 2")
         yield Result("...... of an immediate topic", "s", seconds["immediate"])
 
@@ -73,11 +75,11 @@ def _ends_at(client: RawClient, *, partitions: int, end: int) -> bool:
     return visible_ends(client, TOPIC, partitions) == [end] * partitions
 
 
-def _take_in(broker: PinnedBroker, client: RawClient, partitions: int, mode: str) -> int:
-    """Fill the partitions; return by how much the broker has grown."""
+def _measure_memory_growth(broker: PinnedBroker, client: RawClient, partitions: int, mode: str) -> int:
+    """Fill the partitions and return the broker's RSS growth in bytes."""
     client.create_topic(TOPIC, partitions, delivery_mode=mode, message_timestamp_after_max_ms=str(2 * DAY_MS))
     now, numbers = now_ms(), range(partitions)
-    fill(client, TOPIC, numbers, batch_at(now - 60_000), ACTIVE)
+    fill(client, TOPIC, numbers, batch_at(now - 60_000), VISIBLE_BATCHES)
     time.sleep(SETTLED_S)
     before = broker.resident_bytes()
     fill(client, TOPIC, numbers, batch_at(now + DAY_MS), BATCHES // partitions)
@@ -85,14 +87,14 @@ def _take_in(broker: PinnedBroker, client: RawClient, partitions: int, mode: str
     return broker.resident_bytes() - before
 
 
-def _rest(broker: PinnedBroker) -> Iterator[Result]:
+def _measure_idle(broker: PinnedBroker) -> Iterator[Result]:
     before = scrape(broker)
     usage = Usage(broker)
-    time.sleep(REST_S)
-    percent, waits = usage.cpu_percent(), usage.waits_per_s()
+    time.sleep(IDLE_S)
+    percent, samples = usage.cpu_percent(), usage.wakeups_per_s()
     passes = _total(scrape(broker), WAKE_UPS) - _total(before, WAKE_UPS)
-    yield Result("... at rest: passes of the scheduler", "/s", [passes / REST_S], "<= 1")
-    yield Result("... at rest: wake-ups of the event loop", "/s", [waits])
+    yield Result("... at rest: passes of the scheduler", "/s", [passes / IDLE_S], "<= 1")
+    yield Result("... at rest: wake-ups of the event loop", "/s", [samples])
     yield Result("... at rest: of a core", "%", [percent])
 
 
@@ -100,41 +102,41 @@ def _total(page: dict[str, dict[frozenset[tuple[str, str]], float]], name: str) 
     return sum(page[name].values())
 
 
-def _released(directory: Path, partitions: int) -> Iterator[Result]:
-    """All of them due at one instant, a long poll parked at each partition."""
-    with started(directory) as (_, client):
+def _measure_release(directory: Path, partitions: int) -> Iterator[Result]:
+    """Make all batches due simultaneously, with a long poll waiting on each partition."""
+    with running_broker(directory) as (_, client):
         client.create_topic(TOPIC, partitions, delivery_mode="scheduled")
-        at = now_ms() + 8_000 + 10 * partitions
-        fill(client, TOPIC, range(partitions), batch_at(at), BATCHES // partitions)
-        with fleet(client.address, partitions) as load:
+        due_ms = now_ms() + 8_000 + 10 * partitions
+        fill(client, TOPIC, range(partitions), batch_at(due_ms), BATCHES // partitions)
+        with open_pool(client.address, partitions) as load:
             for index in range(partitions):
                 load.send(index, poll_frame(TOPIC, index, 0, 120_000))
-            wait_for(at)
+            wait_for(due_ms)
             probe = Probe(client.address)
-            late = lateness(load, at)
-            until_right(client, TOPIC, partitions, BATCHES // partitions)
-            right = now_ms() - at - UNCERTAINTY_MS
-            waits = probe.waits_ms()
-        yield from described(f"{BATCHES:,} due at once, {partitions:,} partitions", late)
-        yield Result("... all watermarks right, after due", "ms", [right])
-        yield Result("... longest wait of another client", "ms", waits[-1:])
+            lateness_ms = lateness(load, due_ms)
+            wait_until_visible(client, TOPIC, partitions, BATCHES // partitions)
+            caught_up = now_ms() - due_ms - UNCERTAINTY_MS
+            samples = probe.stop()
+        yield from summarize_lateness(f"{BATCHES:,} due at once, {partitions:,} partitions", lateness_ms)
+        yield Result("... all watermarks caught up, after due", "ms", [caught_up])
+        yield Result("... longest wait of another client", "ms", samples[-1:])
 
 
-def lateness(load: Fleet, at_ms: int) -> list[float]:
-    """Receive one answer on each connection; return by how much after their time they came, in milliseconds."""
+def lateness(load: ConnectionPool, at_ms: int) -> list[float]:
+    """Receive one response per connection and return their lateness in milliseconds."""
     due_ms = at_ms + UNCERTAINTY_MS
-    late: list[float] = []
-    while len(late) < len(load):
-        for _, answer in load.answers():
-            late.append(time.time() * 1000 - due_ms)
-            assert len(answer) > 100, "answered without a record"
-    assert min(late) >= 0, f"early by {-min(late)} ms"
-    return late
+    lateness_ms: list[float] = []
+    while len(lateness_ms) < len(load):
+        for _, response in load.poll_responses():
+            lateness_ms.append(time.time() * 1000 - due_ms)
+            assert len(response) > 100, "answered without a record"
+    assert min(lateness_ms) >= 0, f"early by {-min(lateness_ms)} ms"
+    return lateness_ms
 
 
-def described(name: str, late: list[float]) -> Iterator[Result]:
-    """Give the rows of a release."""
-    cuts = statistics.quantiles(late, n=100)
-    yield Result(f"{name}: first seen, p50", "ms", [cuts[49]])
-    yield Result("... p99", "ms", [cuts[98]])
-    yield Result("... max", "ms", [max(late)])
+def summarize_lateness(name: str, lateness_ms: list[float]) -> Iterator[Result]:
+    """Yield p50, p99 and maximum lateness."""
+    percentiles = statistics.quantiles(lateness_ms, n=100)
+    yield Result(f"{name}: first seen, p50", "ms", [percentiles[49]])
+    yield Result("... p99", "ms", [percentiles[98]])
+    yield Result("... max", "ms", [max(lateness_ms)])

@@ -1,68 +1,70 @@
-"""5,000 long polls parked at scheduled partitions: what they take, that hidden appends leave them be, their release."""
+"""Measures 5,000 long polls on scheduled partitions: memory, idle CPU, append overhead and release."""
 
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.bench.fleet import Fleet, fleet
+from tests.bench.connection_pool import ConnectionPool, open_pool
 from tests.bench.load import PinnedBroker, Result
-from tests.bench.scheduled.pending import described, lateness
+from tests.bench.scheduled.pending import lateness, summarize_lateness
 from tests.bench.scheduled.probe import Probe
-from tests.bench.scheduled.topics import Usage, batch_at, fill, now_ms, poll_frame, started, wait_for
-from tests.harness.raw import RawClient
+from tests.bench.scheduled.topics import Usage, batch_at, fill, now_ms, poll_frame, running_broker, wait_for
+from tests.support.raw_client import RawClient
 
 POLLS = 5_000
 PARTITIONS = 100
 APPENDS = 200
-"""To each partition, behind its pending batch."""
+"""Appends per partition, after its pending batch."""
 
-REST_S = 10.0
+IDLE_S = 10.0
 TOPIC = "t"
 WAIT_MS = 300_000
 RELEASE_AFTER_MS = 60_000
 
 
 def run(directory: Path) -> Iterator[Result]:
-    """Park, rest, append, release."""
-    with started(directory / "polls") as (broker, client):
+    """Start the long polls, then measure idling, appends and the release."""
+    with running_broker(directory / "polls") as (broker, client):
         client.create_topic(TOPIC, PARTITIONS, delivery_mode="scheduled")
-        at = now_ms() + RELEASE_AFTER_MS
-        fill(client, TOPIC, range(PARTITIONS), batch_at(at), 1)
-        alone = _appended(broker, client, at)
+        due_ms = now_ms() + RELEASE_AFTER_MS
+        fill(client, TOPIC, range(PARTITIONS), batch_at(due_ms), 1)
+        without_polls_us = _measure_append_cpu_us(broker, client, due_ms)
         before = broker.resident_bytes()
-        with fleet(client.address, POLLS) as load:
+        with open_pool(client.address, POLLS) as load:
             connected = broker.resident_bytes()
-            _park(load)
+            _start_long_polls(load)
             time.sleep(1)
-            parked = broker.resident_bytes()
+            polling_bytes = broker.resident_bytes()
             yield Result(
-                f"{POLLS:,} long polls, {PARTITIONS} partitions: a poll", "KB", [(parked - connected) / POLLS / 1e3]
+                f"{POLLS:,} long polls, {PARTITIONS} partitions: a poll",
+                "KB",
+                [(polling_bytes - connected) / POLLS / 1e3],
             )
-            yield Result("... with its connection", "KB", [(parked - before) / POLLS / 1e3])
+            yield Result("... with its connection", "KB", [(polling_bytes - before) / POLLS / 1e3])
             usage = Usage(broker)
-            time.sleep(REST_S)
-            yield Result("... at rest: wake-ups of the event loop", "/s", [usage.waits_per_s()])
+            time.sleep(IDLE_S)
+            yield Result("... at rest: wake-ups of the event loop", "/s", [usage.wakeups_per_s()])
             yield Result("... at rest: of a core", "%", [usage.cpu_percent()])
-            beside = _appended(broker, client, at)
-            yield Result("append behind a pending batch, nobody parked", "us", [alone])
-            yield Result("... 50 long polls parked there", "us", [beside])
-            wait_for(at)
+            with_polls_us = _measure_append_cpu_us(broker, client, due_ms)
+            yield Result("append after a pending batch, no long polls", "us", [without_polls_us])
+            yield Result("... 50 long polls waiting", "us", [with_polls_us])
+            wait_for(due_ms)
             probe, usage = Probe(client.address), Usage(broker)
-            late = lateness(load, at)
+            lateness_ms = lateness(load, due_ms)
             cpu_us = usage.cpu_us()
-            waits = probe.waits_ms()
-        yield from described(f"{POLLS:,} long polls released at once", late)
-        yield Result("... longest wait of another client", "ms", waits[-1:])
+            latencies = probe.stop()
+        yield from summarize_lateness(f"{POLLS:,} long polls released at once", lateness_ms)
+        yield Result("... longest wait of another client", "ms", latencies[-1:])
         yield Result("... processor time for each", "us", [cpu_us / POLLS])
 
 
-def _park(load: Fleet) -> None:
+def _start_long_polls(load: ConnectionPool) -> None:
     for index in range(POLLS):
         load.send(index, poll_frame(TOPIC, index % PARTITIONS, 0, WAIT_MS))
 
 
-def _appended(broker: PinnedBroker, client: RawClient, at_ms: int) -> float:
-    """Append to every partition what nobody may see; return the processor time of one append."""
+def _measure_append_cpu_us(broker: PinnedBroker, client: RawClient, at_ms: int) -> float:
+    """Append pending batches to every partition and return the CPU microseconds per append."""
     usage = Usage(broker)
     fill(client, TOPIC, range(PARTITIONS), batch_at(at_ms), APPENDS)
     return usage.cpu_us() / APPENDS / PARTITIONS

@@ -1,7 +1,7 @@
-"""A client beside the load that asks for the versions once a millisecond: its longest wait is the loop's longest stall.
+"""Detects event loop stalls by sending ApiVersions once per millisecond.
 
-It is a process of its own, so that a load that computes does not make it late, and sleeps between, so that it does not
-make the load late either.
+The probe runs in its own process and sleeps between requests, so that it and the load generator do not delay each
+other.
 """
 
 import contextlib
@@ -20,42 +20,42 @@ _PRIORITY = -10
 
 
 class Probe:
-    """Runs from its making until it is asked what it has seen."""
+    """Measures request latency from construction until `stop` is called."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         context = multiprocessing.get_context("fork")
-        self._ours, theirs = context.Pipe()
-        self._process = context.Process(target=_ask, args=(address, theirs), daemon=True)
+        self._pipe, child_pipe = context.Pipe()
+        self._process = context.Process(target=_run_probe, args=(address, child_pipe), daemon=True)
         self._process.start()
-        self._ours.recv()
+        self._pipe.recv()
 
-    def waits_ms(self) -> list[float]:
-        """Stop asking; return all waits, sorted."""
-        self._ours.send(None)
-        waits: list[float] = self._ours.recv()
+    def stop(self) -> list[float]:
+        """Stop the probe and return the sorted latencies in milliseconds."""
+        self._pipe.send(None)
+        latencies: list[float] = self._pipe.recv()
         self._process.join()
-        return sorted(waits)
+        return sorted(latencies)
 
 
-def _ask(address: tuple[str, int], parent: Connection) -> None:
+def _run_probe(address: tuple[str, int], parent: Connection) -> None:
     with contextlib.suppress(OSError):
         os.nice(_PRIORITY)
     request = frame("api_versions", _VERSION)
-    waits: list[float] = []
+    latencies: list[float] = []
     with connect(address) as connection:
         _exchange(connection, request)
         parent.send(None)
         while not parent.poll():
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             _exchange(connection, request)
-            took = time.perf_counter() - began
-            waits.append(1000 * took)
-            time.sleep(max(0.0, _INTERVAL_S - took))
-    parent.send(waits)
+            elapsed_s = time.perf_counter() - start_time
+            latencies.append(1000 * elapsed_s)
+            time.sleep(max(0.0, _INTERVAL_S - elapsed_s))
+    parent.send(latencies)
 
 
 def _exchange(connection: socket.socket, request: bytes) -> None:
-    """Send the request, receive the answer to its end."""
+    """Send the request and read the complete response."""
     connection.sendall(request)
     size = int.from_bytes(connection.recv(4, socket.MSG_WAITALL), "big")
     assert len(connection.recv(size, socket.MSG_WAITALL)) == size, "closed under load"

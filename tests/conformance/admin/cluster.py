@@ -1,4 +1,4 @@
-"""Chapters about the cluster: leaders, features, brokers, the quorum, topics."""
+"""Admin scenarios for leader elections, features, brokers, the quorum and topics."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from tests.conformance.admin.step import Step
 
 
 def elections() -> list[Step]:
-    """Elect leaders that are needed and that are not."""
+    """Request preferred and unclean elections for valid and invalid partitions."""
 
     def elect(*partitions: tuple[str, list[int]], kind: int = 0) -> dict[str, Any]:
-        rows = [{"topic": topic, "partitions": numbers} for topic, numbers in partitions]
+        rows = [{"topic": topic, "partitions": partition_ids} for topic, partition_ids in partitions]
         return {"election_type": kind, "topic_partitions": rows, "timeout_ms": 15000}
 
     steps = [
@@ -23,8 +23,8 @@ def elections() -> list[Step]:
         Step("none", "elect_leaders", 2, elect()),
         Step("none, unknown type", "elect_leaders", 2, elect(kind=5)),
     ]
-    asked: dict[str, list[tuple[str, list[int]]]] = {
-        "needed by nobody": [("{t}", [0, 1])],
+    cases: dict[str, list[tuple[str, list[int]]]] = {
+        "election not needed": [("{t}", [0, 1])],
         "unknown partition": [("{t}", [7])],
         "negative partition": [("{t}", [-1])],
         "unknown topic": [("{t}-unknown", [0, 1])],
@@ -34,7 +34,7 @@ def elections() -> list[Step]:
         "some of each": [("{t}", [0, 9]), ("{t}-unknown", [0])],
         "a partition twice": [("{t}", [0, 0])],
     }
-    for name, partitions in asked.items():
+    for name, partitions in cases.items():
         steps += [
             Step(name, "elect_leaders", 2, elect(*partitions)),
             Step(f"{name}, unclean", "elect_leaders", 2, elect(*partitions, kind=1)),
@@ -49,8 +49,8 @@ def _feature(name: str, level: int, kind: int = 1) -> dict[str, Any]:
 
 
 def features() -> list[Step]:
-    """Check levels of features."""
-    asked: dict[str, list[dict[str, Any]]] = {
+    """Validate feature level updates."""
+    cases: dict[str, list[dict[str, Any]]] = {
         "nothing": [],
         "unknown feature": [_feature("no.such.feature", 1)],
         "no name": [_feature("", 1)],
@@ -77,21 +77,21 @@ def features() -> list[Step]:
         "one good, one bad": [_feature("metadata.version", 29), _feature("no.such.feature", 1)],
     }
     steps = []
-    for name, updates in asked.items():
+    for name, updates in cases.items():
         values = {"timeout_ms": 15000, "feature_updates": updates, "validate_only": True}
         steps += [Step(f"{name}, v{version}", "update_features", version, values) for version in (1, 2)]
     for name in ("unknown feature", "metadata version as it is", "metadata version too high"):
         rows = [
             {"feature": row["feature"], "max_version_level": row["max_version_level"], "allow_downgrade": False}
-            for row in asked[name]
+            for row in cases[name]
         ]
         steps.append(Step(f"{name}, v0", "update_features", 0, {"timeout_ms": 15000, "feature_updates": rows}))
     values = {"timeout_ms": 15000, "feature_updates": [_feature("metadata.version", 29)], "validate_only": False}
-    return [*steps, Step("as it is, for good", "update_features", 2, values)]
+    return [*steps, Step("apply unchanged level", "update_features", 2, values)]
 
 
 def brokers() -> list[Step]:
-    """Unregister brokers that are not."""
+    """Unregister unknown brokers."""
     return [
         *(
             Step(f"unregister {broker}", "unregister_broker", 0, {"broker_id": broker})
@@ -101,46 +101,49 @@ def brokers() -> list[Step]:
 
 
 def quorum() -> list[Step]:
-    """Ask for the quorum."""
+    """Describe the metadata quorum."""
 
-    def asked(*partitions: tuple[str, list[int]]) -> dict[str, Any]:
+    def describe(*partitions: tuple[str, list[int]]) -> dict[str, Any]:
         return {
             "topics": [
-                {"topic_name": topic, "partitions": [{"partition_index": number} for number in numbers]}
-                for topic, numbers in partitions
+                {
+                    "topic_name": topic,
+                    "partitions": [{"partition_index": partition_id} for partition_id in partition_ids],
+                }
+                for topic, partition_ids in partitions
             ]
         }
 
     log = "__cluster_metadata"
     return [
-        *(Step(f"the quorum, v{version}", "describe_quorum", version, asked((log, [0]))) for version in (0, 1, 2)),
+        *(Step(f"the quorum, v{version}", "describe_quorum", version, describe((log, [0]))) for version in (0, 1, 2)),
         *(
             step
             for version in (1, 2)
             for step in (
-                Step(f"another partition, v{version}", "describe_quorum", version, asked((log, [1]))),
-                Step(f"another topic, v{version}", "describe_quorum", version, asked(("{t}", [0]))),
-                Step(f"two partitions, v{version}", "describe_quorum", version, asked((log, [0, 1]))),
-                Step(f"two topics, v{version}", "describe_quorum", version, asked((log, [0]), ("{t}", [0]))),
-                Step(f"nothing, v{version}", "describe_quorum", version, asked()),
-                Step(f"no partitions, v{version}", "describe_quorum", version, asked((log, []))),
+                Step(f"another partition, v{version}", "describe_quorum", version, describe((log, [1]))),
+                Step(f"another topic, v{version}", "describe_quorum", version, describe(("{t}", [0]))),
+                Step(f"two partitions, v{version}", "describe_quorum", version, describe((log, [0, 1]))),
+                Step(f"two topics, v{version}", "describe_quorum", version, describe((log, [0]), ("{t}", [0]))),
+                Step(f"nothing, v{version}", "describe_quorum", version, describe()),
+                Step(f"no partitions, v{version}", "describe_quorum", version, describe((log, []))),
             )
         ),
     ]
 
 
 def topics() -> list[Step]:
-    """Check topics and partitions that cannot be, and delete what is not."""
+    """Send mostly invalid requests to create and delete topics, partitions and records."""
 
-    def create(name: str, partitions: int = 1, factor: int = 1, **more: Any) -> dict[str, Any]:
-        row = {"name": name, "num_partitions": partitions, "replication_factor": factor, **more}
+    def create(name: str, partitions: int = 1, factor: int = 1, **fields: Any) -> dict[str, Any]:
+        row = {"name": name, "num_partitions": partitions, "replication_factor": factor, **fields}
         return {"topics": [row], "timeout_ms": 15000, "validate_only": True}
 
-    def assigned(*rows: tuple[int, list[int]], partitions: int = -1, factor: int = -1) -> dict[str, Any]:
-        assignments = [{"partition_index": number, "broker_ids": brokers} for number, brokers in rows]
+    def with_assignment(*rows: tuple[int, list[int]], partitions: int = -1, factor: int = -1) -> dict[str, Any]:
+        assignments = [{"partition_index": partition_id, "broker_ids": brokers} for partition_id, brokers in rows]
         return create("{t}-n", partitions, factor, assignments=assignments)
 
-    def more(name: str, count: int, assignments: list[list[int]] | None = None) -> dict[str, Any]:
+    def add_partitions(name: str, count: int, assignments: list[list[int]] | None = None) -> dict[str, Any]:
         rows = None if assignments is None else [{"broker_ids": brokers} for brokers in assignments]
         topic = {"name": name, "count": count, "assignments": rows}
         return {"topics": [topic], "timeout_ms": 15000, "validate_only": True}
@@ -152,7 +155,7 @@ def topics() -> list[Step]:
     twice = create("{t}-n")
     twice["topics"] *= 2
     return [
-        Step("create what exists", "create_topics", 7, create("{t}")),
+        Step("create existing topic", "create_topics", 7, create("{t}")),
         Step("create twice", "create_topics", 7, twice),
         Step("create the metadata log", "create_topics", 7, create("__cluster_metadata")),
         Step("create an illegal name", "create_topics", 7, create("a b")),
@@ -165,22 +168,22 @@ def topics() -> list[Step]:
         Step("create factor 0", "create_topics", 7, create("{t}-n", 1, 0)),
         Step("create factor 2", "create_topics", 7, create("{t}-n", 1, 2)),
         Step("create factor -2", "create_topics", 7, create("{t}-n", 1, -2)),
-        Step("assign with a gap", "create_topics", 7, assigned((0, [1]), (2, [1]))),
-        Step("assign nobody", "create_topics", 7, assigned((0, []))),
-        Step("assign a stranger", "create_topics", 7, assigned((0, [99]))),
-        Step("assign a broker twice", "create_topics", 7, assigned((0, [1, 1]))),
-        Step("assign a partition twice", "create_topics", 7, assigned((0, [1]), (0, [1]))),
-        Step("assign with a factor", "create_topics", 7, assigned((0, [1]), factor=1)),
-        Step("assign with partitions", "create_topics", 7, assigned((0, [1]), partitions=1)),
-        Step("same number", "create_partitions", 3, more("{t}", 2)),
-        Step("fewer", "create_partitions", 3, more("{t}", 1)),
-        Step("none at all", "create_partitions", 3, more("{t}", 0)),
-        Step("more", "create_partitions", 3, more("{t}", 5)),
-        Step("more of an unknown topic", "create_partitions", 3, more("{t}-unknown", 5)),
-        Step("too few assignments", "create_partitions", 3, more("{t}", 5, [[1]])),
-        Step("assign more to a stranger", "create_partitions", 3, more("{t}", 3, [[99]])),
-        Step("assign more to nobody", "create_partitions", 3, more("{t}", 3, [[]])),
-        Step("delete records of nothing", "delete_records", 2, delete(0, "{t}-unknown")),
+        Step("assign with a gap", "create_topics", 7, with_assignment((0, [1]), (2, [1]))),
+        Step("assign no replicas", "create_topics", 7, with_assignment((0, []))),
+        Step("assign unknown broker", "create_topics", 7, with_assignment((0, [99]))),
+        Step("assign a broker twice", "create_topics", 7, with_assignment((0, [1, 1]))),
+        Step("assign a partition twice", "create_topics", 7, with_assignment((0, [1]), (0, [1]))),
+        Step("assign with a factor", "create_topics", 7, with_assignment((0, [1]), factor=1)),
+        Step("assign with partitions", "create_topics", 7, with_assignment((0, [1]), partitions=1)),
+        Step("same number", "create_partitions", 3, add_partitions("{t}", 2)),
+        Step("fewer", "create_partitions", 3, add_partitions("{t}", 1)),
+        Step("none at all", "create_partitions", 3, add_partitions("{t}", 0)),
+        Step("more", "create_partitions", 3, add_partitions("{t}", 5)),
+        Step("more of an unknown topic", "create_partitions", 3, add_partitions("{t}-unknown", 5)),
+        Step("too few assignments", "create_partitions", 3, add_partitions("{t}", 5, [[1]])),
+        Step("add partitions on unknown broker", "create_partitions", 3, add_partitions("{t}", 3, [[99]])),
+        Step("add partitions without replicas", "create_partitions", 3, add_partitions("{t}", 3, [[]])),
+        Step("delete records of unknown topic", "delete_records", 2, delete(0, "{t}-unknown")),
         Step("delete records of an unknown partition", "delete_records", 2, delete(0, partition=9)),
         Step("delete records beyond the end", "delete_records", 2, delete(1)),
         Step("delete records up to -2", "delete_records", 2, delete(-2)),

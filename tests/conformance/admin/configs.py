@@ -1,4 +1,4 @@
-"""Chapters about configs: which resources have any, and what may be set."""
+"""Admin scenarios for listing, describing and altering configs."""
 
 from __future__ import annotations
 
@@ -12,34 +12,38 @@ TOPIC, BROKER, LOGGER, CLIENT_METRICS, GROUP = 2, 4, 8, 16, 32
 SET, DELETE, APPEND, SUBTRACT = range(4)
 
 
-def _change(kind: int, name: str, *changes: tuple[str, int, str | None], validate_only: bool = False) -> dict[str, Any]:
+def _change(
+    resource_type: int, name: str, *changes: tuple[str, int, str | None], validate_only: bool = False
+) -> dict[str, Any]:
     rows = [{"name": key, "config_operation": operation, "value": value} for key, operation, value in changes]
-    resource = {"resource_type": kind, "resource_name": name, "configs": rows}
+    resource = {"resource_type": resource_type, "resource_name": name, "configs": rows}
     return {"resources": [resource], "validate_only": validate_only}
 
 
-def _replace(kind: int, name: str, **configs: str | None) -> dict[str, Any]:
+def _replace(resource_type: int, name: str, **configs: str | None) -> dict[str, Any]:
     rows = [{"name": key.replace("_", "."), "value": value} for key, value in configs.items()]
-    resource = {"resource_type": kind, "resource_name": name, "configs": rows}
+    resource = {"resource_type": resource_type, "resource_name": name, "configs": rows}
     return {"resources": [resource], "validate_only": False}
 
 
-def _describe(kind: int, name: str, *keys: str, synonyms: bool = True) -> dict[str, Any]:
-    resource = {"resource_type": kind, "resource_name": name, "configuration_keys": list(keys) or None}
+def _describe(resource_type: int, name: str, *keys: str, synonyms: bool = True) -> dict[str, Any]:
+    resource = {"resource_type": resource_type, "resource_name": name, "configuration_keys": list(keys) or None}
     return {"resources": [resource], "include_synonyms": synonyms, "include_documentation": False}
 
 
-def _altered(kind: int, resource: str, changes: dict[str, list[tuple[str, int, str | None]]]) -> list[Step]:
-    """Check each change alone, then what the resource has."""
+def _validation_steps(
+    resource_type: int, resource: str, changes: dict[str, list[tuple[str, int, str | None]]]
+) -> list[Step]:
+    """Return one validate-only step per change."""
     return [
-        Step(name, "incremental_alter_configs", 1, _change(kind, resource, *rows, validate_only=True))
+        Step(name, "incremental_alter_configs", 1, _change(resource_type, resource, *rows, validate_only=True))
         for name, rows in changes.items()
     ]
 
 
 def config_lists() -> list[Step]:
     """List resources of each kind."""
-    asked: dict[str, list[int]] = {
+    cases: dict[str, list[int]] = {
         "all kinds": [],
         "topics": [TOPIC],
         "brokers": [BROKER],
@@ -51,19 +55,22 @@ def config_lists() -> list[Step]:
         "kind 0": [0],
         "kind 1": [1],
         "kind 99": [99],
-        "a kind that is and one that is not": [BROKER, 99],
+        "valid and invalid type": [BROKER, 99],
         "a negative kind": [-1],
     }
     return [
         Step("client metrics only", "list_config_resources", 0, {}),
-        *(Step(name, "list_config_resources", 1, {"resource_types": kinds}) for name, kinds in asked.items()),
+        *(
+            Step(name, "list_config_resources", 1, {"resource_types": resource_types})
+            for name, resource_types in cases.items()
+        ),
     ]
 
 
 def client_metrics() -> list[Step]:
-    """Give a subscription of client metrics good and bad configs."""
-    kind, name = CLIENT_METRICS, "{t}"
-    bad: dict[str, list[tuple[str, int, str | None]]] = {
+    """Apply valid and invalid configs to a client metrics subscription."""
+    resource_type, name = CLIENT_METRICS, "{t}"
+    cases: dict[str, list[tuple[str, int, str | None]]] = {
         "interval": [("interval.ms", SET, "1000")],
         "interval too short": [("interval.ms", SET, "99")],
         "shortest interval": [("interval.ms", SET, "100")],
@@ -101,39 +108,39 @@ def client_metrics() -> list[Step]:
         "unknown operation": [("interval.ms", 9, "1000")],
     }
     return [
-        Step("describe what is not", "describe_configs", 4, _describe(kind, name)),
-        Step("describe without a name", "describe_configs", 4, _describe(kind, "")),
-        *_altered(kind, name, bad),
-        Step("no name", "incremental_alter_configs", 1, _change(kind, "", ("interval.ms", SET, "1000"))),
+        Step("describe unknown resource", "describe_configs", 4, _describe(resource_type, name)),
+        Step("describe without a name", "describe_configs", 4, _describe(resource_type, "")),
+        *_validation_steps(resource_type, name, cases),
+        Step("no name", "incremental_alter_configs", 1, _change(resource_type, "", ("interval.ms", SET, "1000"))),
         Step("nothing has changed", "list_config_resources", 0, {}),
-        Step("create", "incremental_alter_configs", 1, _change(kind, name, ("interval.ms", SET, "1000"))),
-        Step("describe", "describe_configs", 4, _describe(kind, name)),
-        Step("describe without synonyms", "describe_configs", 4, _describe(kind, name, synonyms=False)),
-        Step("describe one key", "describe_configs", 4, _describe(kind, name, "match")),
-        Step("describe an unknown key", "describe_configs", 4, _describe(kind, name, "nothing")),
+        Step("create", "incremental_alter_configs", 1, _change(resource_type, name, ("interval.ms", SET, "1000"))),
+        Step("describe", "describe_configs", 4, _describe(resource_type, name)),
+        Step("describe without synonyms", "describe_configs", 4, _describe(resource_type, name, synonyms=False)),
+        Step("describe one key", "describe_configs", 4, _describe(resource_type, name, "match")),
+        Step("describe an unknown key", "describe_configs", 4, _describe(resource_type, name, "nothing")),
         Step("list", "list_config_resources", 0, {}),
-        Step("list by kind", "list_config_resources", 1, {"resource_types": [kind]}),
-        Step("append", "incremental_alter_configs", 1, _change(kind, name, ("metrics", APPEND, "a.,b."))),
-        Step("described again", "describe_configs", 4, _describe(kind, name)),
-        Step("subtract", "incremental_alter_configs", 1, _change(kind, name, ("metrics", SUBTRACT, "a."))),
-        Step("and again", "describe_configs", 4, _describe(kind, name)),
-        Step("replace", "alter_configs", 2, _replace(kind, name, match="client_id=x")),
-        Step("replaced", "describe_configs", 4, _describe(kind, name)),
-        Step("replace by what is bad", "alter_configs", 2, _replace(kind, name, interval_ms="1")),
-        Step("replace by null", "alter_configs", 2, _replace(kind, name, interval_ms=None)),
-        Step("replace without a name", "alter_configs", 2, _replace(kind, "", interval_ms="1000")),
-        Step("remove", "incremental_alter_configs", 1, _change(kind, name, ("match", DELETE, None))),
+        Step("list by kind", "list_config_resources", 1, {"resource_types": [resource_type]}),
+        Step("append", "incremental_alter_configs", 1, _change(resource_type, name, ("metrics", APPEND, "a.,b."))),
+        Step("described again", "describe_configs", 4, _describe(resource_type, name)),
+        Step("subtract", "incremental_alter_configs", 1, _change(resource_type, name, ("metrics", SUBTRACT, "a."))),
+        Step("and again", "describe_configs", 4, _describe(resource_type, name)),
+        Step("replace", "alter_configs", 2, _replace(resource_type, name, match="client_id=x")),
+        Step("replaced", "describe_configs", 4, _describe(resource_type, name)),
+        Step("replace with invalid value", "alter_configs", 2, _replace(resource_type, name, interval_ms="1")),
+        Step("replace by null", "alter_configs", 2, _replace(resource_type, name, interval_ms=None)),
+        Step("replace without a name", "alter_configs", 2, _replace(resource_type, "", interval_ms="1000")),
+        Step("remove", "incremental_alter_configs", 1, _change(resource_type, name, ("match", DELETE, None))),
         Step("gone", "list_config_resources", 0, {}),
-        Step("described as unknown", "describe_configs", 4, _describe(kind, name)),
+        Step("described as unknown", "describe_configs", 4, _describe(resource_type, name)),
     ]
 
 
 def group_configs() -> list[Step]:
-    """Give a group good and bad configs."""
-    kind, name = GROUP, "{t}"
+    """Apply valid and invalid configs to a group."""
+    resource_type, name = GROUP, "{t}"
     changes: dict[str, list[tuple[str, int, str | None]]] = {
         "session timeout": [("consumer.session.timeout.ms", SET, "50000")],
-        "session timeout as short as may be": [("consumer.session.timeout.ms", SET, "45000")],
+        "minimum session timeout": [("consumer.session.timeout.ms", SET, "45000")],
         "session timeout too short": [("consumer.session.timeout.ms", SET, "44999")],
         "session timeout too long": [("consumer.session.timeout.ms", SET, "60001")],
         "session timeout 0": [("consumer.session.timeout.ms", SET, "0")],
@@ -189,35 +196,47 @@ def group_configs() -> list[Step]:
     }
     session = "consumer.session.timeout.ms"
     return [
-        Step("describe what is not", "describe_configs", 4, _describe(kind, name)),
-        Step("describe without a name", "describe_configs", 4, _describe(kind, "")),
-        *_altered(kind, name, changes),
-        Step("no name", "incremental_alter_configs", 1, _change(kind, "", (session, SET, "50000"))),
-        Step("set", "incremental_alter_configs", 1, _change(kind, name, (session, SET, "50000"))),
-        Step("describe", "describe_configs", 4, _describe(kind, name, session)),
-        Step("list", "list_config_resources", 1, {"resource_types": [kind]}),
-        Step("replace", "alter_configs", 2, _replace(kind, name, consumer_heartbeat_interval_ms="7000")),
-        Step("replaced", "describe_configs", 4, _describe(kind, name, session, "consumer.heartbeat.interval.ms")),
-        Step("replace by what is bad", "alter_configs", 2, _replace(kind, name, consumer_session_timeout_ms="1")),
-        Step("replace by nothing", "alter_configs", 2, _replace(kind, name)),
-        Step("as before", "describe_configs", 4, _describe(kind, name, session, "consumer.heartbeat.interval.ms")),
-        Step("listed no more", "list_config_resources", 1, {"resource_types": [kind]}),
+        Step("describe unknown resource", "describe_configs", 4, _describe(resource_type, name)),
+        Step("describe without a name", "describe_configs", 4, _describe(resource_type, "")),
+        *_validation_steps(resource_type, name, changes),
+        Step("no name", "incremental_alter_configs", 1, _change(resource_type, "", (session, SET, "50000"))),
+        Step("set", "incremental_alter_configs", 1, _change(resource_type, name, (session, SET, "50000"))),
+        Step("describe", "describe_configs", 4, _describe(resource_type, name, session)),
+        Step("list", "list_config_resources", 1, {"resource_types": [resource_type]}),
+        Step("replace", "alter_configs", 2, _replace(resource_type, name, consumer_heartbeat_interval_ms="7000")),
+        Step(
+            "replaced", "describe_configs", 4, _describe(resource_type, name, session, "consumer.heartbeat.interval.ms")
+        ),
+        Step(
+            "replace with invalid value",
+            "alter_configs",
+            2,
+            _replace(resource_type, name, consumer_session_timeout_ms="1"),
+        ),
+        Step("replace by nothing", "alter_configs", 2, _replace(resource_type, name)),
+        Step(
+            "as before",
+            "describe_configs",
+            4,
+            _describe(resource_type, name, session, "consumer.heartbeat.interval.ms"),
+        ),
+        Step("listed no more", "list_config_resources", 1, {"resource_types": [resource_type]}),
     ]
 
 
 def other_configs() -> list[Step]:
-    """Ask for configs of what is not, and for levels of loggers."""
+    """Describe and alter unknown resources and logger levels."""
     twice = _change(TOPIC, "{t}", ("retention.ms", SET, "1000"))
     twice["resources"] *= 2
-    loud = _change(LOGGER, "1", ("root", SET, "DEBUG"))
+    debug_request = _change(LOGGER, "1", ("root", SET, "DEBUG"))
     levels: dict[str, list[tuple[str, int, str | None]]] = {
         "a level of the root logger": [("root", SET, "ERROR")],
         "no such level": [("root", SET, "LOUD")],
-        "a level in small letters": [("root", SET, "debug")],
+        "lowercase level": [("root", SET, "debug")],
         "no level for the root logger": [("root", DELETE, None)],
-        "no level for a logger that is not": [("no.such", DELETE, None)],
+        "delete level of unknown logger": [("no.such", DELETE, None)],
         "subtract from the root logger": [("root", SUBTRACT, "INFO")],
-        "a level and one that is not": [("root", SET, "DEBUG"), ("no.such", SET, "DEBUG")],
+        "known and unknown logger": [("root", SET, "DEBUG"), ("no.such", SET, "DEBUG")],
     }
     return [
         Step("describe an unknown topic", "describe_configs", 4, _describe(TOPIC, "{t}-unknown")),
@@ -237,13 +256,13 @@ def other_configs() -> list[Step]:
         Step("unknown logger", "incremental_alter_configs", 1, _change(LOGGER, "1", ("no.such", SET, "INFO"))),
         Step("append to a logger", "incremental_alter_configs", 1, _change(LOGGER, "1", ("no.such", APPEND, "INFO"))),
         Step("replace a logger", "alter_configs", 2, _replace(LOGGER, "1", a="INFO")),
-        Step("loggers may be validated only", "incremental_alter_configs", 1, {**loud, "validate_only": True}),
+        Step("loggers may be validated only", "incremental_alter_configs", 1, {**debug_request, "validate_only": True}),
         *(
             Step(name, "incremental_alter_configs", 1, _change(LOGGER, "1", *changes))
             for name, changes in levels.items()
         ),
         Step("describe the root logger", "describe_configs", 4, _describe(LOGGER, "1", "root")),
-        Step("describe a logger that is not", "describe_configs", 4, _describe(LOGGER, "1", "no.such")),
+        Step("describe unknown logger", "describe_configs", 4, _describe(LOGGER, "1", "no.such")),
         *(
             Step(
                 f"assignment interval of all brokers {text}",

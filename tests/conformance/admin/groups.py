@@ -1,4 +1,4 @@
-"""Chapters about groups and their offsets."""
+"""Admin scenarios for groups and committed offsets."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from tests.conformance.admin.step import Step
 
 
 def offset_deletions() -> list[Step]:
-    """Delete offsets that are and that are not."""
+    """Delete existing and nonexistent offsets."""
 
     def delete(group: str, *partitions: tuple[str, list[int]]) -> dict[str, Any]:
         return {
             "group_id": group,
             "topics": [
-                {"name": topic, "partitions": [{"partition_index": number} for number in numbers]}
-                for topic, numbers in partitions
+                {"name": topic, "partitions": [{"partition_index": partition_id} for partition_id in partition_ids]}
+                for topic, partition_ids in partitions
             ],
         }
 
@@ -27,7 +27,8 @@ def offset_deletions() -> list[Step]:
             {
                 "name": "{t}",
                 "partitions": [
-                    {"partition_index": number, "committed_offset": 5, "committed_metadata": ""} for number in (0, 1)
+                    {"partition_index": partition_id, "committed_offset": 5, "committed_metadata": ""}
+                    for partition_id in (0, 1)
                 ],
             }
         ],
@@ -54,7 +55,7 @@ def offset_deletions() -> list[Step]:
 
 
 def groups() -> list[Step]:
-    """Describe, list and delete groups that are not."""
+    """Describe, list and delete unknown groups."""
     return [
         Step("describe unknown, v5", "describe_groups", 5, {"groups": ["{t}", ""]}),
         Step("describe unknown, v6", "describe_groups", 6, {"groups": ["{t}", ""]}),

@@ -1,4 +1,4 @@
-"""Chapters about quotas of clients."""
+"""Admin scenarios for client quotas."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def _alter_quotas(*entries: tuple[list[dict[str, Any]], list[dict[str, Any]]], v
     return {"entries": [{"entity": entity, "ops": ops} for entity, ops in entries], "validate_only": validate_only}
 
 
-def quota_refusals() -> list[Step]:
-    """Check quotas, good and bad."""
+def quota_validation() -> list[Step]:
+    """Validate legal and illegal quota changes."""
     user, rate = _entity(user="{t}"), _quota("producer_byte_rate", 1000.0)
-    asked: dict[str, list[tuple[list[dict[str, Any]], list[dict[str, Any]]]]] = {
+    cases: dict[str, list[tuple[list[dict[str, Any]], list[dict[str, Any]]]]] = {
         "nothing": [],
         "no entity": [([], [rate])],
         "no operation": [(user, [])],
@@ -39,7 +39,7 @@ def quota_refusals() -> list[Step]:
         "a type twice": [([*user, *_entity(user="b")], [rate])],
         "user and unknown type": [([*user, *_entity(color="b")], [rate])],
         "address": [(_entity(ip="127.0.0.1"), [_quota("connection_creation_rate", 10.0)])],
-        "address of six": [(_entity(ip="::1"), [_quota("connection_creation_rate", 10.0)])],
+        "IPv6 address": [(_entity(ip="::1"), [_quota("connection_creation_rate", 10.0)])],
         "default address": [(_entity(ip=None), [_quota("connection_creation_rate", 10.0)])],
         "no address": [(_entity(ip="not an address"), [_quota("connection_creation_rate", 10.0)])],
         "empty address": [(_entity(ip=""), [_quota("connection_creation_rate", 10.0)])],
@@ -76,7 +76,7 @@ def quota_refusals() -> list[Step]:
     }
     return [
         Step(name, "alter_client_quotas", 1, _alter_quotas(*entries, validate_only=True))
-        for name, entries in asked.items()
+        for name, entries in cases.items()
     ]
 
 
@@ -84,7 +84,7 @@ def quotas() -> list[Step]:
     """Set quotas and filter them."""
     exact, default, any_name = 0, 1, 2
 
-    def described(*parts: tuple[str, int, str | None], strict: bool = False) -> dict[str, Any]:
+    def describe(*parts: tuple[str, int, str | None], strict: bool = False) -> dict[str, Any]:
         rows = [{"entity_type": kind, "match_type": match, "match": name} for kind, match, name in parts]
         return {"components": rows, "strict": strict}
 
@@ -97,43 +97,43 @@ def quotas() -> list[Step]:
         (_entity(client_id="c"), [other]),
         (_entity(ip="127.0.0.9"), [_quota("connection_creation_rate", 10.0)]),
     ]
-    questions: dict[str, dict[str, Any]] = {
-        "all": described(),
-        "all, strict": described(strict=True),
-        "the user": described(("user", exact, "{t}")),
-        "the user, strict": described(("user", exact, "{t}"), strict=True),
-        "default user": described(("user", default, None)),
-        "any user": described(("user", any_name, None)),
-        "any user, strict": described(("user", any_name, None), strict=True),
-        "user and client": described(("user", exact, "{t}"), ("client-id", exact, "c")),
-        "user and default client": described(("user", exact, "{t}"), ("client-id", default, None)),
-        "user and any client": described(("user", exact, "{t}"), ("client-id", any_name, None)),
-        "any client": described(("client-id", any_name, None)),
-        "address": described(("ip", exact, "127.0.0.9")),
-        "any address": described(("ip", any_name, None)),
-        "nobody": described(("user", exact, "nobody")),
-        "unknown type": described(("color", exact, "red")),
-        "empty type": described(("", exact, "red")),
-        "a type twice": described(("user", exact, "a"), ("user", exact, "b")),
-        "address and user": described(("ip", exact, "127.0.0.9"), ("user", exact, "a")),
-        "exact without a name": described(("user", exact, None)),
-        "default with a name": described(("user", default, "a")),
-        "any with a name": described(("user", any_name, "a")),
-        "unknown match": described(("user", 3, None)),
-        "negative match": described(("user", -1, None)),
+    filters: dict[str, dict[str, Any]] = {
+        "all": describe(),
+        "all, strict": describe(strict=True),
+        "the user": describe(("user", exact, "{t}")),
+        "the user, strict": describe(("user", exact, "{t}"), strict=True),
+        "default user": describe(("user", default, None)),
+        "any user": describe(("user", any_name, None)),
+        "any user, strict": describe(("user", any_name, None), strict=True),
+        "user and client": describe(("user", exact, "{t}"), ("client-id", exact, "c")),
+        "user and default client": describe(("user", exact, "{t}"), ("client-id", default, None)),
+        "user and any client": describe(("user", exact, "{t}"), ("client-id", any_name, None)),
+        "any client": describe(("client-id", any_name, None)),
+        "address": describe(("ip", exact, "127.0.0.9")),
+        "any address": describe(("ip", any_name, None)),
+        "nobody": describe(("user", exact, "nobody")),
+        "unknown type": describe(("color", exact, "red")),
+        "empty type": describe(("", exact, "red")),
+        "a type twice": describe(("user", exact, "a"), ("user", exact, "b")),
+        "address and user": describe(("ip", exact, "127.0.0.9"), ("user", exact, "a")),
+        "exact without a name": describe(("user", exact, None)),
+        "default with a name": describe(("user", default, "a")),
+        "any with a name": describe(("user", any_name, "a")),
+        "unknown match": describe(("user", 3, None)),
+        "negative match": describe(("user", -1, None)),
     }
-    cleared = [(entity, [_quota(one["key"], 0.0, remove=True) for one in ops]) for entity, ops in entries]
+    cleared = [(entity, [_quota(op["key"], 0.0, remove=True) for op in ops]) for entity, ops in entries]
     return [
         Step("set", "alter_client_quotas", 1, _alter_quotas(*entries, validate_only=False)),
-        *(Step(name, "describe_client_quotas", 1, values) for name, values in questions.items()),
-        Step("the user, v0", "describe_client_quotas", 0, questions["the user"]),
+        *(Step(name, "describe_client_quotas", 1, values) for name, values in filters.items()),
+        Step("the user, v0", "describe_client_quotas", 0, filters["the user"]),
         Step(
             "change",
             "alter_client_quotas",
             0,
             _alter_quotas((entries[0][0], [_quota("producer_byte_rate", 5.0)]), validate_only=False),
         ),
-        Step("changed", "describe_client_quotas", 1, questions["the user, strict"]),
+        Step("changed", "describe_client_quotas", 1, filters["the user, strict"]),
         Step("clear", "alter_client_quotas", 1, _alter_quotas(*cleared, validate_only=False)),
-        Step("cleared", "describe_client_quotas", 1, questions["all"]),
+        Step("cleared", "describe_client_quotas", 1, filters["all"]),
     ]

@@ -1,4 +1,4 @@
-"""One request of the script that both brokers get."""
+"""A step of an admin scenario."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 
 class Step(NamedTuple):
-    """One request."""
+    """A named request with its API, version and field values."""
 
     name: str
     api: str

@@ -1,4 +1,4 @@
-"""The chapter about metrics that clients push."""
+"""Admin scenario for client telemetry."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ ZERO_ID, RESERVED_ID, CLIENT = bytes(16), bytes(15) + b"\x01", b"c" * 16
 
 
 def telemetry() -> list[Step]:
-    """Push metrics as nobody may."""
+    """Request subscriptions and send invalid metric pushes."""
 
-    def push(client: bytes = CLIENT, subscription: int = 0, **more: Any) -> dict[str, Any]:
+    def push(client: bytes = CLIENT, subscription: int = 0, **overrides: Any) -> dict[str, Any]:
         return {
             "client_instance_id": client,
             "subscription_id": subscription,
             "terminating": False,
             "compression_type": 0,
             "metrics": b"",
-        } | more
+        } | overrides
 
     return [
-        Step("push as nobody", "push_telemetry", 0, push(ZERO_ID)),
+        Step("push with zero id", "push_telemetry", 0, push(ZERO_ID)),
         Step("push as a reserved id", "push_telemetry", 0, push(RESERVED_ID)),
-        Step("push unasked", "push_telemetry", 0, push()),
+        Step("push without subscription", "push_telemetry", 0, push()),
         Step("subscribe as a reserved id", "get_telemetry_subscriptions", 0, {"client_instance_id": RESERVED_ID}),
         Step("subscribe", "get_telemetry_subscriptions", 0, {"client_instance_id": CLIENT + b""}),
         Step("subscribe again", "get_telemetry_subscriptions", 0, {"client_instance_id": CLIENT}),

@@ -1,9 +1,9 @@
-"""The document: verdicts, numbers, and that nothing that was not measured looks as if it was."""
+"""Tests for the benchmark report: verdicts, number formatting and missing measurements."""
 
 import pytest
 
 from tests.bench.kafka import render, workloads
-from tests.bench.kafka.brokers import KAFKA, OURS
+from tests.bench.kafka.brokers import KAFKA, ODRADEK
 from tests.bench.kafka.results import Results
 from tests.bench.kafka.rows import SECTIONS, Row
 
@@ -11,18 +11,18 @@ MORE = Row("more", "more", "records/s", False, 1.0, 1.3)
 LESS = Row("less", "less", "MB", True, 1 / 6, 1 / 10)
 
 
-def _complete(commit: str = "abc") -> Results:
+def _build_complete_results(commit: str = "abc") -> Results:
     results = Results(facts={"kernel": "Linux"})
     for section in SECTIONS:
         for row in section.rows:
-            for side in (OURS, row.beside):
-                results.note(row.key, side, 1.0)
+            for side in (ODRADEK, row.compared_with):
+                results.add_sample(row.key, side, 1.0)
     results.stamp(commit=commit, date="2026-01-01", command="make bench-kafka")
     return results
 
 
 @pytest.mark.parametrize(
-    ("row", "ratio", "said"),
+    ("row", "ratio", "expected"),
     [
         (MORE, 1.3, "aim"),
         (MORE, 1.29, "reached"),
@@ -36,11 +36,11 @@ def _complete(commit: str = "abc") -> Results:
         (Row("plain", "", "", True), 0.8, "ahead"),
     ],
 )
-def test_a_verdict_says_whether_the_goal_is_met(row: Row, ratio: float, said: str) -> None:
-    assert render.verdict(row, ratio) == said
+def test_verdict_reflects_goal(row: Row, ratio: float, expected: str) -> None:
+    assert render.verdict(row, ratio) == expected
 
 
-def test_a_row_without_numbers_says_whether_it_failed() -> None:
+def test_verdict_without_samples_reports_failure() -> None:
     assert render.verdict(MORE, None) == "-"
     assert render.verdict(MORE, None, ["odradek: broken"]) == "**failed**"
 
@@ -48,8 +48,8 @@ def test_a_row_without_numbers_says_whether_it_failed() -> None:
 @pytest.mark.parametrize(
     ("value", "text"), [(1234567.8, "1,234,568"), (99.94, "99.9"), (1.234, "1.23"), (0.0123, "0.012"), (None, "-")]
 )
-def test_numbers_have_three_digits_that_count(value: float | None, text: str) -> None:
-    assert render.number(value) == text
+def test_numbers_have_three_significant_digits(value: float | None, text: str) -> None:
+    assert render.format_number(value) == text
 
 
 @pytest.mark.parametrize(("value", "text"), [(1.456, "1.46"), (0.21, "0.21"), (0.1, "1/10.0"), (None, "-")])
@@ -57,8 +57,8 @@ def test_small_ratios_are_fractions(value: float | None, text: str) -> None:
     assert render.ratio_text(value) == text
 
 
-def test_a_row_measured_on_one_side_only_is_missing() -> None:
-    results = _complete()
+def test_row_measured_for_one_broker_is_missing() -> None:
+    results = _build_complete_results()
     del results.keys["produce-1k"].samples[KAFKA]
     assert render.missing(results) == ["produce-1k"]
     results.fail("produce-1k", "kafka: why")
@@ -66,8 +66,8 @@ def test_a_row_measured_on_one_side_only_is_missing() -> None:
     assert "- `produce-1k`: kafka: why" in render.document(results)
 
 
-def test_a_workload_that_failed_speaks_for_all_its_rows() -> None:
-    results = _complete()
+def test_workload_failure_applies_to_all_its_rows() -> None:
+    results = _build_complete_results()
     for key in [key for key in results.keys if key.startswith("partitions")]:
         del results.keys[key]
     assert len(render.missing(results)) > 5
@@ -76,11 +76,11 @@ def test_a_workload_that_failed_speaks_for_all_its_rows() -> None:
     assert "| **failed** |" in render.document(results)
 
 
-def test_rows_of_another_commit_are_named() -> None:
-    results = _complete("abc")
+def test_rows_from_other_commits_are_listed() -> None:
+    results = _build_complete_results("abc")
     later = Results()
-    for side in (OURS, KAFKA):
-        later.note("compaction", side, 2.0)
+    for side in (ODRADEK, KAFKA):
+        later.add_sample("compaction", side, 2.0)
     later.stamp(commit="def", date="2026-02-02", command="make bench-kafka ARGS=x")
     results.merge(later)
     text = render.document(results)
@@ -88,11 +88,11 @@ def test_rows_of_another_commit_are_named() -> None:
     assert "- measured 2026-02-02 at commit def by `make bench-kafka ARGS=x`, 1 rounds: compaction" in text
 
 
-def test_every_row_is_in_the_document_with_both_hand_written_parts() -> None:
-    text = render.document(_complete())
+def test_report_contains_all_rows_and_static_sections() -> None:
+    text = render.document(_build_complete_results())
     assert all(f"| {row.title} |" in text for section in SECTIONS for row in section.rows)
-    assert render.BEFORE.read_text(encoding="utf-8").strip() in text
-    assert render.AFTER.read_text(encoding="utf-8").strip() in text
+    assert render.INTRODUCTION_FILE.read_text(encoding="utf-8").strip() in text
+    assert render.CONCLUSION_FILE.read_text(encoding="utf-8").strip() in text
 
 
 def test_every_row_comes_from_a_workload() -> None:
@@ -103,19 +103,19 @@ def test_every_row_comes_from_a_workload() -> None:
     assert orphans == []
 
 
-def test_workloads_are_chosen_by_the_beginning_of_their_names() -> None:
-    main, tuned = workloads.KINDS["main"], workloads.KINDS["tuned"]
-    assert list(workloads.chosen(main, ["one-in-flight"])) == ["one-in-flight-1", "one-in-flight-64"]
-    assert workloads.chosen(tuned, ["one-in-flight"]) == {}
-    assert list(workloads.chosen(tuned, ["tuned-consume"])) == ["consume-1k"]
-    assert list(workloads.chosen(main, ["produce-1k"])) == ["produce-1k"], "a whole name is not a beginning"
-    assert set(workloads.chosen(main, [])) == set(main.workloads)
+def test_workloads_are_selected_by_prefix() -> None:
+    main, tuned = workloads.SESSION_TYPES["main"], workloads.SESSION_TYPES["tuned"]
+    assert list(workloads.select(main, ["one-in-flight"])) == ["one-in-flight-1", "one-in-flight-64"]
+    assert workloads.select(tuned, ["one-in-flight"]) == {}
+    assert list(workloads.select(tuned, ["tuned-consume"])) == ["consume-1k"]
+    assert list(workloads.select(main, ["produce-1k"])) == ["produce-1k"], "an exact name is not treated as a prefix"
+    assert set(workloads.select(main, [])) == set(main.workloads)
 
 
-def test_the_table_of_a_run_shows_only_what_it_has_measured() -> None:
+def test_table_shows_only_measured_rows() -> None:
     results = Results()
-    for side, value in ((OURS, 2.0), (KAFKA, 1.0)):
-        results.note("compaction", side, value)
+    for side, value in ((ODRADEK, 2.0), (KAFKA, 1.0)):
+        results.add_sample("compaction", side, value)
     [line] = render.table(results).splitlines()
     assert "compaction" in line
     assert "2.00" in line

@@ -1,8 +1,8 @@
-"""What Kafka's performance tools print is read strictly: a number is right or it is a failure."""
+"""Tests for strict parsing of the output of Kafka's performance tools."""
 
 import pytest
 
-from tests.bench.kafka.tools import Consumed, ToolFailed, parse_consumed, parse_produced
+from tests.bench.kafka.tools import ConsumerSummary, PerfToolError, parse_consumed, parse_produced
 
 STEADY = (
     "850 steady state records sent, 42500.0 records/sec (41.50 MB/sec), 3.10 ms avg latency, 9.00 ms max latency, "
@@ -18,40 +18,40 @@ CONSUMED = (
 )
 
 
-def test_the_steady_state_counts_where_there_was_a_warm_up() -> None:
+def test_steady_state_is_used_with_warm_up() -> None:
     produced = parse_produced(WINDOW + STEADY + TOTAL, count=1000, warm_up=150)
     assert produced == (850, 42500.0, 3.1, 3.0, 7.0)
 
 
-def test_all_records_count_where_there_was_none() -> None:
+def test_total_is_used_without_warm_up() -> None:
     assert parse_produced(WINDOW + TOTAL, count=1000, warm_up=0) == (1000, 10000.5, 12.0, 4.0, 100.0)
 
 
-def test_a_record_that_was_not_acknowledged_is_a_failure() -> None:
-    with pytest.raises(ToolFailed, match="1000 of 1001"):
+def test_unacknowledged_record_fails() -> None:
+    with pytest.raises(PerfToolError, match="1000 of 1001"):
         parse_produced(STEADY + TOTAL, count=1001, warm_up=150)
 
 
 @pytest.mark.parametrize("text", ["", WINDOW, TOTAL], ids=["nothing", "a window", "no steady state"])
-def test_a_missing_summary_is_a_failure(text: str) -> None:
-    with pytest.raises(ToolFailed, match="no summary"):
+def test_missing_summary_fails(text: str) -> None:
+    with pytest.raises(PerfToolError, match="no summary"):
         parse_produced(text, count=1000, warm_up=150)
 
 
-def test_a_consumer_is_timed_since_its_partitions_were_assigned() -> None:
-    assert parse_consumed(CONSUMED, count=1000) == [Consumed(1000, 1111.1111)]
+def test_consumer_rate_excludes_rebalance_time() -> None:
+    assert parse_consumed(CONSUMED, count=1000) == [ConsumerSummary(1000, 1111.1111)]
 
 
-def test_each_of_several_consumers_is_read() -> None:
+def test_multiple_consumer_summaries_are_parsed() -> None:
     assert len(parse_consumed(CONSUMED * 3, count=1000)) == 3
 
 
 @pytest.mark.parametrize("count", [999, 1001])
-def test_a_consumer_that_read_less_or_more_is_a_failure(count: int) -> None:
-    with pytest.raises(ToolFailed, match=f"1000 of {count}"):
+def test_wrong_consumed_count_fails(count: int) -> None:
+    with pytest.raises(PerfToolError, match=f"1000 of {count}"):
         parse_consumed(CONSUMED, count=count)
 
 
-def test_a_header_or_a_warning_is_no_summary() -> None:
-    with pytest.raises(ToolFailed):
+def test_warning_is_not_parsed_as_summary() -> None:
+    with pytest.raises(PerfToolError):
         parse_consumed("WARNING: Exiting before consuming the expected number of messages\n", count=1000)

@@ -1,4 +1,4 @@
-"""A controller over a real metadata log whose syncs the test controls, and requests as the dispatcher makes them."""
+"""Fixtures: a controller on a real metadata log with controllable flushes, and a request helper."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from typing import Any
 
 import pytest
 
-from broker.api.route import EncodedResponse, RequestContext
-from broker.metadata.controller.brokers import Registration
-from broker.metadata.controller.run import Controller, SnapshotRules
-from broker.metadata.controller.topics import TopicRules
-from broker.metadata.image import EndpointImage
-from broker.metadata.log import MAX_BATCH_BYTES, ClusterLog, Voter, format_metadata_dir
-from broker.quota.clients import RequestMeter
-from broker.runtime.tasks import TaskOwner
-from config.resolve import Resolver
-from config.views import BrokerConfig, GroupConfig, ListenerConfig, LogConfig
-from protocol.codec import decode, encode_bytes
-from protocol.messages import RESPONSES
-from storage.env.clock import Clock, SeededRng, SystemClock
-from storage.env.posix import PosixFileSystem
-from storage.log.partition_log import PartitionLog
-from storage.types import TopicPartition
-from tests.harness.exported import ExportedParts, exported_parts
+from odradek.broker.metadata.controller.brokers import BrokerRegistration
+from odradek.broker.metadata.controller.quorum_controller import Controller, SnapshotPolicy
+from odradek.broker.metadata.controller.topics import TopicPolicy
+from odradek.broker.metadata.image import EndpointImage
+from odradek.broker.metadata.log import MAX_BATCH_BYTES, MetadataLog, Voter, format_metadata_dir
+from odradek.broker.network.route import EncodedResponse, RequestContext
+from odradek.broker.quota.clients import RequestMeter
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.resolver import ConfigResolver
+from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ListenerConfig, LogConfig
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.messages import RESPONSES
+from odradek.storage.env.clock import Clock, SeededRng, SystemClock
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+from tests.support.metrics import MetricsHarness, build_metrics_harness
 
 NODE_ID = 1
 CLUSTER_ID = "MkU3OEVBNTcwNTJENDM2Qg"
@@ -32,14 +32,14 @@ DIRECTORY_ID = bytes.fromhex("569aa203c4d24342a22aa3e747860858")
 
 
 class Node:
-    """Starts controllers on one directory, one after the other."""
+    """Starts successive controllers on the same directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.log_dirs: tuple[bytes, ...] = (DIRECTORY_ID,)
-        self.where: dict[TopicPartition, bytes] = {}  # in which directory each log is
+        self.assignments: dict[TopicPartition, bytes] = {}  # directory id of each log
         self.voter = Voter(NODE_ID, DIRECTORY_ID)
-        self.snapshots = SnapshotRules(max_bytes=20_971_520)
+        self.snapshot_policy = SnapshotPolicy(max_bytes=20_971_520)
         self.segment_bytes = LogConfig().segment_bytes
         self.clock: Clock = SystemClock()
         self.config = BrokerConfig(node_id=NODE_ID, num_partitions=2)
@@ -52,7 +52,7 @@ class Node:
     def log_path(self) -> Path:
         return self.directory / "__cluster_metadata-0"
 
-    def open_log(self) -> ClusterLog:
+    def open_log(self) -> MetadataLog:
         fs, clock = PosixFileSystem(), self.clock
         self._seed += 1
         if not self.log_path.exists():
@@ -70,35 +70,35 @@ class Node:
                 file_delete_delay_ms=1_000,
             ),
         )
-        return ClusterLog(fs, clock, log, self.voter, CLUSTER_ID)
+        return MetadataLog(fs, clock, log, self.voter, CLUSTER_ID)
 
     def controller(self) -> Controller:
-        resolver = Resolver({})
+        resolver = ConfigResolver({})
         return Controller(
             self.open_log(),
-            TopicRules(
+            TopicPolicy(
                 self.config,
-                GroupConfig(offsets_topic_num_partitions=3),
+                GroupCoordinatorConfig(offsets_topic_num_partitions=3),
                 lambda image: resolver,
             ),
-            self.snapshots,
+            self.snapshot_policy,
             self.clock,
             SeededRng(self._seed),
-            self._run_blocking,
+            self._run_in_executor,
             self.tasks,
         )
 
-    def registration(self) -> Registration:
+    def registration(self) -> BrokerRegistration:
         endpoint = EndpointImage("PLAINTEXT", "127.0.0.1", 9092, 0)
-        return Registration(NODE_ID, bytes(15) + bytes([200 + self._seed]), (endpoint,), None, self.log_dirs)
+        return BrokerRegistration(NODE_ID, bytes(15) + bytes([200 + self._seed]), (endpoint,), None, self.log_dirs)
 
     async def start(self) -> Controller:
         controller = self.controller()
         controller.load()
-        await controller.start(self.registration(), self.where)
+        await controller.start(self.registration(), self.assignments)
         return controller
 
-    async def _run_blocking(self, call: Callable[[], Any]) -> Any:
+    async def _run_in_executor(self, call: Callable[[], Any]) -> Any:
         self.flushes += 1
         if self.flush is not None:
             return await self.flush(call)
@@ -111,28 +111,28 @@ def node(tmp_path: Path) -> Node:
 
 
 @pytest.fixture
-def exported(tmp_path: Path) -> ExportedParts:
-    return exported_parts(tmp_path)
+def exported(tmp_path: Path) -> MetricsHarness:
+    return build_metrics_harness(tmp_path)
 
 
-PLAIN = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
+PLAINTEXT_LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
 
-Ask = Callable[..., Awaitable[Any]]
+SendRequest = Callable[..., Awaitable[Any]]
 
 
 @pytest.fixture
-def ask() -> Ask:
-    """Send a request in a version to the family that serves it and return the response as a client reads it."""
+def send_request() -> SendRequest:
+    """Return a function that round-trips a request through its handler and the wire encoding."""
 
     async def call(
-        family: Any,
+        handler: Any,
         request: Any,
         version: int,
-        listener: ListenerConfig = PLAIN,
+        listener: ListenerConfig = PLAINTEXT_LISTENER,
         meter: RequestMeter | None = None,
     ) -> Any:
-        route = next(route for route in family.routes() if route.api_key == request.API_KEY)
-        assert route.serves(version)
+        route = next(route for route in handler.routes() if route.api_key == request.API_KEY)
+        assert route.supports(version)
         context = RequestContext(1, listener, "127.0.0.1", int(request.API_KEY), version, 7, "test")
         context.meter = meter
         received = decode(type(request), version, encode_bytes(request, version))

@@ -1,30 +1,30 @@
-"""What a start may load: everything else waits until it is used."""
+"""Optional modules are imported on first use, not at startup."""
 
 import subprocess
 import sys
 
-UNUSED_BY_A_START = (
-    # with the first scrape; the library brings a web server and a mail parser along
+LAZY_MODULES = (
+    # Loaded by the first scrape. prometheus_client imports a web server and a mail parser.
     "prometheus_client",
     "http.server",
     "email",
-    "broker.lag.look",
-    # with the first look at the status page
-    "broker.status.pages",
-    "broker.status.html.markup",
+    "odradek.broker.monitoring.lag.collector",
+    # Loaded by the first status page request.
+    "odradek.broker.monitoring.status.pages",
+    "odradek.broker.monitoring.status.html.markup",
     "html",
-    # with the first batch, expression or check that needs them
+    # Loaded by the first batch or regular expression that needs them.
     "snappy",
     "lz4",
     "zstandard",
     "re2",
-    # of a C extension the extension alone
+    # Only the C extension is loaded, without its package.
     "crc32c",
     "importlib.metadata",
 )
 
 
-def test_serving_loads_nothing_that_a_start_does_not_use():
-    code = "import sys, broker.serve; print(*sys.modules)"
+def test_startup_does_not_import_lazy_modules():
+    code = "import sys, odradek.broker.server.main; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert not set(UNUSED_BY_A_START) & set(loaded.stdout.split())
+    assert not set(LAZY_MODULES) & set(loaded.stdout.split())

@@ -1,37 +1,37 @@
-"""The two renderings of the table."""
+"""Rendering of the config reference and the effective config."""
 
 from __future__ import annotations
 
-from config.docs import WITHOUT_EFFECT_YET, keys_in_use, render_effective, render_reference
-from config.keys import BROKER_KEYS, GROUP_KEYS, TOPIC_KEYS
-from config.load import load
+from odradek.config.docs import UNIMPLEMENTED_KEYS, find_implemented_keys, render_effective, render_reference
+from odradek.config.keys import BROKER_KEYS, GROUP_KEYS, TOPIC_KEYS
+from odradek.config.loader import load_config
 
 
 def test_reference_has_each_key():
     text = render_reference()
-    for row in [*BROKER_KEYS.values(), *TOPIC_KEYS.values(), *GROUP_KEYS.values()]:
-        assert f"**`{row.name}`** — {row.doc}" in text
+    for config_key in [*BROKER_KEYS.values(), *TOPIC_KEYS.values(), *GROUP_KEYS.values()]:
+        assert f"**`{config_key.name}`** — {config_key.doc}" in text
 
 
 def test_keys_without_effect_are_marked():
-    used = keys_in_use()
+    used = find_implemented_keys()
     assert ("broker", "log.roll.hours") in used and ("topic", "segment.ms") in used
     assert ("broker", "log.retention.minutes") in used and ("topic", "remote.storage.enable") not in used
     assert ("broker", "ssl.keystore.location") not in used
     lines = render_reference().splitlines()
-    facts = {line.split("`")[1]: lines[number + 1] for number, line in enumerate(lines) if line.startswith("**`")}
-    assert facts["ssl.keystore.location"].endswith("*accepted*")
-    assert "*accepted*" not in facts["socket.request.max.bytes"]
+    details = {line.split("`")[1]: lines[number + 1] for number, line in enumerate(lines) if line.startswith("**`")}
+    assert details["ssl.keystore.location"].endswith("*accepted*")
+    assert "*accepted*" not in details["socket.request.max.bytes"]
 
 
-def test_every_own_key_has_an_effect_or_says_that_it_has_none_yet():
-    known = {name for _, name in keys_in_use()} | WITHOUT_EFFECT_YET["broker"]
+def test_odradek_keys_are_implemented_or_marked_unimplemented():
+    known = {name for _, name in find_implemented_keys()} | UNIMPLEMENTED_KEYS["broker"]
     assert {name for name in BROKER_KEYS if name.startswith("odradek.")} <= known
 
 
-def test_effective_values_name_their_origin_and_hide_secrets():
+def test_effective_config_shows_origins_and_hides_secrets():
     overrides = ["ssl.key.password=hunter2", "sasl.jsas.config=hunter3", "listener.name.a.ssl.key.password=hunter4"]
-    resolver = load(None, {"KAFKA_NUM_PARTITIONS": "3"}, overrides).resolver
+    resolver = load_config(None, {"KAFKA_NUM_PARTITIONS": "3"}, overrides).resolver
     lines = render_effective(resolver).splitlines()
     assert "num.partitions=3  # environment KAFKA_NUM_PARTITIONS" in lines
     assert "log.dirs=./data  # embedded default" in lines

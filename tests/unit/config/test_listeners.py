@@ -1,31 +1,31 @@
-"""Which listeners open, and what clients are told."""
+"""Listener parsing and advertised addresses."""
 
 from __future__ import annotations
 
 import pytest
 
-from config.build import network_config
-from config.errors import InvalidConfig
-from config.resolve import Resolver
-from config.sources import SourcedValue
-from config.views import ListenerConfig
+from odradek.config.builders import build_network_config
+from odradek.config.errors import InvalidConfig
+from odradek.config.resolver import ConfigResolver
+from odradek.config.sources import SourcedValue
+from odradek.config.views import ListenerConfig
 
 KRAFT_MAP = "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SSL:SSL,INTERNAL:PLAINTEXT"
 
 
 def network(host_name="host.example", **static):
-    given = {name.replace("_", "."): SourcedValue(text, "test") for name, text in static.items()}
-    return network_config(Resolver(given), host_name=lambda: host_name)
+    configured = {name.replace("_", "."): SourcedValue(text, "test") for name, text in static.items()}
+    return build_network_config(ConfigResolver(configured), get_host_name=lambda: host_name)
 
 
-def refusal(**static):
-    with pytest.raises(InvalidConfig) as caught:
+def validation_error(**static):
+    with pytest.raises(InvalidConfig) as exc_info:
         network(**static)
-    assert "\n" not in caught.value.message
-    return caught.value.message
+    assert "\n" not in exc_info.value.message
+    return exc_info.value.message
 
 
-def test_plain_listener_advertises_itself():
+def test_advertised_address_defaults_to_bind_address():
     assert network(listeners="PLAINTEXT://127.0.0.1:9092").listeners == (
         ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092),
     )
@@ -42,14 +42,14 @@ def test_wildcard_advertises_the_host_name(host):
     assert (listener.advertised_host, listener.advertised_port) == ("host.example", 9092)
 
 
-def test_wildcard_is_refused_when_the_host_name_does_not_resolve():
+def test_wildcard_is_rejected_if_host_name_does_not_resolve():
     with pytest.raises(InvalidConfig, match=r"set advertised\.listeners"):
         network(host_name=None, listeners="PLAINTEXT://0.0.0.0:9092")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "", "[::]"])
 def test_wildcard_is_never_advertised(host):
-    message = refusal(listeners="PLAINTEXT://0.0.0.0:9092", advertised_listeners=f"PLAINTEXT://{host}:9092")
+    message = validation_error(listeners="PLAINTEXT://0.0.0.0:9092", advertised_listeners=f"PLAINTEXT://{host}:9092")
     assert "advertised.listeners" in message and "wildcard" in message
 
 
@@ -58,7 +58,7 @@ def test_ipv6_and_port_zero():
     assert (listener.host, listener.port, listener.advertised_host, listener.advertised_port) == ("::1", 0, "::1", 0)
 
 
-def test_clients_are_not_told_of_controller_listeners():
+def test_controller_listeners_are_not_advertised_to_clients():
     config = network(
         listeners="PLAINTEXT://:9092,CONTROLLER://:9093",
         advertised_listeners="PLAINTEXT://localhost:9092,CONTROLLER://localhost:9093",
@@ -69,15 +69,15 @@ def test_clients_are_not_told_of_controller_listeners():
     assert config.controller_listeners == (ListenerConfig("CONTROLLER", "PLAINTEXT", "", 9093, "localhost", 9093),)
 
 
-def test_a_controller_listener_needs_neither_a_map_nor_a_name_of_the_machine():
+def test_controller_listener_defaults_to_plaintext_on_localhost():
     config = network(
         host_name=None, listeners="PLAINTEXT://127.0.0.1:1,QUORUM://:2", controller_listener_names="QUORUM"
     )
     assert config.controller_listeners == (ListenerConfig("QUORUM", "PLAINTEXT", "", 2, "localhost", 2),)
 
 
-def test_a_controller_listener_that_a_map_leaves_out_is_refused():
-    message = refusal(
+def test_controller_listener_missing_from_protocol_map_is_rejected():
+    message = validation_error(
         listeners="PLAINTEXT://127.0.0.1:1,QUORUM://:2",
         controller_listener_names="QUORUM",
         listener_security_protocol_map=KRAFT_MAP,
@@ -107,52 +107,52 @@ def test_several_named_listeners():
         "PLAINTEXT://0.0.0.0:9092,INTERNAL://127.0.0.1:9092",
     ],
 )
-def test_one_port_twice(listeners):
-    message = refusal(listeners=listeners, listener_security_protocol_map=KRAFT_MAP)
+def test_duplicate_port_is_rejected(listeners):
+    message = validation_error(listeners=listeners, listener_security_protocol_map=KRAFT_MAP)
     assert "different port" in message and "9092" in message
 
 
-def test_one_port_for_ipv4_and_ipv6():
+def test_ipv4_and_ipv6_can_share_port():
     both = "PLAINTEXT://127.0.0.1:9092,INTERNAL://[::1]:9092"
     assert len(network(listeners=both, listener_security_protocol_map=KRAFT_MAP).listeners) == 2
 
 
-def test_one_name_twice():
-    assert "different name" in refusal(listeners="PLAINTEXT://a:1,plaintext://b:2")
+def test_duplicate_name_is_rejected():
+    assert "different name" in validation_error(listeners="PLAINTEXT://a:1,plaintext://b:2")
 
 
 @pytest.mark.parametrize(
     "text", ["PLAINTEXT", "PLAINTEXT://a", "PLAINTEXT://a:b", "PLAINTEXT://a:65536", "://a:1", "a:1"]
 )
-def test_not_an_endpoint(text):
-    assert f"Invalid value {text} for configuration listeners" in refusal(listeners=text)
+def test_malformed_endpoint_is_rejected(text):
+    assert f"Invalid value {text} for configuration listeners" in validation_error(listeners=text)
 
 
-def test_unserved_protocol_is_refused_rather_than_opened_in_plain_text():
-    message = refusal(listeners="SSL://127.0.0.1:9092")
+def test_unsupported_security_protocol_is_rejected():
+    message = validation_error(listeners="SSL://127.0.0.1:9092")
     assert "SSL" in message and "PLAINTEXT" in message
 
 
-def test_name_without_protocol():
-    assert "listener.security.protocol.map" in refusal(listeners="MINE://127.0.0.1:9092")
+def test_listener_without_security_protocol_is_rejected():
+    assert "listener.security.protocol.map" in validation_error(listeners="MINE://127.0.0.1:9092")
 
 
-def test_advertised_name_that_is_not_opened():
-    message = refusal(listeners="PLAINTEXT://a:1", advertised_listeners="PLAINTEXT://a:1,INTERNAL://a:2")
+def test_undefined_advertised_listener_is_rejected():
+    message = validation_error(listeners="PLAINTEXT://a:1", advertised_listeners="PLAINTEXT://a:1,INTERNAL://a:2")
     assert "INTERNAL" in message
 
 
-def test_only_controller_listeners():
-    assert "at least one" in refusal(listeners="CONTROLLER://:9093", controller_listener_names="CONTROLLER")
+def test_non_controller_listener_is_required():
+    assert "at least one" in validation_error(listeners="CONTROLLER://:9093", controller_listener_names="CONTROLLER")
 
 
 def test_inter_broker_listener_must_exist():
-    message = refusal(listeners="PLAINTEXT://a:1", inter_broker_listener_name="INTERNAL")
+    message = validation_error(listeners="PLAINTEXT://a:1", inter_broker_listener_name="INTERNAL")
     assert "inter.broker.listener.name" in message and "PLAINTEXT" in message
 
 
-def test_inter_broker_listener_is_named_once():
-    message = refusal(
+def test_inter_broker_listener_name_and_protocol_are_mutually_exclusive():
+    message = validation_error(
         listeners="PLAINTEXT://a:1", inter_broker_listener_name="PLAINTEXT", security_inter_broker_protocol="PLAINTEXT"
     )
     assert "security.inter.broker.protocol" in message

@@ -1,14 +1,14 @@
-"""Properties syntax, the image's environment mapping, command line overrides."""
+"""Parsing of properties files, environment variables and command-line overrides."""
 
 from __future__ import annotations
 
 import pytest
 
-from config.errors import InvalidConfig
-from config.sources import from_environment, from_overrides, parse_properties, read_properties
+from odradek.config.errors import InvalidConfig
+from odradek.config.sources import parse_environment, parse_overrides, parse_properties, read_properties
 
 
-def texts(text):
+def parse_values(text):
     return {name: value.text for name, value in parse_properties(text, "f").items()}
 
 
@@ -39,18 +39,18 @@ def texts(text):
     ],
 )
 def test_java_properties_syntax(line, expected):
-    assert texts(line) == expected
+    assert parse_values(line) == expected
 
 
-def test_continuation_ends_at_a_comment_lookalike():
+def test_continuation_line_is_not_a_comment():
     """Inside a continued value # is data, as in Java."""
-    assert texts("a=1\\\n#2\nb=3") == {"a": "1#2", "b": "3"}
+    assert parse_values("a=1\\\n#2\nb=3") == {"a": "1#2", "b": "3"}
 
 
 @pytest.mark.parametrize("line", [r"a=\u12", r"\uxyz=1", r"a=\\\u004"])
-def test_half_an_escape_is_refused_with_its_line_as_in_java(line):
+def test_incomplete_unicode_escape_is_rejected_with_line_number(line):
     with pytest.raises(InvalidConfig, match=r"^Malformed \\uxxxx encoding in a properties file \(f:2\)$"):
-        texts(f"b=1\n{line}")
+        parse_values(f"b=1\n{line}")
 
 
 def test_origin_is_the_first_line_of_the_value():
@@ -65,7 +65,7 @@ def test_file_in_latin_1(tmp_path):
     assert read_properties(str(path))["broker.rack"].text == "café"
 
 
-def test_missing_file_is_one_line(tmp_path):
+def test_missing_file_raises_invalid_config(tmp_path):
     with pytest.raises(InvalidConfig, match=r"Cannot read the properties file .*: No such file or directory"):
         read_properties(str(tmp_path / "nowhere.properties"))
 
@@ -84,22 +84,22 @@ def test_missing_file_is_one_line(tmp_path):
     ],
 )
 def test_environment_mapping(variable, name):
-    layer = from_environment({variable: "x", "PATH": "/bin"})
+    layer = parse_environment({variable: "x", "PATH": "/bin"})
     assert list(layer) == [name]
     assert layer[name] == ("x", f"environment {variable}")
 
 
-def test_variables_of_the_image_are_no_configuration():
+def test_jvm_and_image_variables_are_ignored():
     names = ["HEAP_OPTS", "OPTS", "JMX_PORT", "JMX_OPTS", "LOG4J_OPTS", "TOOLS_LOG4J_LOGLEVEL", "CLUSTER_ID", "VERSION"]
-    assert from_environment({f"KAFKA_{name}": "x" for name in names}) == {}
+    assert parse_environment({f"KAFKA_{name}": "x" for name in names}) == {}
 
 
-def test_overrides_are_cut_at_the_first_equals_sign_and_the_last_wins():
-    layer = from_overrides(["a=1", "b=x=y", "a=2"])
+def test_overrides_split_at_first_equals_sign_and_last_wins():
+    layer = parse_overrides(["a=1", "b=x=y", "a=2"])
     assert {name: value.text for name, value in layer.items()} == {"a": "2", "b": "x=y"}
 
 
 @pytest.mark.parametrize("override", ["nothing", "=value"])
 def test_override_without_key_or_value(override):
     with pytest.raises(InvalidConfig, match="expected key=value"):
-        from_overrides([override])
+        parse_overrides([override])

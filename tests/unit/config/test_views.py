@@ -1,66 +1,70 @@
-"""Views are values whose defaults are those of the table."""
+"""Typed config views and their defaults."""
 
 from __future__ import annotations
 
-from config.build import (
-    broker_config,
-    cleaner_config,
-    connection_limits,
-    group_config,
-    log_manager_config,
-    network_config,
-    quota_config,
+from odradek.config.builders import (
+    build_broker_config,
+    build_cleaner_config,
+    build_connection_limits,
+    build_group_coordinator_config,
+    build_log_manager_config,
+    build_network_config,
+    build_quota_config,
 )
-from config.load import load
-from config.resolve import ConfigSource, Resolver
-from config.views import (
+from odradek.config.loader import load_config
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.views import (
     BrokerConfig,
     CleanerConfig,
-    GroupConfig,
+    GroupCoordinatorConfig,
     ListenerLimits,
     LogConfig,
     LogManagerConfig,
     QuotaConfig,
-    log_config,
+    build_log_config,
 )
 
-EMPTY = Resolver({})
+EMPTY = ConfigResolver({})
 
 
-def test_default_views_equal_what_the_table_yields():
-    assert log_config(EMPTY, {}) == LogConfig()
-    assert log_manager_config(EMPTY) == LogManagerConfig()
-    assert group_config(EMPTY) == GroupConfig()
-    unlimited = cleaner_config(EMPTY)._replace(io_max_bytes_per_second=float("inf"))
+def test_view_defaults_match_key_defaults():
+    assert build_log_config(EMPTY, {}) == LogConfig()
+    assert build_log_manager_config(EMPTY) == LogManagerConfig()
+    assert build_group_coordinator_config(EMPTY) == GroupCoordinatorConfig()
+    unlimited = build_cleaner_config(EMPTY)._replace(io_max_bytes_per_second=float("inf"))
     assert unlimited == CleanerConfig()
-    broker = broker_config(EMPTY)
+    broker = build_broker_config(EMPTY)
     assert broker == BrokerConfig(log_dirs=broker.log_dirs, metadata_log_dir=broker.metadata_log_dir)
 
 
 def test_log_config_takes_overrides_and_broker_only_keys():
-    resolver = load(None, {}, ["odradek.log.flush.on.append=true", "odradek.log.read.ahead.max.bytes=0"]).resolver
-    config = log_config(resolver, {"cleanup.policy": "compact, delete", "preallocate": "TRUE", "retention.ms": "5"})
+    resolver = load_config(
+        None, {}, ["odradek.log.flush.on.append=true", "odradek.log.read.ahead.max.bytes=0"]
+    ).resolver
+    config = build_log_config(
+        resolver, {"cleanup.policy": "compact, delete", "preallocate": "TRUE", "retention.ms": "5"}
+    )
     assert config.cleanup_policy == {"compact", "delete"} and config.is_compact and config.is_delete
     assert config.preallocate and config.flush_on_append and config.read_ahead_max_bytes == 0
     assert config.retention_ms == 5
-    assert config == log_config(
+    assert config == build_log_config(
         resolver, {"cleanup.policy": "delete,compact", "preallocate": "true", "retention.ms": "5"}
     )
 
 
 def test_empty_policy_keeps_everything():
-    config = log_config(EMPTY, {"cleanup.policy": ""})
+    config = build_log_config(EMPTY, {"cleanup.policy": ""})
     assert not config.is_delete and not config.is_compact
 
 
-def test_internal_segment_size_goes_below_the_minimum():
-    assert log_config(EMPTY, {"internal.segment.bytes": "100"}).segment_bytes == 100
+def test_internal_segment_bytes_has_no_minimum():
+    assert build_log_config(EMPTY, {"internal.segment.bytes": "100"}).segment_bytes == 100
 
 
-def test_compaction_bound_shortens_the_roll_age():
+def test_max_compaction_lag_caps_segment_age():
     lag = {"max.compaction.lag.ms": "1000"}
-    assert log_config(EMPTY, {"cleanup.policy": "compact", **lag}).max_segment_ms == 1000
-    assert log_config(EMPTY, lag).max_segment_ms == 604_800_000
+    assert build_log_config(EMPTY, {"cleanup.policy": "compact", **lag}).max_segment_ms == 1000
+    assert build_log_config(EMPTY, lag).max_segment_ms == 604_800_000
 
 
 def test_compression_levels():
@@ -80,12 +84,12 @@ def test_network_limits():
         "max.connections=3",
         "connections.max.idle.ms=-1",
     ]
-    config = network_config(load(None, {}, overrides).resolver)
+    config = build_network_config(load_config(None, {}, overrides).resolver)
     assert config.limits.max_connections_per_ip_overrides == (("10.0.0.1", 5), ("host", 7))
     assert (config.limits.max_connections, config.connections_max_idle_ms) == (3, -1)
 
 
-def test_a_listener_has_limits_of_its_own_or_those_of_the_broker():
+def test_listener_limits_default_to_broker_limits():
     overrides = [
         "max.connections=3",
         "max.connection.creation.rate=7",
@@ -93,26 +97,26 @@ def test_a_listener_has_limits_of_its_own_or_those_of_the_broker():
         "listener.name.INNER.max.connection.creation.rate=9",
         "listener.name.inner.sasl.enabled.mechanisms=PLAIN",
     ]
-    resolver = load(None, {}, overrides).resolver
-    limits = connection_limits(resolver)
-    assert limits.of_listener("OUTER") == ListenerLimits(2, 7)
-    assert limits.of_listener("inner") == ListenerLimits(3, 9)
-    assert limits.of_listener("other") == ListenerLimits(3, 7)
+    resolver = load_config(None, {}, overrides).resolver
+    limits = build_connection_limits(resolver)
+    assert limits.for_listener("OUTER") == ListenerLimits(2, 7)
+    assert limits.for_listener("inner") == ListenerLimits(3, 9)
+    assert limits.for_listener("other") == ListenerLimits(3, 7)
     live = resolver.with_layers(
         {
             ConfigSource.DYNAMIC_BROKER: {"listener.name.outer.max.connections": "many"},
             ConfigSource.DYNAMIC_DEFAULT_BROKER: {"listener.name.outer.max.connection.creation.rate": "5"},
         }
     )
-    assert connection_limits(live).of_listener("outer") == ListenerLimits(2, 5)
+    assert build_connection_limits(live).for_listener("outer") == ListenerLimits(2, 5)
 
 
-def test_windows_of_quotas():
+def test_quota_windows():
     overrides = ["quota.window.num=5", "quota.window.size.seconds=2", "controller.quota.window.num=3"]
-    assert quota_config(load(None, {}, overrides).resolver) == QuotaConfig(5, 2, 3, 1)
+    assert build_quota_config(load_config(None, {}, overrides).resolver) == QuotaConfig(5, 2, 3, 1)
 
 
 def test_metadata_directory_and_segment():
     overrides = ["metadata.log.dir=/meta/", "internal.metadata.log.segment.bytes=100", "log.dirs=/a"]
-    config = broker_config(load(None, {}, overrides).resolver)
+    config = build_broker_config(load_config(None, {}, overrides).resolver)
     assert (config.metadata_log_dir, config.metadata_log_segment_bytes) == ("/meta", 100)

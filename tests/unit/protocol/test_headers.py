@@ -4,9 +4,9 @@ import struct
 
 import pytest
 
-from protocol.api_keys import ApiKey
-from protocol.errors import ProtocolError
-from protocol.headers import RequestHeader, UnsupportedVersion, decode_request_header, response_prefix
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.headers import RequestHeader, UnsupportedVersion, decode_request_header, encode_response_header
 
 START = struct.Struct(">hhi")
 
@@ -44,7 +44,7 @@ def test_tags_out_of_order_or_beyond_the_frame_are_malformed(tags: bytes) -> Non
         decode_request_header(header(ApiKey.METADATA, 12, b"\xff\xff" + tags))
 
 
-def test_a_header_cut_anywhere_is_malformed() -> None:
+def test_truncated_header_is_rejected() -> None:
     frame = header(ApiKey.FETCH, 12, b"\0\x03abc\x01\x00\x01x")
     for length in range(len(frame)):
         with pytest.raises(ProtocolError):
@@ -67,7 +67,7 @@ def test_a_client_id_that_is_not_utf8_is_malformed() -> None:
         (999, 0),
     ],
 )
-def test_unknown_keys_and_versions_are_named_without_reading_on(api_key: int, version: int) -> None:
+def test_unknown_api_or_version_raises_unsupported_version(api_key: int, version: int) -> None:
     with pytest.raises(UnsupportedVersion) as raised:
         decode_request_header(header(api_key, version, b"\xde\xad\xbe"))
     assert (raised.value.api_key, raised.value.api_version, raised.value.correlation_id) == (api_key, version, 7)
@@ -83,7 +83,7 @@ def test_unknown_keys_and_versions_are_named_without_reading_on(api_key: int, ve
         (ApiKey.API_VERSIONS, 4, b"\0\0\0\x09"),
     ],
 )
-def test_response_headers_grow_tags_in_flexible_versions_except_for_api_versions(
+def test_flexible_response_header_has_tags_except_for_api_versions(
     api_key: ApiKey, version: int, expected: bytes
 ) -> None:
-    assert response_prefix(api_key, version, 9) == expected
+    assert encode_response_header(api_key, version, 9) == expected

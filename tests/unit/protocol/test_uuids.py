@@ -1,22 +1,22 @@
-"""Uuids: text form there and back, and what a random one may not be."""
+"""UUID formatting, parsing and generation."""
 
 import pytest
 
-from protocol.uuids import ONE_UUID, ZERO_UUID, format_uuid, parse_uuid, random_uuid
+from odradek.protocol.uuids import ONE_UUID, ZERO_UUID, format_uuid, parse_uuid, random_uuid
 
 
-def test_known_text_forms() -> None:
+def test_format_known_uuids() -> None:
     assert format_uuid(ZERO_UUID) == "AAAAAAAAAAAAAAAAAAAAAA"
     assert format_uuid(ONE_UUID) == "AAAAAAAAAAAAAAAAAAAAAQ"
 
 
-def test_text_form_is_read_back() -> None:
+def test_round_trip() -> None:
     raw = bytes(range(200, 216))
     assert parse_uuid(format_uuid(raw)) == raw
 
 
 @pytest.mark.parametrize("text", ["", "short", "A" * 23, "A" * 21 + "=", "A" * 21 + "+", "ä" * 22])
-def test_other_text_is_refused(text: str) -> None:
+def test_invalid_text_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not a uuid"):
         parse_uuid(text)
 

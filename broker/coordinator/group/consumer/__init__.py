@@ -1,1 +1,1 @@
-"""Groups of the consumer protocol (KIP-848): the broker assigns, and every member converges on its own."""
+"""Consumer group protocol (KIP-848): server-side assignment and per-member reconciliation."""

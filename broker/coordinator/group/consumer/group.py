@@ -1,9 +1,10 @@
-"""The stored state of one consumer group: epochs, members, target, and what follows from them.
+"""Persistent state of a consumer group, and the indexes derived from it.
 
-Epochs: the group's rises with membership, subscriptions and topics; the assignment's is the group epoch the target was
-made for; each member's is the assignment epoch it has converged to. No timers, no records: those belong to commands.
-Written by replay alone, but for `refreshed_epoch`.
-Source: ConsumerGroup, ModernGroup.
+The group epoch is bumped when membership, subscriptions or topic metadata change. The assignment epoch is the group
+epoch that the target assignment was computed for. A member epoch is the assignment epoch that the member has reconciled
+to. Except for `refreshed_epoch`, state changes only during replay; commands handle timers and records.
+
+Mirrors Kafka's ConsumerGroup and ModernGroup.
 """
 
 from __future__ import annotations
@@ -13,27 +14,32 @@ from collections.abc import Iterable, Mapping, Set
 from enum import Enum
 from typing import ClassVar, NamedTuple
 
-from broker.coordinator.errors import (
+from odradek.broker.coordinator.errors import (
     IllegalGeneration,
     NonEmptyGroup,
     StaleMemberEpoch,
     UnknownMemberId,
     UnsupportedVersion,
 )
-from broker.coordinator.group.consumer.member import NO_TARGET, ConsumerMember, MemberState, Target
-from broker.coordinator.group.consumer.reconcile import FREE
-from broker.coordinator.group.subscription import CONSUMER_PROTOCOL_TYPE
-from broker.metadata.image import ClusterImage, TopicImage
+from odradek.broker.coordinator.group.consumer.member import (
+    EMPTY_ASSIGNMENT,
+    NO_OWNER_EPOCH,
+    ConsumerGroupMember,
+    MemberAssignment,
+    MemberState,
+)
+from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
+from odradek.broker.metadata.image import MetadataImage, TopicImage
 
-KNOWN_SUBSCRIPTIONS, KNOWN_NAMES = 64, 50_000
-"""So many different ones of a group, with so many names in all, are remembered with their topics."""
+MAX_CACHED_SUBSCRIPTIONS, MAX_CACHED_TOPIC_NAMES = 64, 50_000
+"""Per-group limits on the subscription cache: distinct subscriptions and total topic names."""
 
-FIRST_EPOCH = 1
-"""The epoch of a group before anybody is in it; its first member makes it 2."""
+INITIAL_GROUP_EPOCH = 1
+"""Epoch of a new, empty group. The first join bumps it to 2."""
 
 
 class ConsumerGroupState(Enum):
-    """A state with the name clients see."""
+    """Consumer group state. The values are the names reported to clients."""
 
     EMPTY = "Empty"
     ASSIGNING = "Assigning"
@@ -43,46 +49,46 @@ class ConsumerGroupState(Enum):
 
 
 class ResolvedRegex(NamedTuple):
-    """The topics a regular expression matched, as of a version of the metadata and a time."""
+    """The topics that a regex matched, with the metadata version and time of the resolution."""
 
     topics: frozenset[str] = frozenset()
     version: int = 0
     timestamp_ms: int = 0
 
 
-NOTHING_RESOLVED = ResolvedRegex()
+EMPTY_RESOLVED_REGEX = ResolvedRegex()
 
 
 class ConsumerGroup:
-    """One group."""
+    """A group that uses the consumer protocol (KIP-848)."""
 
     protocol_type: ClassVar[str] = CONSUMER_PROTOCOL_TYPE
     group_type: ClassVar[str] = "consumer"
 
     def __init__(self, group_id: str) -> None:
         self.group_id = group_id
-        self.epoch = FIRST_EPOCH
+        self.epoch = INITIAL_GROUP_EPOCH
         self.metadata_hash = 0
-        self.assignment_epoch = FIRST_EPOCH
-        # Wall clock; 0 when it is not known.
+        self.assignment_epoch = INITIAL_GROUP_EPOCH
+        # Epoch milliseconds, or 0 if unknown.
         self.assignment_timestamp_ms = 0
-        self.members: dict[str, ConsumerMember] = {}
-        self.targets: dict[str, Target] = {}
+        self.members: dict[str, ConsumerGroupMember] = {}
+        self.target_assignments: dict[str, MemberAssignment] = {}
         self.static_members: dict[str, str] = {}
-        self.resolved: dict[str, ResolvedRegex] = {}
+        self.resolved_regexes: dict[str, ResolvedRegex] = {}
         self.has_partition_metadata_record = False
-        # Counted from the members.
-        self._names: Counter[str] = Counter()
-        self.regexes: Counter[str] = Counter()
-        self.assignors: Counter[str] = Counter()
+        # Derived from the members.
+        self._topic_name_counts: Counter[str] = Counter()
+        self.regex_counts: Counter[str] = Counter()
+        self.assignor_counts: Counter[str] = Counter()
         self.classic_protocols: Counter[str] = Counter()
-        self.classic_count = 0
-        self._owners: dict[bytes, dict[int, int]] = {}
-        # The topics of subscriptions, with what they were found from.
-        self._topic_ids: dict[
+        self.classic_member_count = 0
+        self._partition_epochs: dict[bytes, dict[int, int]] = {}
+        # Topic ids by subscription, with the topic map and resolved regex they were computed from.
+        self._topic_id_cache: dict[
             tuple[frozenset[str], str | None], tuple[Mapping[str, TopicImage], ResolvedRegex, frozenset[bytes]]
         ] = {}
-        # In memory only: the group epoch since which topics are known to be unchanged; None when they may have changed.
+        # Not persisted. Group epoch of the last topic metadata refresh, or None if a refresh is needed.
         self.refreshed_epoch: int | None = None
 
     def __repr__(self) -> str:
@@ -95,7 +101,7 @@ class ConsumerGroup:
 
     @property
     def state(self) -> ConsumerGroupState:
-        """Give the state, which follows from the epochs."""
+        """The group state, derived from the epochs."""
         if not self.members:
             return ConsumerGroupState.EMPTY
         if self.epoch > self.assignment_epoch:
@@ -106,135 +112,157 @@ class ConsumerGroup:
 
     @property
     def is_empty(self) -> bool:
-        """Tell whether nobody is in the group."""
+        """Whether the group has no members."""
         return not self.members
 
     @property
-    def may_have_new_metadata(self) -> bool:
-        """Tell whether the topics have to be looked at anew; also after a write that failed."""
+    def needs_metadata_refresh(self) -> bool:
+        """Whether topic metadata must be checked again. Also true after an epoch bump failed to be written."""
         return self.refreshed_epoch is None or self.epoch < self.refreshed_epoch
 
     def partition_epoch(self, topic_id: bytes, partition: int) -> int:
-        """Give the epoch of a partition's present owner, or FREE."""
-        owners = self._owners.get(topic_id)
-        return FREE if owners is None else owners.get(partition, FREE)
+        """Return the member epoch of the partition's current owner, or NO_OWNER_EPOCH."""
+        owner_epochs = self._partition_epochs.get(topic_id)
+        return NO_OWNER_EPOCH if owner_epochs is None else owner_epochs.get(partition, NO_OWNER_EPOCH)
 
     # -- members ----------------------------------------------------------------------------------------------------
 
-    def member(self, member_id: str) -> ConsumerMember:
-        """Give a member. Raises: UnknownMemberId."""
+    def get_member(self, member_id: str) -> ConsumerGroupMember:
+        """Return a member, or raise UnknownMemberId."""
         member = self.members.get(member_id)
         if member is None:
             raise UnknownMemberId(f"Member {member_id} is not a member of group {self.group_id}.")
         return member
 
-    def static_member(self, instance_id: str | None) -> ConsumerMember | None:
-        """Give the holder of an instance id."""
+    def static_member(self, instance_id: str | None) -> ConsumerGroupMember | None:
+        """Return the member with this instance id, or None."""
         member_id = None if instance_id is None else self.static_members.get(instance_id)
         return None if member_id is None else self.members.get(member_id)
 
-    def target_of(self, member: ConsumerMember) -> Target:
-        """Give the target of a member; one that takes a static place over has that of its predecessor."""
-        holder = member.member_id
+    def target_assignment(self, member: ConsumerGroupMember) -> MemberAssignment:
+        """Return a member's target assignment. A static member inherits that of the member it replaces."""
+        member_id = member.member_id
         if member.instance_id is not None:
-            holder = self.static_members.get(member.instance_id, holder)
-        return self.targets.get(holder, NO_TARGET)
+            member_id = self.static_members.get(member.instance_id, member_id)
+        return self.target_assignments.get(member_id, EMPTY_ASSIGNMENT)
 
-    def put(self, member: ConsumerMember) -> None:
-        """Add a member, or replace it by its next value."""
+    def update_member(self, member: ConsumerGroupMember) -> None:
+        """Add or replace a member and update the derived indexes."""
         old = self.members.get(member.member_id)
         if old is not None:
-            self._release(old)
+            self._remove_partition_epochs(old)
         self.members[member.member_id] = member
-        if old is None or not old.asks_as(member):
+        if old is None or not old.has_same_subscription(member):
             if old is not None:
-                self._count(old, -1)
-            self._count(member, 1)
-        for part in (member.assigned, member.pending_revocation):
-            for topic_id, epochs in part.items():
-                self._owners.setdefault(topic_id, {}).update(dict.fromkeys(epochs, member.epoch))
+                self._update_counts(old, -1)
+            self._update_counts(member, 1)
+        for assignment in (member.assigned, member.pending_revocation):
+            for topic_id, epochs in assignment.items():
+                self._partition_epochs.setdefault(topic_id, {}).update(dict.fromkeys(epochs, member.epoch))
         if member.instance_id is not None:
             self.static_members[member.instance_id] = member.member_id
 
-    def remove(self, member_id: str) -> None:
-        """Remove a member, if it is there."""
+    def remove_member(self, member_id: str) -> None:
+        """Remove a member, if present."""
         old = self.members.pop(member_id, None)
         if old is None:
             return
-        self._count(old, -1)
-        self._release(old)
+        self._update_counts(old, -1)
+        self._remove_partition_epochs(old)
         if old.instance_id is not None and self.static_members.get(old.instance_id) == member_id:
             del self.static_members[old.instance_id]
 
-    def _release(self, member: ConsumerMember) -> None:
-        for part in (member.assigned, member.pending_revocation):
-            for topic_id, epochs in part.items():
-                owners = self._owners.get(topic_id)
-                if owners is None:
+    def _remove_partition_epochs(self, member: ConsumerGroupMember) -> None:
+        for assignment in (member.assigned, member.pending_revocation):
+            for topic_id, epochs in assignment.items():
+                owner_epochs = self._partition_epochs.get(topic_id)
+                if owner_epochs is None:
                     continue
                 for partition in epochs:
-                    # Given to somebody else in a later epoch, it is not ours to free.
-                    if owners.get(partition) == member.epoch:
-                        del owners[partition]
-                if not owners:
-                    del self._owners[topic_id]
+                    # Skip partitions that were reassigned to another member in a later epoch.
+                    if owner_epochs.get(partition) == member.epoch:
+                        del owner_epochs[partition]
+                if not owner_epochs:
+                    del self._partition_epochs[topic_id]
 
-    def _count(self, member: ConsumerMember, step: int) -> None:
-        _add(self._names, member.topic_names, step)
+    def _update_counts(self, member: ConsumerGroupMember, delta: int) -> None:
+        _adjust_counts(self._topic_name_counts, member.topic_names, delta)
         if member.topic_regex:
-            _add(self.regexes, (member.topic_regex,), step)
+            _adjust_counts(self.regex_counts, (member.topic_regex,), delta)
         if member.server_assignor is not None:
-            _add(self.assignors, (member.server_assignor,), step)
+            _adjust_counts(self.assignor_counts, (member.server_assignor,), delta)
         if member.classic is not None:
-            self.classic_count += step
-            _add(self.classic_protocols, (name for name, _ in member.classic.protocols), step)
+            self.classic_member_count += delta
+            _adjust_counts(self.classic_protocols, (name for name, _ in member.classic.protocols), delta)
 
     # -- subscriptions ----------------------------------------------------------------------------------------------
 
-    def subscribed_topics(self, without: Iterable[ConsumerMember] = (), plus: ConsumerMember | None = None) -> Set[str]:
-        """Give every topic some member subscribes to, by name or regex, as it would be after a change of members."""
-        names, regexes = self._names, self.regexes
-        leaving = tuple(without)
-        if leaving or plus is not None:
+    def subscribed_topics(
+        self, excluding: Iterable[ConsumerGroupMember] = (), including: ConsumerGroupMember | None = None
+    ) -> Set[str]:
+        """Return all topics subscribed to by name or regex, optionally after a membership change.
+
+        Args:
+            excluding: Members to treat as removed.
+            including: A member to treat as added.
+        """
+        names, regexes = self._topic_name_counts, self.regex_counts
+        leaving = tuple(excluding)
+        if leaving or including is not None:
             names, regexes = Counter(names), Counter(regexes)
             for member in leaving:
                 names.subtract(member.topic_names)
                 regexes.subtract((member.topic_regex,) if member.topic_regex else ())
-            if plus is not None:
-                names.update(plus.topic_names)
-                regexes.update((plus.topic_regex,) if plus.topic_regex else ())
+            if including is not None:
+                names.update(including.topic_names)
+                regexes.update((including.topic_regex,) if including.topic_regex else ())
         topics = {name for name, count in names.items() if count > 0}
-        topics.update(*(self.resolved[r].topics for r, count in regexes.items() if count > 0 and r in self.resolved))
+        topics.update(
+            *(
+                self.resolved_regexes[r].topics
+                for r, count in regexes.items()
+                if count > 0 and r in self.resolved_regexes
+            )
+        )
         return topics
 
     @property
-    def named_topics(self) -> frozenset[str]:
-        """Give the topics members subscribe to by name."""
-        return frozenset(self._names)
+    def subscribed_topic_names(self) -> frozenset[str]:
+        """The topics that members subscribe to by name."""
+        return frozenset(self._topic_name_counts)
 
     def is_subscribed_to(self, topic: str) -> bool:
-        """Tell whether some member reads the topic."""
-        return topic in self._names or any(topic in resolved.topics for resolved in self.resolved.values())
+        """Return whether any member subscribes to the topic."""
+        return topic in self._topic_name_counts or any(
+            topic in resolved.topics for resolved in self.resolved_regexes.values()
+        )
 
-    def topic_ids_of(self, member: ConsumerMember, image: ClusterImage) -> frozenset[bytes]:
-        """Give the topics a member subscribes to, those that exist."""
+    def subscribed_topic_ids(self, member: ConsumerGroupMember, image: MetadataImage) -> frozenset[bytes]:
+        """Return the ids of the existing topics that a member subscribes to."""
         names = member.topic_names
-        resolved = self.resolved.get(member.topic_regex, NOTHING_RESOLVED) if member.topic_regex else NOTHING_RESOLVED
-        known = image.topics_by_name
-        asked = names, member.topic_regex
-        found = self._topic_ids.get(asked)
-        # An image keeps what it does not change, so being the same says enough.
-        if found is None or found[0] is not known or found[1] is not resolved:
-            remembered = self._topic_ids
-            if len(remembered) >= KNOWN_SUBSCRIPTIONS or sum(len(one) for one, _ in remembered) > KNOWN_NAMES:
-                remembered.clear()
-            ids = frozenset(known[name].topic_id for name in names | resolved.topics if name in known)
-            found = remembered[asked] = known, resolved, ids
-        return found[2]
+        resolved = (
+            self.resolved_regexes.get(member.topic_regex, EMPTY_RESOLVED_REGEX)
+            if member.topic_regex
+            else EMPTY_RESOLVED_REGEX
+        )
+        topics = image.topics_by_name
+        cache_key = names, member.topic_regex
+        entry = self._topic_id_cache.get(cache_key)
+        # Images share unchanged objects, so an identity check is sufficient.
+        if entry is None or entry[0] is not topics or entry[1] is not resolved:
+            cache = self._topic_id_cache
+            if (
+                len(cache) >= MAX_CACHED_SUBSCRIPTIONS
+                or sum(len(cached_names) for cached_names, _ in cache) > MAX_CACHED_TOPIC_NAMES
+            ):
+                cache.clear()
+            ids = frozenset(topics[name].topic_id for name in names | resolved.topics if name in topics)
+            entry = cache[cache_key] = topics, resolved, ids
+        return entry[2]
 
-    def preferred_assignor(self, old: ConsumerMember | None, new: ConsumerMember, default: str) -> str:
-        """Give the assignor most members ask for, as it would be after a change of one member."""
-        counts = Counter(self.assignors)
+    def preferred_assignor(self, old: ConsumerGroupMember | None, new: ConsumerGroupMember, default: str) -> str:
+        """Return the most requested assignor, assuming that member `old` is replaced by `new`."""
+        counts = Counter(self.assignor_counts)
         if old is not None and old.server_assignor is not None:
             counts[old.server_assignor] -= 1
         if new.server_assignor is not None:
@@ -244,31 +272,32 @@ class ConsumerGroup:
 
     # -- classic members --------------------------------------------------------------------------------------------
 
-    def supports_classic(self, protocol_type: str, names: Iterable[str]) -> bool:
-        """Tell whether a member of the classic protocol could join those that are in the group."""
+    def supports_classic_protocols(self, protocol_type: str, names: Iterable[str]) -> bool:
+        """Return whether a classic member with these protocols is compatible with the group."""
         if protocol_type != CONSUMER_PROTOCOL_TYPE:
             return False
-        return any(self.classic_protocols[name] == self.classic_count for name in names)
+        return any(self.classic_protocols[name] == self.classic_member_count for name in names)
 
-    def would_be_all_classic_without(self, leaving: Iterable[ConsumerMember]) -> bool:
-        """Tell whether only members of the classic protocol would be left."""
-        gone = list(leaving)
-        classic = self.classic_count - sum(member.classic is not None for member in gone)
-        return classic == len(self.members) - len(gone)
+    def all_members_classic_except(self, leaving: Iterable[ConsumerGroupMember]) -> bool:
+        """Return whether all members other than `leaving` use the classic protocol."""
+        leaving_members = list(leaving)
+        classic = self.classic_member_count - sum(member.classic is not None for member in leaving_members)
+        return classic == len(self.members) - len(leaving_members)
 
-    def waits_for_others(self, member: ConsumerMember) -> bool:
-        """Tell whether something of a member's target is still somebody else's."""
+    def is_waiting_on_unreleased_partition(self, member: ConsumerGroupMember) -> bool:
+        """Return whether another member still owns a partition in this member's target."""
         if member.state is not MemberState.UNRELEASED_PARTITIONS:
             return False
         return any(
-            partition not in member.assigned.get(topic_id, {}) and self.partition_epoch(topic_id, partition) != FREE
-            for topic_id, partitions in self.targets.get(member.member_id, NO_TARGET).items()
+            partition not in member.assigned.get(topic_id, {})
+            and self.partition_epoch(topic_id, partition) != NO_OWNER_EPOCH
+            for topic_id, partitions in self.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT).items()
             for partition in partitions
         )
 
-    # -- what others ask before they act ----------------------------------------------------------------------------
+    # -- validation --
 
-    def ensure_offset_commit(
+    def validate_offset_commit(
         self,
         *,
         member_id: str,
@@ -276,48 +305,62 @@ class ConsumerGroup:
         epoch: int,
         partitions: Iterable[tuple[bytes, int]],
         is_transactional: bool = False,
-        knows_epochs: bool = True,
+        supports_member_epochs: bool = True,
     ) -> None:
-        """Check who commits. A member may be behind, as long as it commits for what it had in that epoch already.
+        """Validate the sender of an offset commit.
 
-        Raises: UnknownMemberId, StaleMemberEpoch, IllegalGeneration (classic members), UnsupportedVersion.
+        An older member epoch is accepted for partitions that the member already owned in that epoch.
+
+        Raises:
+            UnknownMemberId: The member does not exist.
+            StaleMemberEpoch: The epoch of a consumer protocol member is invalid.
+            IllegalGeneration: The generation of a classic member is invalid.
+            UnsupportedVersion: A consumer protocol member used OffsetCommit before v9.
         """
         if epoch < 0 and self.is_empty:
             return
         if is_transactional and epoch == -1 and not member_id and group_instance_id is None:
             return
-        member = self.member(member_id)
-        refusal = IllegalGeneration if member.classic is not None else StaleMemberEpoch
-        if not is_transactional and member.classic is None and not knows_epochs:
+        member = self.get_member(member_id)
+        error_type = IllegalGeneration if member.classic is not None else StaleMemberEpoch
+        if not is_transactional and member.classic is None and not supports_member_epochs:
             raise UnsupportedVersion(
                 "OffsetCommit version 9 or above must be used by members using the consumer group protocol"
             )
         if epoch > member.epoch:
-            raise refusal(f"Received member epoch {epoch} is newer than current member epoch {member.epoch}.")
+            raise error_type(f"Received member epoch {epoch} is newer than current member epoch {member.epoch}.")
         if epoch == member.epoch:
             return
         for topic_id, partition in partitions:
-            since = member.owned_epoch(topic_id, partition)
-            if since is None or epoch < since:
-                raise refusal(f"Received member epoch {epoch} is older than that of partition {partition}.")
+            assignment_epoch = member.assignment_epoch_for(topic_id, partition)
+            if assignment_epoch is None or epoch < assignment_epoch:
+                raise error_type(f"Received member epoch {epoch} is older than that of partition {partition}.")
 
-    def ensure_offset_fetch(self, *, member_id: str | None, epoch: int) -> None:
-        """Check who fetches offsets. Raises: UnknownMemberId, StaleMemberEpoch, IllegalGeneration (classic members)."""
+    def validate_offset_fetch(self, *, member_id: str | None, epoch: int) -> None:
+        """Validate the member id and epoch of an offset fetch, if it has them.
+
+        Raises:
+            UnknownMemberId: The member does not exist.
+            StaleMemberEpoch: The epoch of a consumer protocol member is not current.
+            IllegalGeneration: The generation of a classic member is not current.
+        """
         if member_id is None and epoch < 0:
             return
-        member = self.member(member_id or "")
+        member = self.get_member(member_id or "")
         if epoch != member.epoch:
-            refusal = IllegalGeneration if member.classic is not None else StaleMemberEpoch
-            raise refusal(f"The received member epoch {epoch} does not match the expected member epoch {member.epoch}.")
+            error_type = IllegalGeneration if member.classic is not None else StaleMemberEpoch
+            raise error_type(
+                f"The received member epoch {epoch} does not match the expected member epoch {member.epoch}."
+            )
 
-    def ensure_deletable(self) -> None:
-        """Check that the group can be deleted. Raises: NonEmptyGroup."""
+    def validate_delete_group(self) -> None:
+        """Raise NonEmptyGroup if the group has members."""
         if not self.is_empty:
             raise NonEmptyGroup
 
 
-def _add(counter: Counter[str], names: Iterable[str], step: int) -> None:
+def _adjust_counts(counter: Counter[str], names: Iterable[str], delta: int) -> None:
     for name in names:
-        counter[name] += step
+        counter[name] += delta
         if not counter[name]:
             del counter[name]

@@ -1,38 +1,45 @@
-"""One member of a consumer group as it is stored: what it asked for, what it has, and what it still has to give back.
+"""Consumer group members and their reconciliation with the target assignment.
 
-Immutable: a command makes the next value, its records are written, and replay makes the same value of them.
+Members are immutable. A command computes the next value and writes records, from which replay rebuilds the same value.
 
-    STABLE --newer target, something to give back--> UNREVOKED_PARTITIONS --given back--> one of the others
-    UNRELEASED_PARTITIONS: in the newest epoch, but partitions of its target are still somebody else's
+A partition is assigned to a new owner only after the previous owner has revoked it, left or been fenced. A member that
+must revoke partitions keeps its epoch in state UNREVOKED_PARTITIONS until it acknowledges the revocation. It then moves
+to the target epoch and receives the partitions that have no owner. It stays in UNRELEASED_PARTITIONS until later
+heartbeats deliver the rest, and is then STABLE.
 
-Source: ConsumerGroupMember, MemberState.
+Mirrors Kafka's ConsumerGroupMember, MemberState and CurrentAssignmentBuilder.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from enum import IntEnum
 from typing import NamedTuple
 
-from broker.coordinator.group.commands import Protocols
+from odradek.broker.coordinator.errors import FencedMemberEpoch
+from odradek.broker.coordinator.group.classic.requests import Protocols
 
-LEAVE_EPOCH = -1
-"""The epoch a member leaves with."""
-STATIC_LEAVE_EPOCH = -2
-"""The epoch a static member leaves with when it means to come back within its session."""
+LEAVE_GROUP_MEMBER_EPOCH = -1
+"""Member epoch sent to leave the group."""
+LEAVE_GROUP_STATIC_MEMBER_EPOCH = -2
+"""Member epoch sent by a static member that intends to rejoin within its session timeout."""
 
-Assigned = Mapping[bytes, Mapping[int, int]]
-"""Partitions by topic id, each with the epoch in which its member got it: that fences commits of later owners' past."""
+AssignmentWithEpochs = Mapping[bytes, Mapping[int, int]]
+"""Topic id -> partition -> epoch in which it was assigned. The epochs fence stale offset commits."""
 
-Target = Mapping[bytes, frozenset[int]]
-"""Partitions by topic id, as an assignor gives them."""
+MemberAssignment = Mapping[bytes, frozenset[int]]
+"""Partitions by topic id."""
 
-NOTHING_ASSIGNED: Assigned = {}
-NO_TARGET: Target = {}
+NO_PARTITIONS: AssignmentWithEpochs = {}
+EMPTY_ASSIGNMENT: MemberAssignment = {}
+
+
+NO_OWNER_EPOCH = -1
+"""Partition epoch that marks a partition without an owner."""
 
 
 class MemberState(IntEnum):
-    """Where a member is on its way to its target, as stored."""
+    """A member's reconciliation state. The values are persisted."""
 
     STABLE = 0
     UNREVOKED_PARTITIONS = 1
@@ -44,15 +51,15 @@ class MemberState(IntEnum):
         return cls.UNKNOWN
 
 
-class ClassicFacts(NamedTuple):
-    """What is known of a member that speaks the classic protocol."""
+class ClassicMemberInfo(NamedTuple):
+    """Additional metadata for a member that uses the classic protocol."""
 
     session_timeout_ms: int
     protocols: Protocols
 
 
-class ConsumerMember(NamedTuple):
-    """A member; equal fields, equal members."""
+class ConsumerGroupMember(NamedTuple):
+    """An immutable consumer group member, compared by value."""
 
     member_id: str
     instance_id: str | None = None
@@ -63,20 +70,20 @@ class ConsumerMember(NamedTuple):
     server_assignor: str | None = None
     topic_names: frozenset[str] = frozenset()
     topic_regex: str | None = ""
-    classic: ClassicFacts | None = None
+    classic: ClassicMemberInfo | None = None
     epoch: int = 0
     previous_epoch: int = -1
-    """The epoch before: a member that has not seen the answer with the newer one still sends it."""
+    """The epoch that a member still sends if it missed the response with the current one."""
     state: MemberState = MemberState.STABLE
-    assigned: Assigned = NOTHING_ASSIGNED
-    pending_revocation: Assigned = NOTHING_ASSIGNED
+    assigned: AssignmentWithEpochs = NO_PARTITIONS
+    pending_revocation: AssignmentWithEpochs = NO_PARTITIONS
 
     def is_reconciled_to(self, assignment_epoch: int) -> bool:
-        """Tell whether the member has all of the target of that epoch and nothing else."""
+        """Return whether the member is stable at the given assignment epoch."""
         return self.state is MemberState.STABLE and self.epoch == assignment_epoch
 
-    def asks_as(self, other: ConsumerMember) -> bool:
-        """Tell whether another value of the member asks for the same as this one."""
+    def has_same_subscription(self, other: ConsumerGroupMember) -> bool:
+        """Return whether `other` shares this member's subscription, assignor and classic metadata."""
         return (
             self.topic_names is other.topic_names
             and self.topic_regex == other.topic_regex
@@ -84,10 +91,10 @@ class ConsumerMember(NamedTuple):
             and self.classic is other.classic
         )
 
-    def moved_to(
-        self, epoch: int, state: MemberState, assigned: Assigned, pending_revocation: Assigned
-    ) -> ConsumerMember:
-        """Return the member after a step of its reconciliation."""
+    def transition_to(
+        self, epoch: int, state: MemberState, assigned: AssignmentWithEpochs, pending_revocation: AssignmentWithEpochs
+    ) -> ConsumerGroupMember:
+        """Return a copy with the given epoch, state and partitions."""
         return self._replace(
             epoch=epoch,
             previous_epoch=self.epoch,
@@ -96,24 +103,24 @@ class ConsumerMember(NamedTuple):
             pending_revocation=pending_revocation,
         )
 
-    def left_for_a_while(self) -> ConsumerMember:
-        """Return the static member as it waits for its successor; who comes back may commit for what it had."""
+    def with_static_leave(self) -> ConsumerGroupMember:
+        """Return a copy that has left temporarily. Its replacement may commit offsets for its partitions."""
         return self._replace(
-            epoch=STATIC_LEAVE_EPOCH,
-            assigned=with_epoch(partitions_of(self.assigned), 0),
-            pending_revocation=NOTHING_ASSIGNED,
+            epoch=LEAVE_GROUP_STATIC_MEMBER_EPOCH,
+            assigned=with_epoch(without_epochs(self.assigned), 0),
+            pending_revocation=NO_PARTITIONS,
         )
 
-    def owned_epoch(self, topic_id: bytes, partition: int) -> int | None:
-        """Give the epoch in which the member got a partition that it has not given back; None for others."""
+    def assignment_epoch_for(self, topic_id: bytes, partition: int) -> int | None:
+        """Return the epoch in which a partition was assigned, or None if the member does not own it."""
         for owned in (self.assigned, self.pending_revocation):
             epoch = owned.get(topic_id, {}).get(partition)
             if epoch is not None:
                 return epoch
         return None
 
-    def owns_all(self, owned: Target | None) -> bool:
-        """Tell whether what a member says it owns is known and assigned to it."""
+    def owns_all(self, owned: MemberAssignment | None) -> bool:
+        """Return whether the reported partitions are a subset of the assignment; False for None."""
         if owned is None:
             return False
         return all(
@@ -122,20 +129,122 @@ class ConsumerMember(NamedTuple):
         )
 
 
-def partitions_of(assigned: Assigned) -> Target:
-    """Leave the epochs away."""
+def without_epochs(assigned: AssignmentWithEpochs) -> MemberAssignment:
+    """Return the assigned partitions without their assignment epochs."""
     return {topic_id: frozenset(epochs) for topic_id, epochs in assigned.items()}
 
 
-def with_epoch(target: Target, epoch: int) -> Assigned:
-    """Say of each partition that its member got it in `epoch`."""
+def with_epoch(target: MemberAssignment, epoch: int) -> AssignmentWithEpochs:
+    """Attach the same assignment epoch to every partition."""
     return {topic_id: dict.fromkeys(sorted(partitions), epoch) for topic_id, partitions in target.items()}
 
 
-def merged(parts: Iterable[Assigned]) -> Target:
-    """Join several assignments."""
-    joined: dict[bytes, frozenset[int]] = {}
-    for part in parts:
-        for topic_id, epochs in part.items():
-            joined[topic_id] = joined.get(topic_id, frozenset()).union(epochs)
-    return joined
+def merge_assignments(assignments: Iterable[AssignmentWithEpochs]) -> MemberAssignment:
+    """Return the union of several assignments, without epochs."""
+    union: dict[bytes, frozenset[int]] = {}
+    for assignment in assignments:
+        for topic_id, epochs in assignment.items():
+            union[topic_id] = union.get(topic_id, frozenset()).union(epochs)
+    return union
+
+
+class ReconciliationTarget(NamedTuple):
+    """The target epoch and assignment that a member reconciles to."""
+
+    epoch: int
+    assignment: MemberAssignment
+    subscribed_topic_ids: Set[bytes]
+    """Only these topics are assigned, even if an outdated target contains others."""
+    has_subscription_changed: bool = False
+
+
+def reconcile_member(
+    member: ConsumerGroupMember,
+    target: ReconciliationTarget,
+    owned: MemberAssignment | None,
+    partition_epoch: Callable[[bytes, int], int],
+) -> ConsumerGroupMember:
+    """Advance a member by one reconciliation step, without side effects.
+
+    Args:
+        member: The member's current state.
+        target: The target epoch and assignment.
+        owned: Partitions that the member reports owning, or None if the heartbeat omits them.
+        partition_epoch: Returns the epoch of a partition's current owner, or NO_OWNER_EPOCH.
+
+    Returns:
+        The updated member, or the same member if it cannot advance.
+
+    Raises:
+        FencedMemberEpoch: The member's state was written by a newer release and is unknown.
+    """
+    if member.state is MemberState.STABLE:
+        if member.epoch != target.epoch:
+            return _compute_next_assignment(member, target, owned, partition_epoch)
+        return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
+    if member.state is MemberState.UNREVOKED_PARTITIONS and _owns_revoked_partitions(owned, member.pending_revocation):
+        return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
+    if member.state is MemberState.UNKNOWN:
+        if owned is None or owned:
+            raise FencedMemberEpoch(
+                "The consumer group member is in a unknown state. "
+                "The member must abandon all its partitions and rejoin."
+            )
+        member = member._replace(epoch=target.epoch)
+    return _compute_next_assignment(member, target, owned, partition_epoch)
+
+
+def _owns_revoked_partitions(owned: MemberAssignment | None, revoked: AssignmentWithEpochs) -> bool:
+    if owned is None:
+        return True
+    return any(topic_id in revoked and not revoked[topic_id].keys().isdisjoint(owned[topic_id]) for topic_id in owned)
+
+
+def _revoke_unsubscribed(
+    member: ConsumerGroupMember, target: ReconciliationTarget, owned: MemberAssignment | None
+) -> ConsumerGroupMember:
+    """Revoke the partitions of unsubscribed topics without waiting for a new target."""
+    unsubscribed_ids = {topic_id for topic_id in member.assigned if topic_id not in target.subscribed_topic_ids}
+    if not unsubscribed_ids:
+        return member
+    assigned = {topic_id: epochs for topic_id, epochs in member.assigned.items() if topic_id not in unsubscribed_ids}
+    revoked = dict(member.pending_revocation)
+    for topic_id in unsubscribed_ids:
+        revoked[topic_id] = {**revoked.get(topic_id, {}), **member.assigned[topic_id]}
+    if _owns_revoked_partitions(owned, revoked):
+        return member.transition_to(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, revoked)
+    return member.transition_to(member.epoch, member.state, assigned, member.pending_revocation)
+
+
+def _compute_next_assignment(
+    member: ConsumerGroupMember,
+    target: ReconciliationTarget,
+    owned: MemberAssignment | None,
+    partition_epoch: Callable[[bytes, int], int],
+) -> ConsumerGroupMember:
+    assigned: dict[bytes, dict[int, int]] = {}
+    revoked: dict[bytes, dict[int, int]] = {}
+    assignable: dict[bytes, list[int]] = {}
+    has_unreleased = False
+    for topic_id in sorted({*target.assignment, *member.assigned}):
+        target_partitions = (
+            target.assignment.get(topic_id, frozenset()) if topic_id in target.subscribed_topic_ids else frozenset()
+        )
+        current = member.assigned.get(topic_id, {})
+        if retained := {p: epoch for p, epoch in current.items() if p in target_partitions}:
+            assigned[topic_id] = retained
+        if to_revoke := {p: epoch for p, epoch in current.items() if p not in target_partitions}:
+            revoked[topic_id] = to_revoke
+        pending_revocation = member.pending_revocation.get(topic_id, {})
+        for partition in sorted(target_partitions.difference(current)):
+            if partition_epoch(topic_id, partition) == NO_OWNER_EPOCH or partition in pending_revocation:
+                assignable.setdefault(topic_id, []).append(partition)
+            else:
+                has_unreleased = True
+    if revoked and _owns_revoked_partitions(owned, revoked):
+        return member.transition_to(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, revoked)
+    for topic_id, partitions in assignable.items():
+        epochs = {**assigned.get(topic_id, {}), **dict.fromkeys(partitions, target.epoch)}
+        assigned[topic_id] = dict(sorted(epochs.items()))
+    state = MemberState.UNRELEASED_PARTITIONS if has_unreleased else MemberState.STABLE
+    return member.transition_to(target.epoch, state, dict(sorted(assigned.items())), NO_PARTITIONS)

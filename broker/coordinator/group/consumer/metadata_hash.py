@@ -1,8 +1,10 @@
-"""One number for all topics a group subscribes to: when it changes, the group has to be assigned anew.
+"""Hash of a group's subscribed topic metadata. A change triggers a new target assignment.
 
-It is stored with the group's epoch, so it is computed as Kafka does: XXH3 over each topic's id, name and partitions,
-then over the topics' hashes in order of their names. Nobody has racks here but the broker itself.
-Source: Utils.computeTopicHash, computeGroupHash; KIP-1101. Strings go in as UTF-16 units, then their count.
+The hash is persisted with the group epoch, so it must match Kafka's: XXH3 over each topic's id, name and partitions,
+then over the topic hashes in name order. Strings are hashed as UTF-16 code units followed by their length. The only
+rack is this broker's.
+
+Mirrors Kafka's Utils.computeTopicHash and computeGroupHash (KIP-1101).
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from struct import Struct, pack
 
 from xxhash import xxh3_64_intdigest
 
-from broker.metadata.image import ClusterImage, TopicImage
+from odradek.broker.metadata.image import MetadataImage, TopicImage
 
 _HEAD = Struct("<bqq")
 _INT = Struct("<i")
@@ -20,12 +22,12 @@ _UUID = Struct(">qq")
 
 _VERSION = 0
 
-MAX_KNOWN_NAMES = 50_000
-"""Subscriptions are remembered with their hashes up to so many names in all, an empty one counting as one."""
+MAX_CACHED_NAMES = 50_000
+"""Limit on the total topic names in the group hash cache. An empty subscription counts as one."""
 
 
-class _KnownSets:
-    """The hashes of subscriptions while the topics are these; threads may add to it."""
+class _GroupHashCache:
+    """Group hashes by subscription, for one version of the topics. Executor threads may add entries."""
 
     __slots__ = ("_by_names", "_name_count", "racks", "topics")
 
@@ -38,75 +40,81 @@ class _KnownSets:
     def get(self, names: frozenset[str]) -> int | None:
         return self._by_names.get(names)
 
-    def put(self, names: frozenset[str], computed: int) -> None:
+    def put(self, names: frozenset[str], hash_value: int) -> None:
         count = len(names) + 1
         self._name_count += count
-        if self._name_count > MAX_KNOWN_NAMES:
+        if self._name_count > MAX_CACHED_NAMES:
             self._by_names, self._name_count = {}, count
-        if count <= MAX_KNOWN_NAMES:
-            self._by_names[names] = computed
+        if count <= MAX_CACHED_NAMES:
+            self._by_names[names] = hash_value
 
     def __len__(self) -> int:
         return len(self._by_names)
 
 
-class TopicHashes:
-    """The hashes of topics, computed once for each state a topic is in."""
+class TopicHashCache:
+    """Computes topic and group hashes and caches them until the topics change."""
 
     def __init__(self) -> None:
-        # By name, with the topic as it was: an image keeps what it does not change.
-        self._known: dict[str, tuple[TopicImage, dict[int, str | None], int]] = {}
-        # By the names asked for; replaced when the topics are others.
-        self._known_sets = _KnownSets({}, {})
+        # By topic name. Entries are validated by identity, since images share unchanged topics.
+        self._topic_hashes: dict[str, tuple[TopicImage, dict[int, str | None], int]] = {}
+        # Replaced whenever the topic metadata changes.
+        self._group_hashes = _GroupHashCache({}, {})
 
-    def of_topics(self, names: Iterable[str], image: ClusterImage) -> int:
-        """Give the hash of the topics among `names` that exist; 0 of none. Signed, as it is stored."""
+    def group_hash(self, names: Iterable[str], image: MetadataImage) -> int:
+        """Return the signed 64-bit hash of the named topics that exist, or 0 if none does."""
         racks = {broker_id: broker.rack for broker_id, broker in image.brokers.items()}
-        asked, topics, sets = frozenset(names), image.topics_by_name, self._known_sets
-        if sets.topics is not topics or sets.racks != racks:
-            sets = self._known_sets = _KnownSets(topics, racks)
-        known = sets.get(asked)
-        if known is None:
-            known = self._of_set(asked, topics, racks)
-            sets.put(asked, known)
-        return known
+        name_set, topics, cache = frozenset(names), image.topics_by_name, self._group_hashes
+        if cache.topics is not topics or cache.racks != racks:
+            cache = self._group_hashes = _GroupHashCache(topics, racks)
+        cached = cache.get(name_set)
+        if cached is None:
+            cached = self._compute_group_hash(name_set, topics, racks)
+            cache.put(name_set, cached)
+        return cached
 
-    def _of_set(self, names: frozenset[str], topics: Mapping[str, TopicImage], racks: dict[int, str | None]) -> int:
-        found = [name for name in names if name in topics]
-        if not found:
+    def _compute_group_hash(
+        self, names: frozenset[str], topics: Mapping[str, TopicImage], racks: dict[int, str | None]
+    ) -> int:
+        existing_names = [name for name in names if name in topics]
+        if not existing_names:
             return 0
-        # Of ASCII names Java's order is ours.
-        found.sort(key=None if all(map(str.isascii, found)) else _java_order)
-        hashes = [self._of_topic(topics[name], racks) for name in found]
-        return _signed(xxh3_64_intdigest(pack(f"<{len(hashes)}q", *hashes)))
+        # Python and Java sort ASCII strings identically.
+        existing_names.sort(key=None if all(map(str.isascii, existing_names)) else _java_sort_key)
+        hashes = [self._get_topic_hash(topics[name], racks) for name in existing_names]
+        return _to_signed(xxh3_64_intdigest(pack(f"<{len(hashes)}q", *hashes)))
 
-    def forget(self, name: str) -> None:
-        """Forget a topic that is gone."""
-        self._known.pop(name, None)
+    def evict(self, name: str) -> None:
+        """Remove a deleted topic from the cache."""
+        self._topic_hashes.pop(name, None)
 
-    def _of_topic(self, topic: TopicImage, racks: dict[int, str | None]) -> int:
-        known = self._known.get(topic.name)
-        if known is not None and known[0] is topic and known[1] == racks:
-            return known[2]
-        computed = topic_hash(topic, racks)
-        self._known[topic.name] = (topic, racks, computed)
-        return computed
+    def _get_topic_hash(self, topic: TopicImage, racks: dict[int, str | None]) -> int:
+        cached = self._topic_hashes.get(topic.name)
+        if cached is not None and cached[0] is topic and cached[1] == racks:
+            return cached[2]
+        hash_value = topic_hash(topic, racks)
+        self._topic_hashes[topic.name] = (topic, racks, hash_value)
+        return hash_value
 
 
 def topic_hash(topic: TopicImage, racks: dict[int, str | None]) -> int:
     """Compute the hash of one topic."""
-    parts = [_HEAD.pack(_VERSION, *_UUID.unpack(topic.topic_id)), _text(topic.name), _INT.pack(len(topic.partitions))]
-    for number, partition in enumerate(topic.partitions):
-        parts.append(_INT.pack(number))
-        of_partition = sorted(
-            (rack for id in partition.replicas if (rack := racks.get(id)) is not None), key=_java_order
+    parts = [
+        _HEAD.pack(_VERSION, *_UUID.unpack(topic.topic_id)),
+        _encode_string(topic.name),
+        _INT.pack(len(topic.partitions)),
+    ]
+    for partition_id, partition in enumerate(topic.partitions):
+        parts.append(_INT.pack(partition_id))
+        partition_racks = sorted(
+            (rack for id in partition.replicas if (rack := racks.get(id)) is not None), key=_java_sort_key
         )
-        for rack in of_partition:
-            parts += (_INT.pack(_utf16_length(rack)), _text(rack))
-    return _signed(xxh3_64_intdigest(b"".join(parts)))
+        for rack in partition_racks:
+            parts += (_INT.pack(_utf16_length(rack)), _encode_string(rack))
+    return _to_signed(xxh3_64_intdigest(b"".join(parts)))
 
 
-def _text(text: str) -> bytes:
+def _encode_string(text: str) -> bytes:
     return text.encode("utf-16-le", "surrogatepass") + _INT.pack(_utf16_length(text))
 
 
@@ -114,9 +122,9 @@ def _utf16_length(text: str) -> int:
     return len(text.encode("utf-16-le", "surrogatepass")) // 2
 
 
-def _java_order(text: str) -> bytes:
+def _java_sort_key(text: str) -> bytes:
     return text.encode("utf-16-be", "surrogatepass")
 
 
-def _signed(value: int) -> int:
+def _to_signed(value: int) -> int:
     return value - (1 << 64) if value >= 1 << 63 else value

@@ -1,10 +1,13 @@
-"""A group with members changes its protocol while they live: classic to consumer and back.
+"""Online migration between classic groups and consumer groups.
 
-Up, by the first member that joins with the new protocol: the generation becomes the epoch, every member stays with its
-assignment and goes on in the classic protocol; whoever is parked is told to join again.
-Down, when the last member of the new protocol leaves (or a classic one takes its static place): the epoch becomes the
-generation, and the members rebalance among themselves.
-Source: ConsumerGroup.fromClassicGroup, ClassicGroup.fromConsumerGroup, GroupMetadataManager.convertTo....
+A classic group is upgraded when the first consumer protocol member joins. The generation becomes the group epoch,
+existing members keep their assignments and protocol, and members with pending requests must rejoin.
+
+A consumer group is downgraded when its last consumer protocol member leaves or is replaced by a classic static member.
+The group epoch becomes the generation, and the members run a classic rebalance.
+
+Mirrors Kafka's ConsumerGroup.fromClassicGroup, ClassicGroup.fromConsumerGroup and the conversion methods of
+GroupMetadataManager.
 """
 
 from __future__ import annotations
@@ -12,70 +15,78 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 
-from broker.coordinator.errors import GroupIdNotFound
-from broker.coordinator.group.classic_group import ClassicGroup, GroupState
-from broker.coordinator.group.commands import JoinRequest, JoinResult, SyncResult
-from broker.coordinator.group.consumer.group import ConsumerGroup
-from broker.coordinator.group.consumer.member import ClassicFacts, ConsumerMember, Target, with_epoch
-from broker.coordinator.group.consumer.records import group_tombstones, whole_group
-from broker.coordinator.group.consumer.timers import MemberTimers
-from broker.coordinator.group.consumer.world import ConsumerWorld
-from broker.coordinator.group.member import ClassicMember
-from broker.coordinator.group.rebalance import Rebalancer
-from broker.coordinator.group.records import group_metadata_record, group_tombstone
-from broker.coordinator.group.subscription import (
+from odradek.broker.coordinator.errors import GroupIdNotFound
+from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.classic.manager import Rebalancer
+from odradek.broker.coordinator.group.classic.requests import JoinRequest, JoinResult, SyncResult
+from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import (
+    ClassicMemberInfo,
+    ConsumerGroupMember,
+    MemberAssignment,
+    with_epoch,
+)
+from odradek.broker.coordinator.group.consumer.records import group_tombstones, new_group_records
+from odradek.broker.coordinator.group.consumer.timers import MemberTimers
+from odradek.broker.coordinator.group.consumer_protocol import (
     CONSUMER_PROTOCOL_TYPE,
-    assignment_bytes,
     parse_assignment,
     parse_subscription,
+    serialize_assignment,
 )
-from broker.coordinator.shard import CoordinatorRecord, WrittenCallback
-from protocol.errors import ErrorCode, ProtocolError
+from odradek.broker.coordinator.group.records import group_metadata_record, group_tombstone
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, WriteCallback
+from odradek.protocol.errors import ErrorCode, ProtocolError
 
 logger = logging.getLogger(__name__)
 
 
-class Migration:
-    """Converts the groups of one shard."""
+class GroupMigrator:
+    """Upgrades and downgrades the groups of one shard."""
 
     def __init__(
         self,
         groups: dict[str, ConsumerGroup],
         classic_groups: dict[str, ClassicGroup],
-        world: ConsumerWorld,
+        context: ConsumerGroupContext,
         timers: MemberTimers,
         rebalancer: Rebalancer,
     ) -> None:
         self._groups = groups
         self._classic_groups = classic_groups
-        self._world = world
+        self._context = context
         self._timers = timers
         self._rebalancer = rebalancer
 
-    # -- up ---------------------------------------------------------------------------------------------------------
+    # -- upgrade --
 
-    def upgraded(self, classic: ClassicGroup, records: list[CoordinatorRecord]) -> ConsumerGroup:
-        """Return a classic group as a consumer group, with the records of that. Raises: GroupIdNotFound."""
-        group_id, config = classic.group_id, self._world.config
+    def upgrade(self, classic_group: ClassicGroup, records: list[CoordinatorRecord]) -> ConsumerGroup:
+        """Convert a classic group to a consumer group and append the conversion records.
 
-        def refusal(reason: str) -> GroupIdNotFound:
+        Raises:
+            GroupIdNotFound: The group cannot be upgraded.
+        """
+        group_id, config = classic_group.group_id, self._context.config
+
+        def upgrade_error(reason: str) -> GroupIdNotFound:
             return GroupIdNotFound(
                 group_id, f"Cannot upgrade classic group {group_id} to consumer group because {reason}."
             )
 
         if not config.allows_upgrade:
-            raise refusal("online upgrade is disabled")
-        if not classic.uses_consumer_protocol:
-            raise refusal("the group does not use the consumer embedded protocol")
-        if len(classic.members) > config.max_size:
-            raise refusal("the group size exceeds the consumer group maximum size")
+            raise upgrade_error("online upgrade is disabled")
+        if not classic_group.uses_consumer_protocol:
+            raise upgrade_error("the group does not use the consumer embedded protocol")
+        if len(classic_group.members) > config.max_size:
+            raise upgrade_error("the group size exceeds the consumer group maximum size")
         group = ConsumerGroup(group_id)
-        group.epoch = group.assignment_epoch = classic.generation_id
-        for member in classic.members.values():
+        group.epoch = group.assignment_epoch = classic_group.generation_id
+        for member in classic_group.members.values():
             try:
-                converted, target, has_user_data = self._consumer_member(classic, member)
+                converted, target, has_user_data = self._to_consumer_member(classic_group, member)
             except ProtocolError:
-                raise refusal("the embedded consumer protocol is malformed") from None
+                raise upgrade_error("the embedded consumer protocol is malformed") from None
             if has_user_data:
                 raise GroupIdNotFound(
                     group_id,
@@ -83,34 +94,40 @@ class Migration:
                     "is in use. Please refer to the documentation or switch to a default assignor before "
                     "re-attempting the upgrade.",
                 )
-            group.targets[converted.member_id] = target
-            group.put(converted)
-        group.metadata_hash = self._world.hashes.of_topics(group.named_topics, self._world.image())
+            group.target_assignments[converted.member_id] = target
+            group.update_member(converted)
+        group.metadata_hash = self._context.topic_hashes.group_hash(group.subscribed_topic_names, self._context.image())
         records.append(group_tombstone(group_id))
-        records.extend(whole_group(group))
-        logger.info("classic group becomes a consumer group group=%s members=%d", group_id, len(group.members))
+        records.extend(new_group_records(group))
+        logger.info("upgrading classic group to consumer group group=%s members=%d", group_id, len(group.members))
         return group
 
-    def tell_members(self, classic: ClassicGroup) -> None:
-        """Send whoever is parked in a classic group that is being converted to join again."""
-        for member in classic.members.values():
-            classic.complete_join(member, JoinResult(ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
-            classic.complete_sync(member, SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
+    def fail_pending_requests(self, classic_group: ClassicGroup) -> None:
+        """Fail pending JoinGroup and SyncGroup requests with REBALANCE_IN_PROGRESS."""
+        for member in classic_group.members.values():
+            classic_group.complete_join(member, JoinResult(ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
+            classic_group.complete_sync(member, SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
 
-    def _consumer_member(self, classic: ClassicGroup, member: ClassicMember) -> tuple[ConsumerMember, Target, bool]:
-        """Convert a member; tell whether its assignor had sent data that would be lost. Raises: ProtocolError."""
-        known = self._world.image().topics_by_name
+    def _to_consumer_member(
+        self, classic_group: ClassicGroup, member: ClassicGroupMember
+    ) -> tuple[ConsumerGroupMember, MemberAssignment, bool]:
+        """Return the converted member, its target, and whether assignor user data would be lost.
+
+        Raises:
+            ProtocolError: The member's subscription or assignment is malformed.
+        """
+        topics = self._context.image().topics_by_name
         target: dict[bytes, frozenset[int]] = {}
         has_user_data = False
         if member.assignment:
             assignment = parse_assignment(member.assignment)
             has_user_data = bool(assignment.user_data)
-            for part in assignment.assigned_partitions:
-                if part.topic in known:
-                    target[known[part.topic].topic_id] = frozenset(part.partitions)
-        subscription = parse_subscription(member.metadata(_protocol_of(classic, member)))
-        generation = classic.generation_id
-        converted = ConsumerMember(
+            for entry in assignment.assigned_partitions:
+                if entry.topic in topics:
+                    target[topics[entry.topic].topic_id] = frozenset(entry.partitions)
+        subscription = parse_subscription(member.metadata(_subscription_protocol(classic_group, member)))
+        generation = classic_group.generation_id
+        converted = ConsumerGroupMember(
             member.member_id,
             instance_id=member.group_instance_id,
             rack_id=subscription.rack_id or None,
@@ -118,74 +135,82 @@ class Migration:
             client_host=member.client_host,
             rebalance_timeout_ms=member.rebalance_timeout_ms,
             topic_names=frozenset(subscription.topics),
-            classic=ClassicFacts(member.session_timeout_ms, member.protocols),
+            classic=ClassicMemberInfo(member.session_timeout_ms, member.protocols),
             epoch=generation,
             previous_epoch=generation,
             assigned=with_epoch(target, generation),
         )
         return converted, target, has_user_data
 
-    # -- down -------------------------------------------------------------------------------------------------------
+    # -- downgrade --
 
-    def can_downgrade(self, group: ConsumerGroup, leaving: Sequence[ConsumerMember], *, joining: int = 0) -> bool:
-        """Tell whether a group that loses these members (and is joined by so many classic ones) is to be classic."""
-        left = len(group.members) - len(leaving) + joining
-        if left <= 0 or not group.would_be_all_classic_without(leaving):
+    def can_downgrade(
+        self, group: ConsumerGroup, leaving: Sequence[ConsumerGroupMember], *, joining_count: int = 0
+    ) -> bool:
+        """Return whether to downgrade after `leaving` leave and `joining_count` classic members join."""
+        remaining_count = len(group.members) - len(leaving) + joining_count
+        if remaining_count <= 0 or not group.all_members_classic_except(leaving):
             return False
-        if not self._world.config.allows_downgrade:
-            logger.info("consumer group stays one: online downgrade is disabled group=%s", group.group_id)
+        if not self._context.config.allows_downgrade:
+            logger.info("cannot downgrade consumer group: online downgrade is disabled group=%s", group.group_id)
             return False
-        if left > self._world.classic_max_size:
-            logger.info("consumer group stays one: it is over group.max.size group=%s", group.group_id)
+        if remaining_count > self._context.classic_max_size:
+            logger.info("cannot downgrade consumer group: size exceeds group.max.size group=%s", group.group_id)
             return False
         return True
 
-    def downgraded(
+    def downgrade(
         self,
         group: ConsumerGroup,
-        leaving: Iterable[ConsumerMember],
-        joiner: ConsumerMember | None = None,
+        leaving: Iterable[ConsumerGroupMember],
+        joining_member: ConsumerGroupMember | None = None,
         *,
-        rebalances: bool = True,
-    ) -> tuple[list[CoordinatorRecord], WrittenCallback]:
-        """Return the records of a consumer group's becoming classic, and what makes it so once they are written.
+        should_rebalance: bool = True,
+    ) -> tuple[list[CoordinatorRecord], WriteCallback]:
+        """Return the downgrade records and a callback that applies the downgrade once they are written.
 
-        `joiner` takes the place of the static member it shares its instance id with.
+        `joining_member`, if given, replaces the static member with the same instance id.
         """
-        gone = {member.member_id for member in leaving}
-        replaced = None if joiner is None else group.static_member(joiner.instance_id)
-        renamed = None if joiner is None or replaced is None else (replaced.member_id, joiner.member_id)
+        removed_ids = {member.member_id for member in leaving}
+        replaced = None if joining_member is None else group.static_member(joining_member.instance_id)
+        id_replacement = (
+            None if joining_member is None or replaced is None else (replaced.member_id, joining_member.member_id)
+        )
         if replaced is not None:
-            gone.add(replaced.member_id)
-        targets = {m.member_id: group.target_of(m) for m in group.members.values() if m.member_id not in gone}
-        staying = [group.members[member_id] for member_id in targets]
-        if joiner is not None:
-            staying.append(joiner)
-            targets[joiner.member_id] = group.target_of(joiner)
-        classic = self._classic_group(group, staying, targets)
-        records = [*group_tombstones(group, renamed), group_metadata_record(classic)]
+            removed_ids.add(replaced.member_id)
+        targets = {
+            m.member_id: group.target_assignment(m) for m in group.members.values() if m.member_id not in removed_ids
+        }
+        remaining_members = [group.members[member_id] for member_id in targets]
+        if joining_member is not None:
+            remaining_members.append(joining_member)
+            targets[joining_member.member_id] = group.target_assignment(joining_member)
+        classic_group = self._to_classic_group(group, remaining_members, targets)
+        records = [*group_tombstones(group, id_replacement), group_metadata_record(classic_group)]
 
-        def conclude(code: ErrorCode) -> None:
+        def on_written(code: ErrorCode) -> None:
             if code is not ErrorCode.NONE:
                 return
             del self._groups[group.group_id]
             for member_id in group.members:
-                self._timers.drop(group.group_id, member_id)
-            self._classic_groups[group.group_id] = classic
-            for member in classic.members.values():
+                self._timers.cancel_member(group.group_id, member_id)
+            self._classic_groups[group.group_id] = classic_group
+            for member in classic_group.members.values():
                 member.refresh_session()
-            logger.info("consumer group becomes a classic group group=%s members=%d", group.group_id, len(staying))
-            if rebalances:
-                self._rebalancer.prepare_rebalance(classic, "the group has become a classic one")
+            logger.info(
+                "downgraded consumer group to classic group group=%s members=%d", group.group_id, len(remaining_members)
+            )
+            if should_rebalance:
+                self._rebalancer.prepare_rebalance(classic_group, "group downgraded to the classic protocol")
 
-        return records, conclude
+        return records, on_written
 
-    def _classic_group(
-        self, group: ConsumerGroup, members: Iterable[ConsumerMember], targets: dict[str, Target]
+    def _to_classic_group(
+        self, group: ConsumerGroup, members: Iterable[ConsumerGroupMember], targets: dict[str, MemberAssignment]
     ) -> ClassicGroup:
-        classic = self._rebalancer.new_group(group.group_id)
-        classic.generation_id = group.epoch
-        classic.protocol_type = CONSUMER_PROTOCOL_TYPE
+        classic_group = self._rebalancer.new_group(group.group_id)
+        classic_group.generation_id = group.epoch
+        classic_group.protocol_type = CONSUMER_PROTOCOL_TYPE
         for member in members:
             assert member.classic is not None
             request = JoinRequest(
@@ -199,18 +224,22 @@ class Migration:
                 protocol_type=CONSUMER_PROTOCOL_TYPE,
                 protocols=member.classic.protocols,
             )
-            session = self._rebalancer.session_timer(group.group_id, member.member_id)
-            classic.add(ClassicMember(member.member_id, request, session), None)
-        classic.state = GroupState.STABLE
-        classic.protocol_name = classic.select_protocol()
-        classic.subscribed_topics = classic.compute_subscribed_topics()
-        topics = self._world.image().topics_by_id
-        for one in classic.members.values():
-            assigned = {topics[t].name: sorted(ps) for t, ps in targets[one.member_id].items() if t in topics}
-            one.assignment = assignment_bytes(assigned, like=one.metadata(classic.protocol_name))
-        return classic
+            session = self._rebalancer.create_session_timer(group.group_id, member.member_id)
+            classic_group.add(ClassicGroupMember(member.member_id, request, session), None)
+        classic_group.state = ClassicGroupState.STABLE
+        classic_group.protocol_name = classic_group.select_protocol()
+        classic_group.subscribed_topics = classic_group.compute_subscribed_topics()
+        topics = self._context.image().topics_by_id
+        for classic_member in classic_group.members.values():
+            assigned = {
+                topics[t].name: sorted(ps) for t, ps in targets[classic_member.member_id].items() if t in topics
+            }
+            classic_member.assignment = serialize_assignment(
+                assigned, subscription=classic_member.metadata(classic_group.protocol_name)
+            )
+        return classic_group
 
 
-def _protocol_of(classic: ClassicGroup, member: ClassicMember) -> str | None:
-    """Name the protocol whose metadata tell the subscription; before its first generation a group has chosen none."""
-    return classic.protocol_name or (member.protocols[0][0] if member.protocols else None)
+def _subscription_protocol(classic_group: ClassicGroup, member: ClassicGroupMember) -> str | None:
+    """Return the group's protocol, or the member's preferred one before the first generation."""
+    return classic_group.protocol_name or (member.protocols[0][0] if member.protocols else None)

@@ -1,26 +1,29 @@
-"""Consumer groups as `__consumer_offsets` stores them, and back.
+"""Serialization and replay of consumer group records in `__consumer_offsets`.
 
-A member takes three records (its metadata, its target, what it has now), a group two (its epoch with the hash of its
-topics, the epoch of its target), a regular expression one. The order in which a group's are deleted matters to readers
-that check (Kafka does): what a member has, its target, its metadata; the group's epoch last.
-Source: GroupCoordinatorRecordHelpers.
+A member has three records: metadata, target assignment and current assignment. A group has two: its epoch with the
+metadata hash, and the assignment epoch. Each resolved regex has one. Kafka validates the order of tombstones, which
+must be current assignment, target assignment, member metadata and finally the group epoch.
+
+Mirrors Kafka's GroupCoordinatorRecordHelpers and GroupMetadataManager.replay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
-from broker.coordinator.group.consumer.group import ConsumerGroup, ResolvedRegex
-from broker.coordinator.group.consumer.member import (
-    Assigned,
-    ClassicFacts,
-    ConsumerMember,
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ResolvedRegex
+from odradek.broker.coordinator.group.consumer.member import (
+    LEAVE_GROUP_MEMBER_EPOCH,
+    NO_PARTITIONS,
+    AssignmentWithEpochs,
+    ClassicMemberInfo,
+    ConsumerGroupMember,
+    MemberAssignment,
     MemberState,
-    Target,
 )
-from broker.coordinator.shard import CoordinatorRecord
-from protocol.stored.consumer_group import (
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.protocol.stored.consumer_group import (
     ClassicMemberMetadata,
     ClassicProtocol,
     ConsumerGroupCurrentMemberAssignmentKey,
@@ -30,6 +33,7 @@ from protocol.stored.consumer_group import (
     ConsumerGroupMetadataKey,
     ConsumerGroupMetadataValue,
     ConsumerGroupPartitionMetadataKey,
+    ConsumerGroupPartitionMetadataValue,
     ConsumerGroupRegularExpressionKey,
     ConsumerGroupRegularExpressionValue,
     ConsumerGroupTargetAssignmentMemberKey,
@@ -39,42 +43,56 @@ from protocol.stored.consumer_group import (
     TopicPartition,
     TopicPartitions,
 )
-from protocol.stored.framing import encode_key, encode_versioned
+from odradek.protocol.stored.framing import decode_key, decode_versioned, encode_key, encode_versioned
 
 VALUE_VERSION = 0
 
+_SCHEMAS: tuple[tuple[Any, Any], ...] = (
+    (ConsumerGroupMetadataKey, ConsumerGroupMetadataValue),
+    (ConsumerGroupPartitionMetadataKey, ConsumerGroupPartitionMetadataValue),
+    (ConsumerGroupMemberMetadataKey, ConsumerGroupMemberMetadataValue),
+    (ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue),
+    (ConsumerGroupTargetAssignmentMemberKey, ConsumerGroupTargetAssignmentMemberValue),
+    (ConsumerGroupCurrentMemberAssignmentKey, ConsumerGroupCurrentMemberAssignmentValue),
+    (ConsumerGroupRegularExpressionKey, ConsumerGroupRegularExpressionValue),
+)
+_BY_TYPE: Mapping[int, tuple[Any, Any]] = {key.RECORD_TYPE: (key, value) for key, value in _SCHEMAS}
 
-class ParsedTarget(NamedTuple):
-    """A member's target as a record of it says."""
+CONSUMER_GROUP_TYPES = frozenset(_BY_TYPE)
+"""The record types that belong to consumer groups."""
+
+
+class ParsedTargetAssignment(NamedTuple):
+    """A deserialized target assignment record."""
 
     group_id: str
     member_id: str
-    target: Target
+    target: MemberAssignment
 
 
-class ParsedCurrent(NamedTuple):
-    """What a member has as a record of it says; only that part of `member` counts."""
+class ParsedCurrentAssignment(NamedTuple):
+    """A deserialized current assignment record. Only the epochs, state and partitions of `member` apply."""
 
     group_id: str
-    member: ConsumerMember
+    member: ConsumerGroupMember
 
 
 class ParsedRegex(NamedTuple):
-    """What a regular expression matches as a record of it says."""
+    """A deserialized resolved regex record."""
 
     group_id: str
     expression: str
     resolved: ResolvedRegex
 
 
-Parsed = ParsedTarget | ParsedCurrent | ParsedRegex
-"""The records that may be large, as replay would read them."""
+ParsedConsumerRecord = ParsedTargetAssignment | ParsedCurrentAssignment | ParsedRegex
+"""Deserialized forms of the potentially large records, which let replay skip decoding."""
 
 # -- writing ---------------------------------------------------------------------------------------------------------
 
 
-def member_record(group_id: str, member: ConsumerMember) -> CoordinatorRecord:
-    """Write who a member is and what it asks for."""
+def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
+    """Build the record for a member's identity and subscription."""
     classic = member.classic
     value = ConsumerGroupMemberMetadataValue(
         instance_id=member.instance_id,
@@ -95,14 +113,14 @@ def member_record(group_id: str, member: ConsumerMember) -> CoordinatorRecord:
     return _record(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id), value)
 
 
-def epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
-    """Write the group's epoch."""
+def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
+    """Build the record for the group epoch and metadata hash."""
     value = ConsumerGroupMetadataValue(epoch=epoch, metadata_hash=metadata_hash)
     return _record(ConsumerGroupMetadataKey(group_id=group_id), value)
 
 
-def target_record(group_id: str, member_id: str, target: Target) -> CoordinatorRecord:
-    """Write a member's target."""
+def target_assignment_record(group_id: str, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
+    """Build a member's target assignment record."""
     value = ConsumerGroupTargetAssignmentMemberValue(
         topic_partitions=[
             TopicPartition(topic_id=topic_id, partitions=sorted(partitions))
@@ -110,30 +128,30 @@ def target_record(group_id: str, member_id: str, target: Target) -> CoordinatorR
         ]
     )
     key = ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id)
-    return _record(key, value, ParsedTarget(group_id, member_id, target))
+    return _record(key, value, ParsedTargetAssignment(group_id, member_id, target))
 
 
-def target_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:
-    """Write the epoch all targets are of."""
+def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:
+    """Build the record for the target assignment epoch."""
     value = ConsumerGroupTargetAssignmentMetadataValue(assignment_epoch=epoch, assignment_timestamp=timestamp_ms)
     return _record(ConsumerGroupTargetAssignmentMetadataKey(group_id=group_id), value)
 
 
-def current_record(group_id: str, member: ConsumerMember) -> CoordinatorRecord:
-    """Write what a member has, in which epoch."""
+def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
+    """Build the record for a member's epoch and current assignment."""
     value = ConsumerGroupCurrentMemberAssignmentValue(
         member_epoch=member.epoch,
         previous_member_epoch=member.previous_epoch,
         state=member.state,
-        assigned_partitions=_stored(member.assigned),
-        partitions_pending_revocation=_stored(member.pending_revocation),
+        assigned_partitions=_to_topic_partitions(member.assigned),
+        partitions_pending_revocation=_to_topic_partitions(member.pending_revocation),
     )
     key = ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member.member_id)
-    return _record(key, value, ParsedCurrent(group_id, member))
+    return _record(key, value, ParsedCurrentAssignment(group_id, member))
 
 
 def regex_record(group_id: str, expression: str, resolved: ResolvedRegex) -> CoordinatorRecord:
-    """Write what a regular expression matches."""
+    """Build the record for a resolved regex."""
     value = ConsumerGroupRegularExpressionValue(
         topics=sorted(resolved.topics), version=resolved.version, timestamp=resolved.timestamp_ms
     )
@@ -142,26 +160,34 @@ def regex_record(group_id: str, expression: str, resolved: ResolvedRegex) -> Coo
 
 
 def regex_tombstone(group_id: str, expression: str) -> CoordinatorRecord:
-    """Delete a regular expression."""
+    """Build the tombstone for a resolved regex."""
     return _tombstone(ConsumerGroupRegularExpressionKey(group_id=group_id, regular_expression=expression))
 
 
 def partition_metadata_tombstone(group_id: str) -> CoordinatorRecord:
-    """Delete what releases before Kafka 4.1 kept instead of the hash of the topics."""
+    """Build the tombstone for the partition metadata record, which the hash replaced in Kafka 4.1."""
     return _tombstone(ConsumerGroupPartitionMetadataKey(group_id=group_id))
 
 
 def member_tombstones(group_id: str, member_id: str) -> Iterator[CoordinatorRecord]:
-    """Delete a member."""
+    """Yield the tombstones for a member."""
     yield _tombstone(ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member_id))
     yield _tombstone(ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id))
     yield _tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
 
 
-def group_tombstones(group: ConsumerGroup, renamed: tuple[str, str] | None = None) -> Iterator[CoordinatorRecord]:
-    """Delete a group with everyone in it; of two ids the first goes by the second in what was written before."""
+def group_tombstones(
+    group: ConsumerGroup, id_replacement: tuple[str, str] | None = None
+) -> Iterator[CoordinatorRecord]:
+    """Yield the tombstones for a group and its members.
+
+    `id_replacement` is the (old, new) member id of a static member that the preceding records replaced.
+    """
     group_id = group.group_id
-    member_ids = [renamed[1] if renamed and member_id == renamed[0] else member_id for member_id in group.members]
+    member_ids = [
+        id_replacement[1] if id_replacement and member_id == id_replacement[0] else member_id
+        for member_id in group.members
+    ]
     for member_id in member_ids:
         yield _tombstone(ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member_id))
     for member_id in member_ids:
@@ -169,26 +195,26 @@ def group_tombstones(group: ConsumerGroup, renamed: tuple[str, str] | None = Non
     yield _tombstone(ConsumerGroupTargetAssignmentMetadataKey(group_id=group_id))
     for member_id in member_ids:
         yield _tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
-    for expression in group.resolved:
+    for expression in group.resolved_regexes:
         yield regex_tombstone(group_id, expression)
     yield partition_metadata_tombstone(group_id)
     yield _tombstone(ConsumerGroupMetadataKey(group_id=group_id))
 
 
-def whole_group(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
-    """Write a group that did not exist before, with everyone in it."""
+def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
+    """Yield the records that create a group with all its members."""
     group_id, members = group.group_id, group.members.values()
     for member in members:
-        yield member_record(group_id, member)
-    yield epoch_record(group_id, group.epoch, group.metadata_hash)
+        yield member_metadata_record(group_id, member)
+    yield group_epoch_record(group_id, group.epoch, group.metadata_hash)
     for member in members:
-        yield target_record(group_id, member.member_id, group.target_of(member))
-    yield target_epoch_record(group_id, group.assignment_epoch, group.assignment_timestamp_ms)
+        yield target_assignment_record(group_id, member.member_id, group.target_assignment(member))
+    yield assignment_epoch_record(group_id, group.assignment_epoch, group.assignment_timestamp_ms)
     for member in members:
-        yield current_record(group_id, member)
+        yield current_assignment_record(group_id, member)
 
 
-def _record(key: object, value: object, parsed: Parsed | None = None) -> CoordinatorRecord:
+def _record(key: object, value: object, parsed: ParsedConsumerRecord | None = None) -> CoordinatorRecord:
     return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed)
 
 
@@ -196,7 +222,7 @@ def _tombstone(key: object) -> CoordinatorRecord:
     return CoordinatorRecord(encode_key(key), None)
 
 
-def _stored(assigned: Assigned) -> list[TopicPartitions]:
+def _to_topic_partitions(assigned: AssignmentWithEpochs) -> list[TopicPartitions]:
     return [
         TopicPartitions(topic_id=topic_id, partitions=list(epochs), assignment_epochs=list(epochs.values()))
         for topic_id, epochs in sorted(assigned.items())
@@ -206,8 +232,8 @@ def _stored(assigned: Assigned) -> list[TopicPartitions]:
 # -- reading ---------------------------------------------------------------------------------------------------------
 
 
-def with_metadata(member: ConsumerMember, value: ConsumerGroupMemberMetadataValue) -> ConsumerMember:
-    """Return a member with what a stored record says of it."""
+def with_metadata(member: ConsumerGroupMember, value: ConsumerGroupMemberMetadataValue) -> ConsumerGroupMember:
+    """Return the member updated from a member metadata record."""
     classic = value.classic_member_metadata
     return member._replace(
         instance_id=value.instance_id,
@@ -220,40 +246,183 @@ def with_metadata(member: ConsumerMember, value: ConsumerGroupMemberMetadataValu
         server_assignor=value.server_assignor,
         classic=None
         if classic is None
-        else ClassicFacts(
+        else ClassicMemberInfo(
             classic.session_timeout_ms,
             tuple((protocol.name, protocol.metadata) for protocol in classic.supported_protocols),
         ),
     )
 
 
-def with_assignment(member: ConsumerMember, value: ConsumerGroupCurrentMemberAssignmentValue) -> ConsumerMember:
-    """Return a member with what a stored record says it has."""
+def with_assignment(
+    member: ConsumerGroupMember, value: ConsumerGroupCurrentMemberAssignmentValue
+) -> ConsumerGroupMember:
+    """Return the member updated from a current assignment record."""
     return member._replace(
         epoch=value.member_epoch,
         previous_epoch=value.previous_member_epoch,
         state=MemberState(value.state),
-        assigned=_assigned(value.assigned_partitions, value.member_epoch),
-        pending_revocation=_assigned(value.partitions_pending_revocation, value.member_epoch),
+        assigned=_from_topic_partitions(value.assigned_partitions, value.member_epoch),
+        pending_revocation=_from_topic_partitions(value.partitions_pending_revocation, value.member_epoch),
     )
 
 
-def target_of_value(value: ConsumerGroupTargetAssignmentMemberValue) -> Target:
-    """Read a member's target."""
-    return {part.topic_id: frozenset(part.partitions) for part in value.topic_partitions}
+def parse_target_assignment(value: ConsumerGroupTargetAssignmentMemberValue) -> MemberAssignment:
+    """Convert a record value to a target assignment."""
+    return {entry.topic_id: frozenset(entry.partitions) for entry in value.topic_partitions}
 
 
-def resolved_of_value(value: ConsumerGroupRegularExpressionValue) -> ResolvedRegex:
-    """Read what a regular expression matches."""
+def parse_resolved_regex(value: ConsumerGroupRegularExpressionValue) -> ResolvedRegex:
+    """Convert a record value to a resolved regex."""
     return ResolvedRegex(frozenset(value.topics), value.version, value.timestamp)
 
 
-def _assigned(parts: Iterable[TopicPartitions], member_epoch: int) -> Assigned:
-    """Read partitions with their epochs; releases before Kafka 4.3 wrote none, then the member's own stands in."""
+def _from_topic_partitions(entries: Iterable[TopicPartitions], member_epoch: int) -> AssignmentWithEpochs:
+    """Read partitions and their epochs, using the member epoch for records written before Kafka 4.3."""
     assigned: dict[bytes, dict[int, int]] = {}
-    for part in parts:
-        epochs = part.assignment_epochs
-        if epochs is None or len(epochs) != len(part.partitions):
-            epochs = [max(member_epoch, 0)] * len(part.partitions)
-        assigned[part.topic_id] = dict(zip(part.partitions, epochs, strict=True))
+    for entry in entries:
+        epochs = entry.assignment_epochs
+        if epochs is None or len(epochs) != len(entry.partitions):
+            epochs = [max(member_epoch, 0)] * len(entry.partitions)
+        assigned[entry.topic_id] = dict(zip(entry.partitions, epochs, strict=True))
     return assigned
+
+
+class ConsumerGroupReplayer:
+    """Applies records to one shard's consumer groups. All persistent state changes go through here.
+
+    Compaction can leave a group's records in any order, so each record creates its group and member if they are
+    missing.
+    """
+
+    def __init__(
+        self,
+        groups: dict[str, ConsumerGroup],
+        on_created: Callable[[str], None],
+        on_member_removed: Callable[[str, str], None],
+        on_deleted: Callable[[str], None],
+    ) -> None:
+        self._groups = groups
+        self._on_created = on_created
+        self._on_member_removed = on_member_removed
+        self._on_deleted = on_deleted
+
+    def apply(self, record_type: int, record: CoordinatorRecord) -> None:
+        """Decode and apply a consumer group record, raising ProtocolError if it is malformed."""
+        key_type, value_type = _BY_TYPE[record_type]
+        key = decode_key(record.key, (key_type,))
+        value = None if record.value is None else decode_versioned(value_type, record.value)[0]
+        if value is not None or key.group_id in self._groups:
+            _REPLAY_METHODS[key_type](self, self._get_or_create_group(key.group_id), key, value)
+
+    def apply_parsed(self, parsed: ParsedConsumerRecord) -> None:
+        """Apply a record that this broker just wrote, without decoding it."""
+        group = self._get_or_create_group(parsed.group_id)
+        if type(parsed) is ParsedTargetAssignment:
+            group.target_assignments[parsed.member_id] = parsed.target
+        elif type(parsed) is ParsedCurrentAssignment:
+            member = parsed.member
+            group.update_member(
+                _get_or_create_member(group, member.member_id)._replace(
+                    epoch=member.epoch,
+                    previous_epoch=member.previous_epoch,
+                    state=member.state,
+                    assigned=member.assigned,
+                    pending_revocation=member.pending_revocation,
+                )
+            )
+        else:
+            assert type(parsed) is ParsedRegex
+            group.resolved_regexes[parsed.expression] = parsed.resolved
+
+    def _get_or_create_group(self, group_id: str) -> ConsumerGroup:
+        group = self._groups.get(group_id)
+        if group is None:
+            group = ConsumerGroup(group_id)
+            self._on_created(group_id)
+            self._groups[group_id] = group
+        return group
+
+    def _replay_group_metadata(
+        self, group: ConsumerGroup, key: ConsumerGroupMetadataKey, value: ConsumerGroupMetadataValue | None
+    ) -> None:
+        if value is None:
+            del self._groups[group.group_id]
+            for member_id in group.members:
+                self._on_member_removed(group.group_id, member_id)
+            self._on_deleted(group.group_id)
+            return
+        group.epoch = value.epoch
+        group.metadata_hash = value.metadata_hash
+
+    def _replay_partition_metadata(self, group: ConsumerGroup, key: Any, value: object) -> None:
+        group.has_partition_metadata_record = value is not None
+
+    def _replay_member_metadata(
+        self, group: ConsumerGroup, key: ConsumerGroupMemberMetadataKey, value: ConsumerGroupMemberMetadataValue | None
+    ) -> None:
+        if value is None:
+            group.remove_member(key.member_id)
+            self._on_member_removed(group.group_id, key.member_id)
+        else:
+            group.update_member(with_metadata(_get_or_create_member(group, key.member_id), value))
+
+    def _replay_assignment_epoch(
+        self, group: ConsumerGroup, key: Any, value: ConsumerGroupTargetAssignmentMetadataValue | None
+    ) -> None:
+        group.assignment_epoch = -1 if value is None else value.assignment_epoch
+        group.assignment_timestamp_ms = 0 if value is None else value.assignment_timestamp
+
+    def _replay_target_assignment(
+        self,
+        group: ConsumerGroup,
+        key: ConsumerGroupTargetAssignmentMemberKey,
+        value: ConsumerGroupTargetAssignmentMemberValue | None,
+    ) -> None:
+        if value is None:
+            group.target_assignments.pop(key.member_id, None)
+        else:
+            group.target_assignments[key.member_id] = parse_target_assignment(value)
+
+    def _replay_current_assignment(
+        self,
+        group: ConsumerGroup,
+        key: ConsumerGroupCurrentMemberAssignmentKey,
+        value: ConsumerGroupCurrentMemberAssignmentValue | None,
+    ) -> None:
+        if value is not None:
+            group.update_member(with_assignment(_get_or_create_member(group, key.member_id), value))
+        elif (member := group.members.get(key.member_id)) is not None:
+            group.update_member(
+                member._replace(
+                    epoch=LEAVE_GROUP_MEMBER_EPOCH,
+                    previous_epoch=LEAVE_GROUP_MEMBER_EPOCH,
+                    assigned=NO_PARTITIONS,
+                    pending_revocation=NO_PARTITIONS,
+                )
+            )
+
+    def _replay_regex(
+        self,
+        group: ConsumerGroup,
+        key: ConsumerGroupRegularExpressionKey,
+        value: ConsumerGroupRegularExpressionValue | None,
+    ) -> None:
+        if value is None:
+            group.resolved_regexes.pop(key.regular_expression, None)
+        else:
+            group.resolved_regexes[key.regular_expression] = parse_resolved_regex(value)
+
+
+_REPLAY_METHODS: Mapping[Any, Callable[[ConsumerGroupReplayer, ConsumerGroup, Any, Any], None]] = {
+    ConsumerGroupMetadataKey: ConsumerGroupReplayer._replay_group_metadata,
+    ConsumerGroupPartitionMetadataKey: ConsumerGroupReplayer._replay_partition_metadata,
+    ConsumerGroupMemberMetadataKey: ConsumerGroupReplayer._replay_member_metadata,
+    ConsumerGroupTargetAssignmentMetadataKey: ConsumerGroupReplayer._replay_assignment_epoch,
+    ConsumerGroupTargetAssignmentMemberKey: ConsumerGroupReplayer._replay_target_assignment,
+    ConsumerGroupCurrentMemberAssignmentKey: ConsumerGroupReplayer._replay_current_assignment,
+    ConsumerGroupRegularExpressionKey: ConsumerGroupReplayer._replay_regex,
+}
+
+
+def _get_or_create_member(group: ConsumerGroup, member_id: str) -> ConsumerGroupMember:
+    return group.members.get(member_id) or ConsumerGroupMember(member_id)

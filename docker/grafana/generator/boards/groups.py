@@ -1,107 +1,108 @@
-"""Groups and transactions: who reads, how far behind it is, and what the coordinators do."""
+"""The consumer groups and transactions dashboard."""
 
 from __future__ import annotations
 
-from shapes import RED, YELLOW, Dashboard, Row, Variable, curves, of, per_second, quantiles, stat, table
+from shapes import RED, YELLOW, Dashboard, Row, Variable, per_second, quantiles, series, stat, table, time_series
 
 GROUP = Variable("group", 'kafka_consumergroup_members{job="odradek", instance=~"$instance"}', "consumergroup", "Group")
-WANTED = 'consumergroup=~"$group"'
-LAG_SUM = of("kafka_consumergroup_lag_sum", WANTED)
-LAG_SECONDS = of("odradek_consumer_group_lag_seconds", WANTED)
-FAILED = "sum(" + of("odradek_coordinator_partitions", 'state="failed"') + ")"
-OPEN = "sum(" + of("odradek_transaction_transactional_ids", 'state="Ongoing"') + ") or vector(0)"
+GROUP_FILTER = 'consumergroup=~"$group"'
+LAG_SUM = series("kafka_consumergroup_lag_sum", GROUP_FILTER)
+LAG_SECONDS = series("odradek_consumer_group_lag_seconds", GROUP_FILTER)
+FAILED_PARTITIONS = "sum(" + series("odradek_coordinator_partitions", 'state="failed"') + ")"
+OPEN_TRANSACTIONS = "sum(" + series("odradek_transaction_transactional_ids", 'state="Ongoing"') + ") or vector(0)"
 
-STATE = Row(
-    "Now",
+SUMMARY = Row(
+    "Summary",
     (
         stat(
             "Groups",
-            "Groups that the broker knows, those without members included.",
-            f"sum({of('kafka_coordinator_group_groupmetadatamanager_numgroups')})",
+            "All groups, including empty ones.",
+            f"sum({series('kafka_coordinator_group_groupmetadatamanager_numgroups')})",
         ),
         stat(
             "Members",
-            "Members of the chosen groups.",
-            f"sum({of('kafka_consumergroup_members', WANTED)})",
+            "Members of the selected groups.",
+            f"sum({series('kafka_consumergroup_members', GROUP_FILTER)})",
         ),
         stat(
-            "Furthest behind",
-            "How long the first record that one of the chosen groups has not committed has been waiting.",
-            f"max({of('odradek_consumer_group_max_lag_seconds', WANTED)})",
+            "Max time lag",
+            "Age of the oldest uncommitted record across the selected groups.",
+            f"max({series('odradek_consumer_group_max_lag_seconds', GROUP_FILTER)})",
             unit="s",
             thresholds=((60, YELLOW), (300, RED)),
         ),
         stat(
-            "Partitions not loaded",
-            "Partitions of the coordinators' topics that could not be replayed: what lies there is not served.",
-            FAILED,
+            "Failed coordinator partitions",
+            "Coordinator partitions that failed to load. Their groups and transactional ids are unavailable.",
+            FAILED_PARTITIONS,
             thresholds=((1, RED),),
         ),
         stat(
             "Open transactions",
             "Transactions that are neither committed nor aborted.",
-            OPEN,
+            OPEN_TRANSACTIONS,
         ),
         stat(
-            "Markers waiting",
-            "Transaction markers that could not be written yet; readers of committed data stop there.",
-            f"sum({of('odradek_transaction_markers_waiting')})",
+            "Pending markers",
+            "Transaction markers awaiting retry. They block read_committed consumers.",
+            f"sum({series('odradek_transaction_markers_waiting')})",
             thresholds=((1, YELLOW),),
         ),
     ),
 )
-READING = Row(
+LAG = Row(
     "Lag",
     (
-        curves(
-            "Time behind",
-            "How long the first record that is not committed has been waiting; the 20 that are furthest behind.",
+        time_series(
+            "Time lag",
+            "Age of the oldest uncommitted record, by group and topic (top 20).",
             (f"topk(20, max by (consumergroup, topic) ({LAG_SECONDS}))", "{{consumergroup}} · {{topic}}"),
             unit="s",
         ),
-        curves(
-            "Records behind",
-            "Records from the committed offset to the end, summed over partitions; the 20 that are furthest behind.",
+        time_series(
+            "Offset lag",
+            "End offset minus committed offset, summed over partitions (top 20).",
             (f"topk(20, sum by (consumergroup, topic) ({LAG_SUM}))", "{{consumergroup}} · {{topic}}"),
         ),
-        curves(
-            "Records read",
-            "How fast committed offsets move on.",
+        time_series(
+            "Consumption rate",
+            "Rate at which committed offsets advance (top 20).",
             (
                 "topk(20, sum by (consumergroup, topic) "
-                f"(rate({of('kafka_consumergroup_current_offset_sum', WANTED)}[$__rate_interval])))",
+                f"(rate({series('kafka_consumergroup_current_offset_sum', GROUP_FILTER)}[$__rate_interval])))",
                 "{{consumergroup}} · {{topic}}",
             ),
             unit="suffix: rec/s",
         ),
         table(
             "Groups",
-            "Each of the chosen groups.",
+            "Members, lag and last commit of the selected groups.",
             (
                 ("consumergroup", "Group", ""),
                 ("Value #A", "Members", "none"),
-                ("Value #B", "Time behind", "s"),
-                ("Value #C", "Records behind", "none"),
+                ("Value #B", "Time lag", "s"),
+                ("Value #C", "Offset lag", "none"),
                 ("Value #D", "Last commit", "dateTimeFromNow"),
             ),
-            f"max by (consumergroup) ({of('kafka_consumergroup_members', WANTED)})",
-            f"max by (consumergroup) ({of('odradek_consumer_group_max_lag_seconds', WANTED)})",
+            f"max by (consumergroup) ({series('kafka_consumergroup_members', GROUP_FILTER)})",
+            f"max by (consumergroup) ({series('odradek_consumer_group_max_lag_seconds', GROUP_FILTER)})",
             f"sum by (consumergroup) ({LAG_SUM})",
-            f"max by (consumergroup) ({of('odradek_consumer_group_last_commit_timestamp_seconds', WANTED)}) * 1000",
+            f"max by (consumergroup) "
+            f"({series('odradek_consumer_group_last_commit_timestamp_seconds', GROUP_FILTER)}) * 1000",
         ),
         table(
             "Partitions",
-            "Each partition of the chosen groups.",
+            "Committed offset and lag per partition for the selected groups.",
             (
                 ("consumergroup", "Group", ""),
                 ("topic", "Topic", ""),
                 ("partition", "Partition", ""),
                 ("Value #A", "Committed", "none"),
-                ("Value #B", "Records behind", "none"),
-                ("Value #C", "Time behind", "s"),
+                ("Value #B", "Offset lag", "none"),
+                ("Value #C", "Time lag", "s"),
             ),
-            f"max by (consumergroup, topic, partition) ({of('kafka_consumergroup_current_offset', WANTED)})",
-            f"max by (consumergroup, topic, partition) ({of('kafka_consumergroup_lag', WANTED)})",
+            f"max by (consumergroup, topic, partition) ({series('kafka_consumergroup_current_offset', GROUP_FILTER)})",
+            f"max by (consumergroup, topic, partition) ({series('kafka_consumergroup_lag', GROUP_FILTER)})",
             f"max by (consumergroup, topic, partition) ({LAG_SECONDS})",
         ),
     ),
@@ -109,24 +110,24 @@ READING = Row(
 MEMBERS = Row(
     "Groups",
     (
-        curves(
+        time_series(
             "Groups by state",
             "Empty groups have committed offsets and no members.",
-            (f"sum by (state) ({of('kafka_coordinator_group_groupmetadatamanager_numgroups')})", "{{state}}"),
+            (f"sum by (state) ({series('kafka_coordinator_group_groupmetadatamanager_numgroups')})", "{{state}}"),
             stacked=True,
         ),
-        curves(
+        time_series(
             "Rebalances",
-            "Of classic groups those that came to an assignment, of consumer groups every new epoch.",
+            "Completed rebalances of classic groups and epoch bumps of consumer groups.",
             (
                 f"sum by (protocol) ({per_second('kafka_server_groupcoordinatormetrics_rebalance_count_total')})",
                 "{{protocol}}",
             ),
             unit="ops",
         ),
-        curves(
+        time_series(
             "Offsets",
-            "Committed, expired and deleted in a second.",
+            "Offsets committed, expired and deleted per second.",
             (f"sum({per_second('kafka_server_groupcoordinatormetrics_offset_commit_count_total')})", "committed"),
             (f"sum({per_second('kafka_server_groupcoordinatormetrics_offset_expiration_count_total')})", "expired"),
             (f"sum({per_second('kafka_server_groupcoordinatormetrics_offset_deletion_count_total')})", "deleted"),
@@ -137,21 +138,21 @@ MEMBERS = Row(
 TRANSACTIONS = Row(
     "Transactions and coordinators",
     (
-        curves(
+        time_series(
             "Transactional ids",
-            "By the state of their last transaction.",
-            (f"sum by (state) ({of('odradek_transaction_transactional_ids')})", "{{state}}"),
+            "Transactional ids by the state of their latest transaction.",
+            (f"sum by (state) ({series('odradek_transaction_transactional_ids')})", "{{state}}"),
             stacked=True,
         ),
-        curves(
-            "Transactions that took too long",
-            "Aborted by the broker because they were open for longer than their timeout.",
+        time_series(
+            "Transaction timeouts",
+            "Transactions aborted by the broker for exceeding their timeout.",
             (f"sum({per_second('odradek_transaction_timed_out_total')})", "timed out"),
             unit="ops",
         ),
-        curves(
-            "Writes of coordinators",
-            "From a command's records to their replay, the flushes that settings ask for included.",
+        time_series(
+            "Coordinator write latency",
+            "Time taken to append and replay an operation's records, including any configured flush.",
             *quantiles("odradek_coordinator_write_seconds", by="coordinator", legend="{{coordinator}} "),
             unit="s",
         ),
@@ -160,7 +161,7 @@ TRANSACTIONS = Row(
 BOARD = Dashboard(
     "odradek-groups",
     "Odradek: groups and transactions",
-    "Who reads, how far behind it is, and what the coordinators do.",
-    (STATE, READING, MEMBERS, TRANSACTIONS),
+    "Consumer lag, group membership, transactions and coordinator performance.",
+    (SUMMARY, LAG, MEMBERS, TRANSACTIONS),
     (GROUP,),
 )

@@ -1,29 +1,29 @@
-"""Process: the event loop, CPU, memory, files, and what scraping costs."""
+"""The broker process dashboard."""
 
 from __future__ import annotations
 
-from shapes import RED, YELLOW, Dashboard, Row, curves, of, per_second, quantiles, stat
+from shapes import RED, YELLOW, Dashboard, Row, per_second, quantiles, series, stat, time_series
 
 BOARD = Dashboard(
     "odradek-process",
     "Odradek: process",
-    "The event loop, CPU, memory, files, and what scraping costs.",
+    "Event loop, CPU, memory, file descriptors and scrape overhead.",
     (
         Row(
             "Event loop",
             (
-                curves(
-                    "Lag of the event loop",
-                    "How late a timer is: what every request waits at least. Ten times a second.",
+                time_series(
+                    "Event loop lag",
+                    "Timer delay, sampled ten times per second. Every request waits at least this long.",
                     *quantiles("odradek_event_loop_lag_seconds"),
                     unit="s",
                     thresholds=((0.1, YELLOW), (0.5, RED)),
                     width=10,
                 ),
-                curves(
-                    "Busy",
-                    "The part of the last minute that the thread of the event loop has computed.",
-                    (of("odradek_event_loop_busy_ratio"), "{{instance}}"),
+                time_series(
+                    "Event loop utilization",
+                    "CPU utilization of the event loop thread over the last minute.",
+                    (series("odradek_event_loop_busy_ratio"), "{{instance}}"),
                     unit="percentunit",
                     max=1,
                     thresholds=((0.9, YELLOW),),
@@ -31,8 +31,8 @@ BOARD = Dashboard(
                 ),
                 stat(
                     "Version",
-                    "Of the broker; compiled: its hot modules are machine code, pure: they are Python.",
-                    of("odradek_build_info"),
+                    "Broker version and build form: compiled (native hot-path modules) or pure (Python only).",
+                    series("odradek_build_info"),
                     legend="{{version}} {{form}}",
                     text_of_label=True,
                     height=7,
@@ -42,63 +42,63 @@ BOARD = Dashboard(
         Row(
             "Process",
             (
-                curves(
+                time_series(
                     "CPU",
-                    "Processors used, by all threads and what they wait for in the kernel.",
+                    "CPU cores used by all threads, including system time.",
                     (per_second("process_cpu_seconds_total"), "{{instance}}"),
                     unit="suffix: CPUs",
                 ),
-                curves(
+                time_series(
                     "Memory",
-                    "Resident memory, and its limit; the page cache, where the logs are, is not in it.",
-                    (of("process_resident_memory_bytes"), "{{instance}} used"),
-                    (of("odradek_memory_limit_bytes"), "{{instance}} limit"),
+                    "Resident memory and the memory limit. Excludes log data in the page cache.",
+                    (series("process_resident_memory_bytes"), "{{instance}} used"),
+                    (series("odradek_memory_limit_bytes"), "{{instance}} limit"),
                     unit="bytes",
                 ),
-                curves(
+                time_series(
                     "File descriptors",
-                    "Open, and how many may be.",
-                    (of("process_open_fds"), "{{instance}} open"),
-                    (of("process_max_fds"), "{{instance}} limit"),
+                    "Open file descriptors and their limit.",
+                    (series("process_open_fds"), "{{instance}} open"),
+                    (series("process_max_fds"), "{{instance}} limit"),
                 ),
-                curves(
-                    "Disk",
-                    "Bytes in a second that the process had read from and written to disks.",
-                    (f"rate({of('kafka_server_kafkaserver_linux_disk_read_bytes')}[$__rate_interval])", "read"),
-                    (f"rate({of('kafka_server_kafkaserver_linux_disk_write_bytes')}[$__rate_interval])", "written"),
+                time_series(
+                    "Disk I/O",
+                    "Bytes per second read from and written to disk by the process.",
+                    (f"rate({series('kafka_server_kafkaserver_linux_disk_read_bytes')}[$__rate_interval])", "read"),
+                    (f"rate({series('kafka_server_kafkaserver_linux_disk_write_bytes')}[$__rate_interval])", "written"),
                     unit="Bps",
                 ),
-                curves(
+                time_series(
                     "Metadata",
-                    "Topics and partitions of the cluster.",
-                    (of("kafka_controller_kafkacontroller_globaltopiccount"), "topics"),
-                    (of("kafka_controller_kafkacontroller_globalpartitioncount"), "partitions"),
+                    "Topics and partitions in the cluster.",
+                    (series("kafka_controller_kafkacontroller_globaltopiccount"), "topics"),
+                    (series("kafka_controller_kafkacontroller_globalpartitioncount"), "partitions"),
                 ),
-                curves(
-                    "Metrics of clients",
-                    "Clients whose metrics are kept; they push them as KIP-714 says.",
-                    (of("odradek_client_metrics_clients"), "{{instance}}"),
+                time_series(
+                    "Client telemetry",
+                    "Clients with stored telemetry (KIP-714).",
+                    (series("odradek_client_metrics_clients"), "{{instance}}"),
                 ),
             ),
         ),
         Row(
             "Scraping",
             (
-                curves(
-                    "Duration of a scrape",
-                    "As Prometheus sees it.",
-                    (of("scrape_duration_seconds"), "{{instance}}"),
+                time_series(
+                    "Scrape duration",
+                    "Scrape duration as measured by Prometheus.",
+                    (series("scrape_duration_seconds"), "{{instance}}"),
                     unit="s",
                 ),
-                curves(
+                time_series(
                     "Series",
-                    "Samples of a scrape; odradek.metrics.per.partition=false leaves out those of single partitions.",
-                    (of("scrape_samples_scraped"), "{{instance}}"),
+                    "Samples per scrape. Set odradek.metrics.per.partition=false to omit per-partition series.",
+                    (series("scrape_samples_scraped"), "{{instance}}"),
                 ),
-                curves(
-                    "Taken from the event loop",
-                    "How long the last scrape kept the event loop at a stretch, at most.",
-                    (of("odradek_metrics_scrape_longest_slice_seconds"), "{{instance}}"),
+                time_series(
+                    "Event loop blocking",
+                    "Longest time that the last scrape blocked the event loop.",
+                    (series("odradek_metrics_scrape_longest_slice_seconds"), "{{instance}}"),
                     unit="s",
                 ),
             ),

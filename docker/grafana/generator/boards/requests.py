@@ -1,34 +1,34 @@
-"""Requests: how many of which kind, how long they take, what is refused, and the quotas."""
+"""The requests dashboard."""
 
 from __future__ import annotations
 
-from shapes import Dashboard, Panel, Query, Row, Variable, curves, of, per_second, quantiles
+from shapes import Dashboard, Panel, Query, Row, Variable, per_second, quantiles, series, time_series
 
 LATENCY = "odradek_network_request_seconds"
 REQUEST = Variable("request", f'{LATENCY}_count{{job="odradek", instance=~"$instance"}}', "request", "API")
-WANTED = 'request=~"$request"'
+API_FILTER = 'request=~"$request"'
 
 BOARD = Dashboard(
     "odradek-requests",
     "Odradek: requests",
-    "How many requests of which kind, how long they take, what is refused, and the quotas.",
+    "Request rates, latency, errors, quotas and connections.",
     (
         Row(
             "Requests",
             (
-                curves(
+                time_series(
                     "Requests",
-                    "Answered in a second.",
-                    (f"sum by (request) ({per_second(f'{LATENCY}_count', WANTED)})", "{{request}}"),
+                    "Completed requests per second.",
+                    (f"sum by (request) ({per_second(f'{LATENCY}_count', API_FILTER)})", "{{request}}"),
                     unit="reqps",
                     stacked=True,
                     width=12,
                 ),
-                curves(
+                time_series(
                     "Bytes received",
-                    "Bytes of requests in a second.",
+                    "Request bytes received per second.",
                     (
-                        f"sum by (request) ({per_second('odradek_network_request_bytes_total', WANTED)})",
+                        f"sum by (request) ({per_second('odradek_network_request_bytes_total', API_FILTER)})",
                         "{{request}}",
                     ),
                     unit="Bps",
@@ -40,20 +40,20 @@ BOARD = Dashboard(
         Row(
             "Latency",
             (
-                curves(
+                time_series(
                     "Latency by API",
-                    "From the complete request to its response, waiting included.",
-                    *quantiles(LATENCY, WANTED, by="request", legend="{{request}} "),
+                    "Time from request to response, including any delay.",
+                    *quantiles(LATENCY, API_FILTER, by="request", legend="{{request}} "),
                     unit="s",
                     width=12,
                     height=9,
                 ),
                 Panel(
-                    "Distribution",
-                    "How many of the chosen requests took how long.",
+                    "Latency distribution",
+                    "Latency heatmap for the selected APIs.",
                     (
                         Query(
-                            f"sum by (le) (increase({of(f'{LATENCY}_bucket', WANTED)}[$__rate_interval]))",
+                            f"sum by (le) (increase({series(f'{LATENCY}_bucket', API_FILTER)}[$__rate_interval]))",
                             "{{le}}",
                             form="heatmap",
                         ),
@@ -66,26 +66,26 @@ BOARD = Dashboard(
             ),
         ),
         Row(
-            "Waiting",
+            "Delays and buffers",
             (
-                curves(
-                    "Requests that wait now",
-                    "For data (Fetch), a flush (Produce) or other members (JoinGroup).",
-                    (f"sum by (request) ({of('odradek_network_waiting_requests', WANTED)})", "{{request}}"),
+                time_series(
+                    "Delayed requests",
+                    "Requests waiting for data (Fetch), a flush (Produce) or other members (JoinGroup).",
+                    (f"sum by (request) ({series('odradek_network_waiting_requests', API_FILTER)})", "{{request}}"),
                     stacked=True,
                 ),
-                curves(
-                    "Time that requests waited",
-                    "For data, a flush or other members, of those that had to.",
-                    *quantiles("odradek_network_request_wait_seconds", WANTED, by="request", legend="{{request}} "),
+                time_series(
+                    "Wait time",
+                    "Time that delayed requests waited for data, a flush or other group members.",
+                    *quantiles("odradek_network_request_wait_seconds", API_FILTER, by="request", legend="{{request}} "),
                     unit="s",
                 ),
-                curves(
-                    "Held by connections",
-                    "Bytes of answers that sockets have not taken yet, and of requests that are not worked on yet.",
-                    (f"sum({of('odradek_network_unsent_bytes')})", "unsent"),
-                    (f"sum({of('odradek_network_received_bytes_held')})", "received"),
-                    (f"sum({of('odradek_network_receive_buffer_bytes')})", "large requests"),
+                time_series(
+                    "Connection buffers",
+                    "Unsent response bytes and unprocessed request bytes.",
+                    (f"sum({series('odradek_network_unsent_bytes')})", "unsent"),
+                    (f"sum({series('odradek_network_received_bytes_held')})", "received"),
+                    (f"sum({series('odradek_network_receive_buffer_bytes')})", "large requests"),
                     unit="bytes",
                 ),
             ),
@@ -93,26 +93,26 @@ BOARD = Dashboard(
         Row(
             "Errors and quotas",
             (
-                curves(
-                    "Errors told to clients",
-                    "Error codes in responses in a second; a response may have many.",
+                time_series(
+                    "Error responses",
+                    "Error codes returned per second. A response can contain several.",
                     (
-                        f"sum by (request, error) ({per_second('odradek_network_errors_total', WANTED)})",
+                        f"sum by (request, error) ({per_second('odradek_network_errors_total', API_FILTER)})",
                         "{{request}} {{error}}",
                     ),
                     unit="cps",
                 ),
-                curves(
-                    "Not served",
-                    "Failed: by a fault of the broker. Malformed: not decodable. Refused: unknown API or version.",
+                time_series(
+                    "Failed requests",
+                    "Failed: internal broker error. Malformed: not decodable. Rejected: unknown API or version.",
                     (f"sum({per_second('odradek_network_failed_requests_total')})", "failed"),
                     (f"sum({per_second('odradek_network_malformed_requests_total')})", "malformed"),
-                    (f"sum({per_second('odradek_network_refused_frames_total')})", "refused"),
+                    (f"sum({per_second('odradek_network_refused_frames_total')})", "rejected"),
                     unit="reqps",
                 ),
-                curves(
-                    "Throttled by quotas",
-                    "How long clients had to wait in each second, all together, by the kind of quota.",
+                time_series(
+                    "Quota throttle time",
+                    "Throttle time per second, summed over clients, by quota type.",
                     (f"sum by (kind) ({per_second('odradek_quota_throttle_seconds_total')})", "{{kind}}"),
                     unit="s",
                 ),
@@ -121,25 +121,28 @@ BOARD = Dashboard(
         Row(
             "Connections",
             (
-                curves(
+                time_series(
                     "Connections",
-                    "Open connections of clients.",
+                    "Open client connections.",
                     (
-                        f"sum by (listener) ({of('kafka_server_socketservermetrics_connection_count')})",
+                        f"sum by (listener) ({series('kafka_server_socketservermetrics_connection_count')})",
                         "{{listener}}",
                     ),
                 ),
-                curves(
+                time_series(
                     "New connections",
-                    "Accepted in a second. Many of them: clients that do not keep theirs.",
+                    "Connections accepted per second. A high rate suggests that clients do not reuse connections.",
                     (f"sum({per_second('kafka_server_socketservermetrics_connection_creation_total')})", "accepted"),
                     unit="cps",
                 ),
-                curves(
+                time_series(
                     "Fetch sessions",
-                    "Sessions of consumers, and the partitions in them.",
-                    (f"sum({of('kafka_server_fetchsessioncache_numincrementalfetchsessions')})", "sessions"),
-                    (f"sum({of('kafka_server_fetchsessioncache_numincrementalfetchpartitionscached')})", "partitions"),
+                    "Incremental fetch sessions and their cached partitions.",
+                    (f"sum({series('kafka_server_fetchsessioncache_numincrementalfetchsessions')})", "sessions"),
+                    (
+                        f"sum({series('kafka_server_fetchsessioncache_numincrementalfetchpartitionscached')})",
+                        "partitions",
+                    ),
                 ),
             ),
         ),

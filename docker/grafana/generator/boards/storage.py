@@ -1,57 +1,57 @@
-"""Storage: directories, how the disk keeps up, compaction, retention and moves."""
+"""The storage dashboard."""
 
 from __future__ import annotations
 
-from shapes import RED, YELLOW, Dashboard, Row, curves, of, per_second, quantiles, stat, table
+from shapes import RED, YELLOW, Dashboard, Row, per_second, quantiles, series, stat, table, time_series
 
 DIRECTORIES = Row(
     "Directories",
     (
         table(
             "Log directories",
-            "Each directory with its logs and the room on its file system.",
+            "Log count, log size and disk space per log directory.",
             (
                 ("dir", "Directory", ""),
                 ("Value #A", "Logs", "none"),
-                ("Value #B", "Bytes of logs", "bytes"),
+                ("Value #B", "Log size", "bytes"),
                 ("Value #C", "Free", "bytes"),
-                ("Value #D", "Size of the file system", "bytes"),
+                ("Value #D", "Capacity", "bytes"),
                 ("Value #E", "Cordoned", "bool_yes_no"),
             ),
-            f"sum by (dir) ({of('odradek_log_dir_logs')})",
-            f"sum by (dir) ({of('odradek_log_dir_size_bytes')})",
-            f"min by (dir) ({of('odradek_log_dir_usable_bytes')})",
-            f"min by (dir) ({of('odradek_log_dir_total_bytes')})",
-            f"max by (dir) ({of('odradek_log_dir_cordoned')})",
+            f"sum by (dir) ({series('odradek_log_dir_logs')})",
+            f"sum by (dir) ({series('odradek_log_dir_size_bytes')})",
+            f"min by (dir) ({series('odradek_log_dir_usable_bytes')})",
+            f"min by (dir) ({series('odradek_log_dir_total_bytes')})",
+            f"max by (dir) ({series('odradek_log_dir_cordoned')})",
             width=16,
             height=6,
         ),
         stat(
-            "Directories offline",
-            "Directories of log.dirs that failed.",
-            f"sum({of('kafka_log_logmanager_offlinelogdirectorycount')})",
+            "Offline log directories",
+            "Log directories that have failed.",
+            f"sum({series('kafka_log_logmanager_offlinelogdirectorycount')})",
             thresholds=((1, RED),),
             height=6,
         ),
         stat(
             "Uncleanable partitions",
-            "Logs whose data made a cleaning fail; they are left alone.",
-            f"sum({of('kafka_log_logcleanermanager_uncleanable_partitions_count')})",
+            "Partitions that the log cleaner skips because their data caused a failure.",
+            f"sum({series('kafka_log_logcleanermanager_uncleanable_partitions_count')})",
             thresholds=((1, RED),),
             height=6,
         ),
-        curves(
+        time_series(
             "Free space",
-            "Of the file system of each directory.",
-            (f"{of('odradek_log_dir_usable_bytes')} / {of('odradek_log_dir_total_bytes')}", "{{dir}}"),
+            "Free space on each log directory's file system.",
+            (f"{series('odradek_log_dir_usable_bytes')} / {series('odradek_log_dir_total_bytes')}", "{{dir}}"),
             unit="percentunit",
             max=1,
             width=12,
         ),
-        curves(
-            "Bytes of logs",
-            "Of the segments of all logs in a directory, copies of moves included.",
-            (f"sum by (dir) ({of('odradek_log_dir_size_bytes')})", "{{dir}}"),
+        time_series(
+            "Log size",
+            "Total segment size per log directory, including future logs.",
+            (f"sum by (dir) ({series('odradek_log_dir_size_bytes')})", "{{dir}}"),
             unit="bytes",
             width=12,
         ),
@@ -60,41 +60,41 @@ DIRECTORIES = Row(
 DISK = Row(
     "Disk",
     (
-        curves(
-            "Syncs",
-            "How long each fdatasync and fsync of a file or folder of a directory took.",
+        time_series(
+            "Fsync latency",
+            "Duration of fsync and fdatasync calls per log directory.",
             *quantiles("odradek_log_dir_sync_seconds", by="dir", legend="{{dir}} "),
             unit="s",
             thresholds=((0.1, YELLOW), (1, RED)),
         ),
-        curves(
-            "Flush",
-            "How long a flush of a log took in its thread. Nothing is shown while nothing is flushed.",
+        time_series(
+            "Flush latency",
+            "Duration of log flushes, excluding queue time. Empty when there are no flushes.",
             *quantiles("odradek_log_flush_seconds"),
             unit="s",
         ),
-        curves(
-            "Write-back",
-            "How long the fdatasync behind a full write-back window took. Nothing is shown while there is none.",
+        time_series(
+            "Write-back latency",
+            "Duration of the fdatasync issued when a write-back window fills. Empty when there are none.",
             *quantiles("odradek_log_writeback_seconds"),
             unit="s",
         ),
-        curves(
-            "Appends that wait for the disk",
-            "How long appends wait for write-backs in each second, summed over partitions.",
+        time_series(
+            "Append stalls",
+            "Time per second that appends stall on write-back, summed over partitions.",
             (f"sum({per_second('odradek_log_writeback_wait_seconds_total')})", "waiting"),
             unit="s",
         ),
-        curves(
+        time_series(
             "Page cache",
-            "Synced bytes of the logs that count towards the page cache's budget.",
-            (f"sum({of('odradek_log_page_cache_bytes')})", "kept"),
-            (f"sum({of('odradek_log_page_cache_budget_bytes')} >= 0)", "budget"),
+            "Flushed log bytes that count towards the page cache budget.",
+            (f"sum({series('odradek_log_page_cache_bytes')})", "cached"),
+            (f"sum({series('odradek_log_page_cache_budget_bytes')} >= 0)", "budget"),
             unit="bytes",
         ),
-        curves(
-            "Dropped from the page cache",
-            "Bytes that the kernel was told to drop in a second.",
+        time_series(
+            "Page cache evictions",
+            "Bytes per second that the broker asked the kernel to evict.",
             (f"sum({per_second('odradek_log_page_cache_dropped_bytes_total')})", "dropped"),
             unit="Bps",
         ),
@@ -103,74 +103,74 @@ DISK = Row(
 CLEANING = Row(
     "Compaction and retention",
     (
-        curves(
-            "Logs to clean",
-            "Waiting for their turn, and under way.",
-            (f"sum({of('odradek_log_cleaner_waiting')})", "waiting"),
-            (f"sum({of('odradek_log_cleaner_running')})", "running"),
+        time_series(
+            "Cleaner backlog",
+            "Logs queued for cleaning and logs being cleaned.",
+            (f"sum({series('odradek_log_cleaner_waiting')})", "waiting"),
+            (f"sum({series('odradek_log_cleaner_running')})", "running"),
         ),
-        curves(
-            "Longest wait",
-            "How long the first of the waiting logs waits.",
-            (f"max({of('odradek_log_cleaner_oldest_waiting_seconds')})", "waiting"),
+        time_series(
+            "Cleaner queue time",
+            "Longest current wait among the logs queued for cleaning.",
+            (f"max({series('odradek_log_cleaner_oldest_waiting_seconds')})", "waiting"),
             unit="s",
         ),
-        curves(
-            "Dirty share",
-            "Of the dirtiest compacted log, without those under way.",
-            (f"max({of('kafka_log_logcleanermanager_max_dirty_percent')})", "dirty"),
+        time_series(
+            "Max dirty ratio",
+            "Highest dirty ratio among compacted logs that are not being cleaned.",
+            (f"max({series('kafka_log_logcleanermanager_max_dirty_percent')})", "dirty"),
             unit="percent",
             max=100,
         ),
-        curves(
-            "Cleaned",
-            "Bytes read and written by cleanings in a second, as each completes.",
+        time_series(
+            "Cleaner throughput",
+            "Bytes read and written per second, counted when a cleaner pass completes.",
             (f"sum({per_second('odradek_log_cleaner_read_bytes_total')})", "read"),
             (f"sum({per_second('odradek_log_cleaner_written_bytes_total')})", "written"),
             unit="Bps",
         ),
-        curves(
-            "Cleanings",
-            "Completed, given up because the log changed, and failed.",
+        time_series(
+            "Cleaner passes",
+            "Passes that completed, failed, or were aborted because the log changed.",
             (f"sum({per_second('odradek_log_cleaner_passes_total')})", "completed"),
-            (f"sum({per_second('odradek_log_cleaner_aborted_total')})", "given up"),
+            (f"sum({per_second('odradek_log_cleaner_aborted_total')})", "aborted"),
             (f"sum({per_second('odradek_log_cleaner_failures_total')})", "failed"),
             unit="ops",
         ),
-        curves(
+        time_series(
             "Deleted by retention",
-            "Bytes in segments that retention let go, by the reason.",
+            "Bytes deleted per second, by reason.",
             (f"sum by (reason) ({per_second('odradek_log_retention_deleted_bytes_total')})", "{{reason}}"),
             unit="Bps",
         ),
     ),
 )
 MOVES = Row(
-    "Moves between directories and recovery",
+    "Log directory moves and recovery",
     (
-        curves(
-            "Moves",
-            "Under way, and those whose last attempt failed.",
-            (f"sum({of('odradek_log_dir_moves_running')})", "running"),
-            (f"sum({of('kafka_server_replicaalterlogdirsmanager_failedpartitionscount')})", "failing"),
+        time_series(
+            "Log directory moves",
+            "Moves in progress and moves whose last attempt failed.",
+            (f"sum({series('odradek_log_dir_moves_running')})", "running"),
+            (f"sum({series('kafka_server_replicaalterlogdirsmanager_failedpartitionscount')})", "failing"),
         ),
-        curves(
-            "Copied by moves",
-            "Bytes in a second.",
+        time_series(
+            "Move throughput",
+            "Bytes copied between log directories per second.",
             (f"sum({per_second('odradek_log_dir_moves_copied_bytes_total')})", "copied"),
             unit="Bps",
         ),
         stat(
-            "Last start",
-            "How long loading and recovering the logs took.",
-            f"max({of('odradek_log_recovery_seconds')})",
+            "Log recovery time",
+            "Time taken to load and recover the logs at the last startup.",
+            f"max({series('odradek_log_recovery_seconds')})",
             unit="s",
             height=7,
         ),
         stat(
-            "Cut off at the last start",
-            "Torn and damaged bytes that recovery cut off the ends of logs.",
-            f"sum({of('odradek_log_recovery_cut_bytes')})",
+            "Truncated by recovery",
+            "Incomplete or corrupt bytes truncated at the last startup.",
+            f"sum({series('odradek_log_recovery_cut_bytes')})",
             unit="bytes",
             thresholds=((1, YELLOW),),
             height=7,
@@ -180,6 +180,6 @@ MOVES = Row(
 BOARD = Dashboard(
     "odradek-storage",
     "Odradek: storage",
-    "Directories, how the disk keeps up, compaction, retention and moves.",
+    "Log directories, disk latency, compaction, retention and log directory moves.",
     (DIRECTORIES, DISK, CLEANING, MOVES),
 )

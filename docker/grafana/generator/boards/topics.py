@@ -1,47 +1,48 @@
-"""Topics: what goes into and out of each, how large it is, and its partitions."""
+"""The topics dashboard."""
 
 from __future__ import annotations
 
-from shapes import Dashboard, Row, Variable, curves, of, per_second, quantiles, table
+from shapes import Dashboard, Row, Variable, per_second, quantiles, series, table, time_series
 
 TOPIC = Variable("topic", 'kafka_log_log_size{job="odradek", instance=~"$instance"}', "topic", "Topic")
-WANTED = 'topic=~"$topic"'
+TOPIC_FILTER = 'topic=~"$topic"'
 
 
 def by_topic(expr: str) -> str:
-    """Give the largest of the sums by topic."""
+    """Sum an expression by topic and keep the top 20."""
     return f"topk(20, sum by (topic) ({expr}))"
 
 
 SCHEDULED = Row(
     "Scheduled delivery",
     (
-        curves(
-            "Held back",
-            "Offsets that are not visible yet, from the delivery watermark to the end of the log.",
-            (by_topic(of("odradek_delivery_pending_records", WANTED)), "{{topic}}"),
+        time_series(
+            "Pending records",
+            "Offsets between the delivery watermark and the log end offset, which are not yet visible.",
+            (by_topic(series("odradek_delivery_pending_records", TOPIC_FILTER)), "{{topic}}"),
             width=6,
         ),
-        curves(
-            "Next",
-            "Time until a partition of the topic goes on. Above zero nothing is late.",
+        time_series(
+            "Next delivery",
+            "Time until the topic's next batch is due. A positive value means nothing is overdue.",
             (
-                f"topk(20, min by (topic) ({of('odradek_delivery_next_timestamp_seconds', WANTED)}) - time())",
+                f"topk(20, min by (topic) ({series('odradek_delivery_next_timestamp_seconds', TOPIC_FILTER)}) - "
+                f"time())",
                 "{{topic}}",
             ),
             unit="s",
             width=6,
         ),
-        curves(
-            "Lateness",
-            "How long after their time and the clock's uncertainty batches became visible, of all topics.",
+        time_series(
+            "Delivery lateness",
+            "Delay between a batch's delivery time (plus clock uncertainty) and its visibility, across all topics.",
             *quantiles("odradek_delivery_activation_lateness_seconds"),
             unit="s",
             width=6,
         ),
-        curves(
-            "Passes",
-            "How often the scheduler looked for what has come due, in a second.",
+        time_series(
+            "Scheduler wakeups",
+            "Delivery scheduler runs per second.",
             (f"sum by (instance) ({per_second('odradek_delivery_scheduler_wakeups_total')})", "{{instance}}"),
             unit="ops",
             width=6,
@@ -52,27 +53,30 @@ SCHEDULED = Row(
 BOARD = Dashboard(
     "odradek-topics",
     "Odradek: topics",
-    "What goes into and out of each topic, how large it is, and its partitions. Curves show the 20 largest.",
+    "Throughput, size and partitions per topic. Graphs show the top 20 topics.",
     (
         Row(
             "Traffic",
             (
-                curves(
+                time_series(
                     "Bytes in",
-                    "Bytes of batches appended in a second.",
-                    (by_topic(per_second("kafka_server_brokertopicmetrics_bytesin_total", WANTED)), "{{topic}}"),
+                    "Record batch bytes appended per second.",
+                    (by_topic(per_second("kafka_server_brokertopicmetrics_bytesin_total", TOPIC_FILTER)), "{{topic}}"),
                     unit="Bps",
                 ),
-                curves(
+                time_series(
                     "Bytes out",
-                    "Bytes of batches that were fetched in a second, by consumers and whoever else.",
-                    (by_topic(per_second("kafka_server_brokertopicmetrics_bytesout_total", WANTED)), "{{topic}}"),
+                    "Record batch bytes fetched per second by all clients.",
+                    (by_topic(per_second("kafka_server_brokertopicmetrics_bytesout_total", TOPIC_FILTER)), "{{topic}}"),
                     unit="Bps",
                 ),
-                curves(
+                time_series(
                     "Records in",
-                    "Records appended in a second.",
-                    (by_topic(per_second("kafka_server_brokertopicmetrics_messagesin_total", WANTED)), "{{topic}}"),
+                    "Records appended per second.",
+                    (
+                        by_topic(per_second("kafka_server_brokertopicmetrics_messagesin_total", TOPIC_FILTER)),
+                        "{{topic}}",
+                    ),
                     unit="suffix: rec/s",
                 ),
             ),
@@ -80,36 +84,38 @@ BOARD = Dashboard(
         Row(
             "Size",
             (
-                curves(
-                    "Bytes",
-                    "Bytes of all segments of a topic.",
-                    (by_topic(of("kafka_log_log_size", WANTED)), "{{topic}}"),
+                time_series(
+                    "Log size",
+                    "Total segment size per topic.",
+                    (by_topic(series("kafka_log_log_size", TOPIC_FILTER)), "{{topic}}"),
                     unit="bytes",
                     stacked=True,
                     width=12,
                 ),
-                curves(
+                time_series(
                     "Records",
-                    "Offsets between the start and the end of the logs; of a compacted topic there are fewer records.",
+                    "Log end offset minus log start offset. Compacted topics contain fewer records.",
                     (
                         by_topic(
-                            f"{of('kafka_log_log_logendoffset', WANTED)} - {of('kafka_log_log_logstartoffset', WANTED)}"
+                            f"{series('kafka_log_log_logendoffset', TOPIC_FILTER)} - "
+                            f"{series('kafka_log_log_logstartoffset', TOPIC_FILTER)}"
                         ),
                         "{{topic}}",
                     ),
                     width=12,
                 ),
-                curves(
+                time_series(
                     "Segments",
-                    "Segments of all partitions; each has open files and indexes.",
-                    (by_topic(of("kafka_log_log_numlogsegments", WANTED)), "{{topic}}"),
+                    "Segments across all partitions. Each has open files and indexes.",
+                    (by_topic(series("kafka_log_log_numlogsegments", TOPIC_FILTER)), "{{topic}}"),
                     width=12,
                 ),
-                curves(
+                time_series(
                     "Oldest record",
-                    "Age of the first record that is kept, by the timestamp it bears.",
+                    "Age of the oldest retained record, based on its timestamp.",
                     (
-                        f"topk(20, time() - min by (topic) ({of('odradek_log_oldest_timestamp_seconds', WANTED)}))",
+                        f"topk(20, time() - min by (topic) "
+                        f"({series('odradek_log_oldest_timestamp_seconds', TOPIC_FILTER)}))",
                         "{{topic}}",
                     ),
                     unit="s",
@@ -123,22 +129,22 @@ BOARD = Dashboard(
             (
                 table(
                     "Topics",
-                    "Each topic with its partitions and size.",
+                    "Partition count, size and produce rate per topic.",
                     (
                         ("topic", "Topic", ""),
                         ("Value #A", "Partitions", ""),
                         ("Value #B", "Bytes", "bytes"),
                         ("Value #C", "Segments", ""),
-                        ("Value #D", "Records in a second", "suffix: rec/s"),
+                        ("Value #D", "Records per second", "suffix: rec/s"),
                     ),
-                    f"count by (topic) ({of('kafka_log_log_size', WANTED)})",
-                    f"sum by (topic) ({of('kafka_log_log_size', WANTED)})",
-                    f"sum by (topic) ({of('kafka_log_log_numlogsegments', WANTED)})",
-                    f"sum by (topic) ({per_second('kafka_server_brokertopicmetrics_messagesin_total', WANTED)})",
+                    f"count by (topic) ({series('kafka_log_log_size', TOPIC_FILTER)})",
+                    f"sum by (topic) ({series('kafka_log_log_size', TOPIC_FILTER)})",
+                    f"sum by (topic) ({series('kafka_log_log_numlogsegments', TOPIC_FILTER)})",
+                    f"sum by (topic) ({per_second('kafka_server_brokertopicmetrics_messagesin_total', TOPIC_FILTER)})",
                 ),
                 table(
                     "Partitions",
-                    "Each partition with its offsets; choose a topic above.",
+                    "Offsets and size per partition. Use the Topic variable to filter.",
                     (
                         ("topic", "Topic", ""),
                         ("partition", "Partition", ""),
@@ -146,9 +152,9 @@ BOARD = Dashboard(
                         ("Value #B", "End offset", "none"),
                         ("Value #C", "Bytes", "bytes"),
                     ),
-                    f"max by (topic, partition) ({of('kafka_log_log_logstartoffset', WANTED)})",
-                    f"max by (topic, partition) ({of('kafka_log_log_logendoffset', WANTED)})",
-                    f"max by (topic, partition) ({of('kafka_log_log_size', WANTED)})",
+                    f"max by (topic, partition) ({series('kafka_log_log_logstartoffset', TOPIC_FILTER)})",
+                    f"max by (topic, partition) ({series('kafka_log_log_logendoffset', TOPIC_FILTER)})",
+                    f"max by (topic, partition) ({series('kafka_log_log_size', TOPIC_FILTER)})",
                     height=12,
                 ),
             ),

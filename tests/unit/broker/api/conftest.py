@@ -1,4 +1,4 @@
-"""Partitions over real logs for the API families."""
+"""Fixtures that provide partitions backed by real logs for API handler tests."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.hosted import Hosted
+from tests.support.partition_host import PartitionHost
 
 
 @pytest.fixture
-def hosted(tmp_path: Path) -> Iterator[Hosted]:
-    hosted = Hosted(tmp_path)
+def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
+    hosted = PartitionHost(tmp_path)
     yield hosted
     hosted.pools.close()
     hosted.logs.close(clean=False)

@@ -1,4 +1,4 @@
-"""Producers over real logs whose syncs wait at a gate."""
+"""Fixture for producing to real logs whose disk I/O blocks until the test releases it."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.gate import Gated
+from tests.support.gated_io import GatedProduceHarness
 
 
 @pytest.fixture
-async def gated(tmp_path: Path) -> AsyncIterator[Gated]:
-    gated = Gated(tmp_path / "a", tmp_path / "b")
+async def gated(tmp_path: Path) -> AsyncIterator[GatedProduceHarness]:
+    gated = GatedProduceHarness(tmp_path / "a", tmp_path / "b")
     yield gated
     gated.pools.open()
     await gated.disk.close()
-    gated.hosted.logs.close(clean=False)
+    gated.host.logs.close(clean=False)

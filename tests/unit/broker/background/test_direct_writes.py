@@ -1,4 +1,4 @@
-"""Preallocated partitions: who waits for their writes, what those share, and how failures and deletions end a wait."""
+"""Tests for direct writes to preallocated logs: acknowledgement, batching, failures and deletion."""
 
 from __future__ import annotations
 
@@ -7,209 +7,217 @@ from pathlib import Path
 
 import pytest
 
-from broker.partition import partition as partitions
-from broker.partition.internal_log import InternalLog
-from broker.partition.partition import READ_UNCOMMITTED
-from config.views import LogConfig
-from protocol.errors import ErrorCode
-from protocol.records.builder import build_batch
-from storage.errors import StorageFailure
-from storage.log.direct_writes import LogWrite
-from tests.harness.gate import Gated, settled
-from tests.harness.hosted import NOW_MS
-from tests.harness.wakes import Wakes
-from tests.sim.logs import batches_of, read_all
+from odradek.broker.partition import partition as partitions
+from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.broker.partition.partition import READ_UNCOMMITTED
+from odradek.config.views import LogConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.direct_writes import DirectWritePlan
+from tests.support.gated_io import GatedProduceHarness, run_event_loop
+from tests.support.partition_host import NOW_MS
+from tests.support.recording_watcher import RecordingWatcher
+from tests.support.sim.logs import batch_headers, read_all
 
 DIRECT = LogConfig(preallocate=True, segment_bytes=1 << 20)
 
 
 @pytest.fixture(autouse=True)
-def _needs_direct_files(tmp_path: Path, gated: Gated) -> None:
+def _require_direct_io(tmp_path: Path, gated: GatedProduceHarness) -> None:
     path = str(tmp_path / "probe")
-    gated.hosted.fs.open(path, create=True).close()
-    file = gated.hosted.fs.open_direct(path)
+    gated.host.fs.open(path, create=True).close()
+    file = gated.host.fs.open_direct(path)
     if file is None:
-        pytest.skip("the file system of the test directory does not tell how to write past the page cache")
+        pytest.skip("the file system of the test directory does not support O_DIRECT")
     file.close()
 
 
-async def test_an_append_is_answered_and_visible_after_its_write(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=DIRECT)
-    waiter = Wakes()
+async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=DIRECT)
+    waiter = RecordingWatcher()
     partition.waiters.add(waiter)
-    sent = gated.send("t")
-    await settled()
-    assert (sent.done(), partition.is_held(1)) == (False, True)
-    assert (partition.log.log_end_offset, partition.bound(READ_UNCOMMITTED), waiter.changed) == (1, 0, set())
-    gated.pools.let_through()
-    assert await sent == [(0, 0)]
-    assert (partition.bound(READ_UNCOMMITTED), waiter.changed) == (1, {partition})
-    assert not partition.is_held(1)
-    assert gated.pools.passed == [str(Path(partition.log.path).parent)]
+    produce = gated.send("t")
+    await run_event_loop()
+    assert (produce.done(), partition.is_awaiting_disk(1)) == (False, True)
+    assert (partition.log.log_end_offset, partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (
+        1,
+        0,
+        set(),
+    )
+    gated.pools.release()
+    assert await produce == [(0, 0)]
+    assert (partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (1, {partition})
+    assert not partition.is_awaiting_disk(1)
+    assert gated.pools.executed == [str(Path(partition.log.path).parent)]
 
 
-async def test_appends_that_come_while_a_write_runs_share_the_next_one(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=DIRECT)
+async def test_appends_during_write_are_batched(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=DIRECT)
     first = gated.send("t")
-    await settled()
+    await run_event_loop()
     others = [gated.send("t") for _ in range(4)]
-    await settled()
-    gated.pools.let_through()
-    await settled()
-    assert first.done() and not any(one.done() for one in others)
+    await run_event_loop()
+    gated.pools.release()
+    await run_event_loop()
+    assert first.done() and not any(task.done() for task in others)
     assert partition.log.high_watermark == 1
-    gated.pools.let_through()
-    assert [await one for one in others] == [[(0, 1)], [(0, 2)], [(0, 3)], [(0, 4)]]
-    assert len(gated.pools.passed) == 2
-    assert [header.base_offset for header in batches_of(read_all(partition.log))] == [0, 1, 2, 3, 4]
+    gated.pools.release()
+    assert [await task for task in others] == [[(0, 1)], [(0, 2)], [(0, 3)], [(0, 4)]]
+    assert len(gated.pools.executed) == 2
+    assert [header.base_offset for header in batch_headers(read_all(partition.log))] == [0, 1, 2, 3, 4]
 
 
-async def test_segments_roll_while_writes_run_and_nothing_is_lost(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=LogConfig(preallocate=True, segment_bytes=300))
-    sent = [gated.send("t") for _ in range(10)]
-    await settled()
+async def test_roll_during_write_loses_no_data(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=LogConfig(preallocate=True, segment_bytes=300))
+    produce = [gated.send("t") for _ in range(10)]
+    await run_event_loop()
     assert partition.log.segment_count == 4
     gated.pools.open()
-    assert [await one for one in sent] == [[(0, offset)] for offset in range(10)]
-    await settled()
-    assert [header.base_offset for header in batches_of(read_all(partition.log))] == list(range(10))
+    assert [await task for task in produce] == [[(0, offset)] for offset in range(10)]
+    await run_event_loop()
+    assert [header.base_offset for header in batch_headers(read_all(partition.log))] == list(range(10))
     lengths = [segment.log.open().size() for segment in partition.log._state.segments]
     assert lengths[:3] == [segment.size for segment in partition.log._state.segments][:3]
     assert partition.log.recovery_point == 9
 
 
-async def test_with_acks_0_a_producer_waits_once_too_much_is_unwritten(
-    gated: Gated, monkeypatch: pytest.MonkeyPatch
+async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
+    gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(partitions, "MAX_UNWRITTEN_BYTES", 100)
-    partition = gated.hosted.create("t", config=DIRECT)
+    partition = gated.host.create("t", config=DIRECT)
     assert [await gated.send("t", acks=0), await gated.send("t", acks=0)] == [[], []]
     third, fourth = gated.send("t", acks=0), gated.send("t", acks=0)
-    await settled()
+    await run_event_loop()
     assert (third.done(), fourth.done(), partition.log.log_end_offset) == (False, False, 2)
     gated.pools.open()
     assert [await third, await fourth] == [[], []]
-    await settled()
-    assert (partition.log.high_watermark, partition.has_room) == (4, True)
+    await run_event_loop()
+    assert (partition.log.high_watermark, partition.has_append_capacity) == (4, True)
 
 
-async def test_a_due_flush_follows_the_write_and_both_are_waited_for(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=LogConfig(preallocate=True, flush_on_append=True))
-    sent = gated.send("t")
-    await settled()
+async def test_produce_waits_for_write_and_required_flush(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=LogConfig(preallocate=True, flush_on_append=True))
+    produce = gated.send("t")
+    await run_event_loop()
     assert len(gated.pools.waiting) == 1
-    gated.pools.let_through()
-    await settled()
-    assert (sent.done(), partition.log.direct_writes.has_unwritten, partition.log.high_watermark) == (False, False, 0)
-    gated.pools.let_through()
-    assert await sent == [(0, 0)]
+    gated.pools.release()
+    await run_event_loop()
+    assert (produce.done(), partition.log.direct_writes.has_unwritten, partition.log.high_watermark) == (
+        False,
+        False,
+        0,
+    )
+    gated.pools.release()
+    assert await produce == [(0, 0)]
     assert (partition.log.recovery_point, partition.log.high_watermark) == (1, 1)
     gated.pools.open()
     await asyncio.gather(*(gated.send("t") for _ in range(5)))
     assert partition.log.recovery_point == partition.log.high_watermark == 6
 
 
-async def test_a_checkpoints_flush_covers_what_it_finds_in_memory(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=DIRECT)
-    sent = gated.send("t")
-    await settled()
-    flushed = asyncio.create_task(gated.disk.flushes.flush(partition))
-    await settled()
+async def test_checkpoint_flush_includes_buffered_data(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=DIRECT)
+    produce = gated.send("t")
+    await run_event_loop()
+    flushed = asyncio.create_task(gated.disk.flusher.flush(partition))
+    await run_event_loop()
     assert not flushed.done()
     gated.pools.open()
-    await asyncio.gather(sent, flushed)
+    await asyncio.gather(produce, flushed)
     assert partition.log.recovery_point == 1
 
 
-async def test_a_coordinators_append_returns_when_the_high_watermark_has_passed_it(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=DIRECT)
-    log = InternalLog("t", gated.hosted.manager, gated.pools.io)
+async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=DIRECT)
+    log = InternalTopicLog("t", gated.host.manager, gated.pools.run_io)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
-    await settled()
+    await run_event_loop()
     assert not written.done()
-    gated.pools.let_through()
+    gated.pools.release()
     assert await written == 1
     assert partition.log.high_watermark == 1
 
 
-async def test_a_failed_write_is_a_storage_error_for_everybody_who_waits(
-    gated: Gated, monkeypatch: pytest.MonkeyPatch
+async def test_failed_write_returns_storage_error_to_all_waiters(
+    gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    partition = gated.hosted.create("t", config=DIRECT)
+    partition = gated.host.create("t", config=DIRECT)
     runs = []
 
-    def fail(write: LogWrite) -> None:
+    def fail(write: DirectWritePlan) -> None:
         runs.append(write)
         raise StorageFailure("I/O error", partition.log.path)
 
-    monkeypatch.setattr(LogWrite, "run", fail)
+    monkeypatch.setattr(DirectWritePlan, "run", fail)
     first = gated.send("t")
-    await settled()
+    await run_event_loop()
     second = gated.send("t")
-    await settled()
+    await run_event_loop()
     gated.pools.open()
     storage_error = [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert [await first, await second] == [storage_error, storage_error]
-    assert gated.hosted.lost_dirs == [str(Path(partition.log.path).parent)]
+    assert gated.host.failed_dirs == [str(Path(partition.log.path).parent)]
     assert (partition.log.high_watermark, len(runs)) == (0, 1)
 
 
-async def test_a_write_that_breaks_unexpectedly_leaves_nobody_waiting(
-    gated: Gated, monkeypatch: pytest.MonkeyPatch
+async def test_unexpected_write_exception_fails_waiters(
+    gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gated.hosted.create("t", config=DIRECT)
+    gated.host.create("t", config=DIRECT)
 
-    def broken(write: LogWrite) -> None:
+    def broken(write: DirectWritePlan) -> None:
         raise AssertionError("an invariant")
 
-    monkeypatch.setattr(LogWrite, "run", broken)
-    sent = gated.send("t")
-    await settled()
-    gated.pools.let_through()
-    assert await sent == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]
+    monkeypatch.setattr(DirectWritePlan, "run", broken)
+    produce = gated.send("t")
+    await run_event_loop()
+    gated.pools.release()
+    assert await produce == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]
 
 
-async def test_a_topic_deleted_while_its_write_runs_answers_and_harms_no_directory(gated: Gated) -> None:
-    gated.hosted.create("t", config=DIRECT)
+async def test_topic_deletion_during_write_fails_waiters_and_keeps_directory_online(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=DIRECT)
     first = gated.send("t")
-    await settled()
+    await run_event_loop()
     second = gated.send("t")
-    await settled()
-    gated.hosted.delete("t")
+    await run_event_loop()
+    gated.host.delete("t")
     unknown = [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     assert [await first, await second] == [unknown, unknown]
     gated.pools.open()
-    await settled()
-    assert gated.hosted.lost_dirs == []
+    await run_event_loop()
+    assert gated.host.failed_dirs == []
 
 
-async def test_the_key_may_be_turned_on_and_off_under_load(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=LogConfig(segment_bytes=1 << 20))
+async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=LogConfig(segment_bytes=1 << 20))
     assert await gated.send("t") == [(0, 0)]
-    assert partition.is_immediate
-    gated.hosted.configure("t", DIRECT)
-    held = gated.send("t")
-    await settled()
-    assert (held.done(), partition.log.high_watermark) == (False, 1)
-    gated.hosted.configure("t", LogConfig(segment_bytes=1 << 20))
-    behind = gated.send("t")
-    await settled()
-    assert (behind.done(), partition.is_immediate) == (False, False)
+    assert partition.can_append_inline
+    gated.host.configure("t", DIRECT)
+    blocked = gated.send("t")
+    await run_event_loop()
+    assert (blocked.done(), partition.log.high_watermark) == (False, 1)
+    gated.host.configure("t", LogConfig(segment_bytes=1 << 20))
+    subsequent = gated.send("t")
+    await run_event_loop()
+    assert (subsequent.done(), partition.can_append_inline) == (False, False)
     gated.pools.open()
-    assert [await held, await behind] == [[(0, 1)], [(0, 2)]]
-    await settled()
-    assert partition.is_immediate
+    assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
+    await run_event_loop()
+    assert partition.can_append_inline
     assert await gated.send("t") == [(0, 3)]
-    assert [header.base_offset for header in batches_of(read_all(partition.log))] == [0, 1, 2, 3]
+    assert [header.base_offset for header in batch_headers(read_all(partition.log))] == [0, 1, 2, 3]
 
 
-async def test_closing_waits_for_the_write_that_runs(gated: Gated) -> None:
-    gated.hosted.create("t", config=DIRECT)
-    sent = gated.send("t")
-    await settled()
+async def test_close_waits_for_in_flight_write(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=DIRECT)
+    produce = gated.send("t")
+    await run_event_loop()
     closed = asyncio.create_task(gated.disk.close())
-    await settled()
+    await run_event_loop()
     assert not closed.done()
     gated.pools.open()
     await closed
-    assert await sent == [(0, 0)]
+    assert await produce == [(0, 0)]

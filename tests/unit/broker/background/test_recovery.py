@@ -1,4 +1,4 @@
-"""Loading and closing in threads: what comes out is what one thread would have made, and one can watch it."""
+"""Tests for parallel log loading and closing, and for progress reporting."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from broker.background.recovery import CLOSING_THREADS, PROGRESS_EVERY_MS, Recovery
-from broker.runtime.pools import Pools
-from config.views import LogConfig
-from storage.dirs.manager import LogManager
-from storage.env.clock import SeededRng
-from storage.env.posix import PosixFileSystem
-from storage.log.partition_log import PartitionLog
-from storage.types import TopicPartition
-from tests.harness.hosted import ManualClock
-from tests.sim.logs import append, batch
+from odradek.broker.background.recovery import MIN_CLOSE_THREADS, PROGRESS_INTERVAL_MS, LogRecoveryManager
+from odradek.broker.runtime.executors import Executors
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import SeededRng
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+from tests.support.partition_host import ManualClock
+from tests.support.sim.logs import append, batch
 
 CONFIG = LogConfig()
 
@@ -31,7 +31,7 @@ class _Timer:
 
 
 class _Scheduler:
-    """Notes what is due when, and lets the test do it."""
+    """Records scheduled callbacks for the test to invoke."""
 
     def __init__(self) -> None:
         self.due: list[tuple[float, Callable[[], None], _Timer]] = []
@@ -41,16 +41,16 @@ class _Scheduler:
         return self.due[-1][2]
 
 
-class Start:
-    """One start of a broker's logs."""
+class Startup:
+    """A log manager with opened directories, ready to load."""
 
     def __init__(self, *paths: Path, threads: int = 3) -> None:
         self.clock = ManualClock()
         self.logs = LogManager(PosixFileSystem(), self.clock, SeededRng(1), [str(path) for path in paths])
         self.logs.open_dirs(1)
         self.scheduler = _Scheduler()
-        self.pools = Pools()
-        self.recovery = Recovery(
+        self.pools = Executors()
+        self.recovery = LogRecoveryManager(
             self.logs,
             self.pools,
             self.scheduler,  # type: ignore[arg-type]
@@ -60,53 +60,53 @@ class Start:
 
 
 def fill(*paths: Path, count: int = 20) -> None:
-    """Write logs of different length and die."""
-    start = Start(*paths)
-    start.logs.load_all(lambda tp: CONFIG)
+    """Create logs of different sizes, then shut down uncleanly."""
+    startup = Startup(*paths)
+    startup.logs.load_all(lambda tp: CONFIG)
     for number in range(count):
-        log = start.logs.create(TopicPartition("t", number), bytes(16), CONFIG)
+        log = startup.logs.create(TopicPartition("t", number), bytes(16), CONFIG)
         for _ in range(number + 1):
             append(log)
-    start.logs.close(clean=False)
+    startup.logs.close(clean=False)
 
 
-def state_of(logs: LogManager) -> list[tuple[TopicPartition, str, int, int]]:
+def snapshot_state(logs: LogManager) -> list[tuple[TopicPartition, str, int, int]]:
     return [(tp, log.path, log.log_end_offset, log.recovery_point) for tp, log in logs.logs.items()]
 
 
-async def test_threads_and_directories_change_nothing_in_the_result(tmp_path: Path) -> None:
+async def test_parallel_loading_matches_sequential_loading(tmp_path: Path) -> None:
     paths = [tmp_path / name for name in "abc"]
     fill(*paths)
-    alone = Start(*paths)
-    alone.logs.load_all(lambda tp: CONFIG)
-    expected, scanned = state_of(alone.logs), alone.logs.stats.scanned_bytes
-    alone.logs.close(clean=False)
+    sequential = Startup(*paths)
+    sequential.logs.load_all(lambda tp: CONFIG)
+    expected, scanned = snapshot_state(sequential.logs), sequential.logs.stats.scanned_bytes
+    sequential.logs.close(clean=False)
     assert len(expected) == 20
     for threads in (1, 2, 7):
-        start = Start(*paths, threads=threads)
-        await start.recovery.load(lambda tp: CONFIG)
-        assert state_of(start.logs) == expected
-        assert start.logs.stats.scanned_bytes == scanned == 210 * len(batch())
-        assert [len(one.workers) for one in start.recovery.directories] == [threads] * 3
-        assert start.recovery.where() == ""
-        start.logs.close(clean=False)
+        startup = Startup(*paths, threads=threads)
+        await startup.recovery.load(lambda tp: CONFIG)
+        assert snapshot_state(startup.logs) == expected
+        assert startup.logs.stats.scanned_bytes == scanned == 210 * len(batch())
+        assert [len(loader.workers) for loader in startup.recovery.loaders] == [threads] * 3
+        assert startup.recovery.describe_progress() == ""
+        startup.logs.close(clean=False)
 
 
-async def test_a_long_start_says_how_far_it_is(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     fill(tmp_path, count=3)
-    start = Start(tmp_path, threads=1)
+    startup = Startup(tmp_path, threads=1)
     seen = []
 
-    def watching(tp: TopicPartition) -> LogConfig:
-        start.clock.wall_ms += 1_000
-        ((delay_ms, report, _),) = start.scheduler.due[-1:]
-        assert delay_ms == PROGRESS_EVERY_MS
+    def record_progress(tp: TopicPartition) -> LogConfig:
+        startup.clock.wall_ms += 1_000
+        ((delay_ms, report, _),) = startup.scheduler.due[-1:]
+        assert delay_ms == PROGRESS_INTERVAL_MS
         report()
-        seen.append(start.recovery.where())
+        seen.append(startup.recovery.describe_progress())
         return CONFIG
 
     with caplog.at_level("INFO"):
-        await start.recovery.load(watching)
+        await startup.recovery.load(record_progress)
     size = len(batch())
     prefix = f"dir={tmp_path} left={{}} of=3 scanned_bytes={{}} of_bytes={6 * size} rate_bytes_per_s={{}}"
     assert seen == [
@@ -117,34 +117,34 @@ async def test_a_long_start_says_how_far_it_is(tmp_path: Path, caplog: pytest.Lo
     lines = [record.getMessage() for record in caplog.records]
     assert [line for line in lines if line.startswith("loading logs")] == [f"loading logs {line}" for line in seen]
     assert f"logs loaded dir={tmp_path} count=3 clean=False scanned_bytes={6 * size} cut_bytes=0 took_s=3.000" in lines
-    assert start.scheduler.due[-1][2].is_cancelled
-    assert start.recovery.seconds == 3.0
-    start.clock.wall_ms += 60_000
-    assert start.recovery.seconds == 3.0
-    start.logs.close(clean=False)
+    assert startup.scheduler.due[-1][2].is_cancelled
+    assert startup.recovery.elapsed_seconds == 3.0
+    startup.clock.wall_ms += 60_000
+    assert startup.recovery.elapsed_seconds == 3.0
+    startup.logs.close(clean=False)
 
 
-@pytest.mark.parametrize(("configured", "closing"), [(2, CLOSING_THREADS), (12, 12)])
-async def test_closing_takes_several_threads_or_the_changed_number_of_them_and_leaves_the_marker(
+@pytest.mark.parametrize(("configured", "closing"), [(2, MIN_CLOSE_THREADS), (12, 12)])
+async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, configured: int, closing: int
 ) -> None:
     fill(tmp_path, count=closing)
-    start = Start(tmp_path, threads=1)
-    await start.recovery.load(lambda tp: CONFIG)
-    logs = list(start.logs.logs.values())
-    together = threading.Barrier(closing)
+    startup = Startup(tmp_path, threads=1)
+    await startup.recovery.load(lambda tp: CONFIG)
+    logs = list(startup.logs.logs.values())
+    barrier = threading.Barrier(closing)
     close = PartitionLog.close
 
-    def meeting(log: PartitionLog) -> None:
-        together.wait(10)  # nobody gets on before all threads are here
+    def close_at_barrier(log: PartitionLog) -> None:
+        barrier.wait(10)  # blocks until all threads have arrived
         close(log)
 
-    monkeypatch.setattr(PartitionLog, "close", meeting)
-    start.recovery.thread_count = configured
-    await start.recovery.close()
+    monkeypatch.setattr(PartitionLog, "close", close_at_barrier)
+    startup.recovery.thread_count = configured
+    await startup.recovery.close()
     assert all(log.is_closed for log in logs)
-    assert start.logs.dirs[0].is_online
-    again = Start(tmp_path)
-    await again.recovery.load(lambda tp: CONFIG)
-    assert again.recovery.directories[0].is_clean
-    again.logs.close(clean=False)
+    assert startup.logs.dirs[0].is_online
+    restarted = Startup(tmp_path)
+    await restarted.recovery.load(lambda tp: CONFIG)
+    assert restarted.recovery.loaders[0].is_clean
+    restarted.logs.close(clean=False)

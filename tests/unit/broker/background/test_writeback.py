@@ -1,4 +1,4 @@
-"""Write-back windows: two on their way to the disk, appends wait for room before a third, and go on in their order."""
+"""Tests for writeback windows, append backpressure and ordering."""
 
 from __future__ import annotations
 
@@ -6,93 +6,95 @@ import asyncio
 
 import pytest
 
-from broker.partition.internal_log import InternalLog
-from config.views import LogConfig
-from protocol.errors import ErrorCode
-from protocol.records.builder import build_batch
-from storage.errors import StorageFailure
-from storage.log.writeback import WritebackPlan
-from tests.harness.gate import Gated, settled
-from tests.harness.hosted import NOW_MS
+from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.config.views import LogConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.durability import WritebackPlan
+from tests.support.gated_io import GatedProduceHarness, run_event_loop
+from tests.support.partition_host import NOW_MS
 
 SIZE = len(build_batch([(b"k", b"v" * 20)], timestamp=NOW_MS))
 WINDOW = LogConfig(writeback_window_bytes=2 * SIZE)
 
 
-async def fill(gated: Gated, windows: int) -> None:
+async def fill(gated: GatedProduceHarness, windows: int) -> None:
     for _ in range(2 * windows):
         ((code, _),) = await gated.send("t")
         assert code == 0
-    await settled()
+    await run_event_loop()
 
 
-async def test_the_third_full_window_makes_appends_wait_until_a_sync_ends(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=WINDOW)
+async def test_third_full_window_pauses_appends_until_sync_completes(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=WINDOW)
     await fill(gated, 3)
     assert len(gated.pools.waiting) == 2
     waiting = [gated.send("t") for _ in range(2)]
-    await settled()
-    assert not any(one.done() for one in waiting)
-    assert (partition.log.log_end_offset, gated.disk.writeback.waits) == (6, 1)
-    gated.pools.let_through()
-    assert [await one for one in waiting] == [[(0, 6)], [(0, 7)]]
+    await run_event_loop()
+    assert not any(task.done() for task in waiting)
+    assert (partition.log.log_end_offset, gated.disk.writeback.wait_count) == (6, 1)
+    gated.pools.release()
+    assert [await task for task in waiting] == [[(0, 6)], [(0, 7)]]
     assert partition.log.recovery_point == 0
 
 
-async def test_at_most_two_windows_are_on_their_way_and_appends_keep_their_order(gated: Gated) -> None:
-    gated.hosted.create("t", config=WINDOW)
+async def test_at_most_two_writebacks_in_flight_and_appends_stay_ordered(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=WINDOW)
     sent = [gated.send("t") for _ in range(40)]
-    while not all(one.done() for one in sent):
-        await settled()
+    while not all(task.done() for task in sent):
+        await run_event_loop()
         assert gated.disk.writeback.running_count <= 2
         if gated.pools.waiting:
-            gated.pools.let_through()
-    assert [await one for one in sent] == [[(0, offset)] for offset in range(40)]
+            gated.pools.release()
+    assert [await task for task in sent] == [[(0, offset)] for offset in range(40)]
 
 
-async def test_what_waits_is_admitted_one_at_a_time_so_that_the_bound_holds(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=LogConfig(writeback_window_bytes=SIZE))
+async def test_paused_appends_resume_one_at_a_time(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=LogConfig(writeback_window_bytes=SIZE))
     await fill(gated, 1)
     assert partition.log.log_end_offset == 2
     assert await gated.send("t") == [(0, 2)]
-    crowd = [gated.send("t") for _ in range(10)]
-    await settled()
+    queued = [gated.send("t") for _ in range(10)]
+    await run_event_loop()
     assert partition.log.log_end_offset == 3
-    gated.pools.let_through()
-    await settled()
+    gated.pools.release()
+    await run_event_loop()
     assert partition.log.log_end_offset == 4
     gated.pools.open()
-    assert [await one for one in crowd] == [[(0, offset)] for offset in range(3, 13)]
+    assert [await task for task in queued] == [[(0, offset)] for offset in range(3, 13)]
 
 
-async def test_other_partitions_do_not_wait(gated: Gated) -> None:
-    gated.hosted.create("t", config=WINDOW)
-    gated.hosted.create("u", config=WINDOW)
+async def test_other_partitions_do_not_wait(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=WINDOW)
+    gated.host.create("u", config=WINDOW)
     await fill(gated, 3)
     assert await gated.send("u") == [(0, 0)]
 
 
-async def test_a_coordinators_append_does_not_wait(gated: Gated) -> None:
-    partition = gated.hosted.create("t", config=WINDOW)
+async def test_coordinator_append_is_not_paused(gated: GatedProduceHarness) -> None:
+    partition = gated.host.create("t", config=WINDOW)
     await fill(gated, 3)
-    log = InternalLog("t", gated.hosted.manager, gated.pools.io)
+    log = InternalTopicLog("t", gated.host.manager, gated.pools.run_io)
     assert await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)) == 7
     assert partition.log.high_watermark == 7
 
 
-async def test_a_request_that_waits_for_room_is_carried_through(gated: Gated) -> None:
-    gated.hosted.create("t", config=WINDOW)
-    gated.hosted.create("u", config=WINDOW)
+async def test_multi_partition_request_completes_after_pause(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=WINDOW)
+    gated.host.create("u", config=WINDOW)
     await fill(gated, 3)
     both = gated.send("u", "t", acks=1)
-    await settled()
+    await run_event_loop()
     assert not both.done()
-    gated.pools.let_through()
+    gated.pools.release()
     assert await both == [(0, 0), (0, 6)]
 
 
-async def test_a_failed_write_back_takes_the_directory(gated: Gated, monkeypatch: pytest.MonkeyPatch) -> None:
-    partition = gated.hosted.create("t", config=WINDOW)
+async def test_failed_writeback_takes_directory_offline(
+    gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    partition = gated.host.create("t", config=WINDOW)
 
     def fail(plan: WritebackPlan) -> None:
         raise StorageFailure("I/O error", partition.log.path)
@@ -100,50 +102,50 @@ async def test_a_failed_write_back_takes_the_directory(gated: Gated, monkeypatch
     monkeypatch.setattr(WritebackPlan, "run", fail)
     await fill(gated, 3)
     waiting = gated.send("t")
-    await settled()
+    await run_event_loop()
     gated.pools.open()
     assert await waiting == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
-    assert len(gated.hosted.lost_dirs) == 1
+    assert len(gated.host.failed_dirs) == 1
     assert gated.disk.writeback.running_count == 0
 
 
-async def test_a_topic_deleted_while_appends_wait_answers_them(gated: Gated) -> None:
-    gated.hosted.create("t", config=WINDOW)
+async def test_topic_deletion_fails_paused_appends(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=WINDOW)
     await fill(gated, 3)
     waiting = gated.send("t")
-    await settled()
-    gated.hosted.delete("t")
+    await run_event_loop()
+    gated.host.delete("t")
     assert await waiting == [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     gated.pools.open()
     await gated.disk.close()
-    assert gated.hosted.lost_dirs == []
+    assert gated.host.failed_dirs == []
 
 
-async def test_a_wait_that_is_given_up_takes_nobodys_turn(gated: Gated) -> None:
-    gated.hosted.create("t", config=WINDOW)
+async def test_cancelled_waiter_does_not_block_others(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=WINDOW)
     await fill(gated, 3)
-    gone, stays = gated.send("t"), gated.send("t")
-    await settled()
-    gone.cancel()
-    gated.pools.let_through()
-    assert await asyncio.wait_for(stays, 5) == [(0, 6)]
+    cancelled, remaining = gated.send("t"), gated.send("t")
+    await run_event_loop()
+    cancelled.cancel()
+    gated.pools.release()
+    assert await asyncio.wait_for(remaining, 5) == [(0, 6)]
 
 
-async def test_synced_pages_beyond_the_budget_are_dropped_on_another_thread(gated: Gated) -> None:
-    gated.hosted.create("t", config=LogConfig(writeback_window_bytes=8192))
+async def test_synced_pages_over_budget_are_evicted_in_executor(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=LogConfig(writeback_window_bytes=8192))
     await gated.send("t", size=10_000)
-    await settled()
+    await run_event_loop()
     gated.pools.open()
     await gated.disk.close()
-    ((path, position, size),) = gated.hosted.dropped
+    ((path, position, size),) = gated.host.page_cache_evictions
     assert (path[-4:], position, size) == (".log", 0, 8192)
-    assert gated.hosted.page_cache.dropped_bytes == 8192
-    assert gated.pools.passed[-1] == "page cache"
+    assert gated.host.page_cache.dropped_bytes == 8192
+    assert gated.pools.executed[-1] == "page cache"
 
 
-async def test_without_a_window_nothing_is_written_back(gated: Gated) -> None:
-    gated.hosted.create("t", config=LogConfig(writeback_window_bytes=0))
+async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> None:
+    gated.host.create("t", config=LogConfig(writeback_window_bytes=0))
     for _ in range(20):
         await gated.send("t")
-    await settled()
+    await run_event_loop()
     assert (gated.pools.waiting, gated.disk.writeback.running_count) == ([], 0)

@@ -1,4 +1,4 @@
-"""Alterations planned on an image, and what is in force under one."""
+"""Altering dynamic configs and resolving their effective values."""
 
 from __future__ import annotations
 
@@ -6,80 +6,82 @@ from collections.abc import Sequence
 
 import pytest
 
-from broker.metadata.apply import MetadataDraft
-from broker.metadata.controller import configs
-from broker.metadata.controller.configs import ConfigChange, ResourceChange, plan_alter_configs
-from broker.metadata.controller.topics import NewTopic
-from broker.metadata.errors import (
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller import configs
+from odradek.broker.metadata.controller.configs import ConfigChange, ResourceChange, plan_alter_configs
+from odradek.broker.metadata.controller.topics import NewTopic
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
+from odradek.broker.metadata.errors import (
     InvalidConfiguration,
     InvalidRequest,
     InvalidTopic,
     PolicyViolation,
     UnknownTopicOrPartition,
 )
-from broker.metadata.image import (
+from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     CLIENT_METRICS_RESOURCE,
     GROUP_RESOURCE,
     TOPIC_RESOURCE,
-    ClusterImage,
+    MetadataImage,
     TopicImage,
 )
-from broker.metadata.live_config import LiveConfig
-from broker.metadata.snapshot import SnapshotId, decode_snapshot, encode_snapshot, image_records
-from config.operations import Operation
-from config.resolve import ConfigSource, Resolver
-from config.sources import SourcedValue
-from config.views import LogConfig
-from protocol.stored.cluster import ConfigRecord
-from storage.errors import StorageFailure
+from odradek.broker.metadata.snapshot import SnapshotId, decode_snapshot, encode_snapshot, image_records
+from odradek.config.definition import AlterConfigOpType
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.sources import SourcedValue
+from odradek.config.views import LogConfig
+from odradek.protocol.stored.cluster import ConfigRecord
+from odradek.storage.errors import StorageFailure
 from tests.unit.broker.conftest import Node
 
 NODE_ID = 1
 T, U = (TOPIC_RESOURCE, "t"), (TOPIC_RESOURCE, "u")
 BROKER, DEFAULTS = (BROKER_RESOURCE, "1"), (BROKER_RESOURCE, "")
-SET, DELETE, APPEND, SUBTRACT = Operation
+SET, DELETE, APPEND, SUBTRACT = AlterConfigOpType
 
 
-def image_with(**topics: dict[str, str]) -> ClusterImage:
+def image_with(**topics: dict[str, str]) -> MetadataImage:
     images = {name: TopicImage(name, name.encode() * 16, ()) for name in ("t", "u")}
-    given = {(TOPIC_RESOURCE, name): values for name, values in topics.items()}
-    return ClusterImage(
-        "c", topics_by_name=images, topics_by_id={one.topic_id: one for one in images.values()}, configs=given
+    overrides = {(TOPIC_RESOURCE, name): values for name, values in topics.items()}
+    return MetadataImage(
+        "c", topics_by_name=images, topics_by_id={item.topic_id: item for item in images.values()}, configs=overrides
     )
 
 
-def live() -> LiveConfig:
-    return LiveConfig(Resolver({"log.retention.hours": SourcedValue("2", "test")}), NODE_ID)
+def make_dynamic_config() -> DynamicBrokerConfig:
+    return DynamicBrokerConfig(ConfigResolver({"log.retention.hours": SourcedValue("2", "test")}), NODE_ID)
 
 
 def change(resource: tuple[int, str], *changes: tuple[str, str | None] | tuple[str, str | None, int]) -> ResourceChange:
-    return ResourceChange(resource, tuple(ConfigChange(*one) for one in changes))
+    return ResourceChange(resource, tuple(ConfigChange(*item) for item in changes))
 
 
-def replace_by(resource: tuple[int, str], *changes: tuple[str, str | None]) -> ResourceChange:
+def replace_all(resource: tuple[int, str], *changes: tuple[str, str | None]) -> ResourceChange:
     return change(resource, *changes)._replace(replaces_all=True)
 
 
-def planned(image: ClusterImage, entries: Sequence[ResourceChange]) -> tuple[ClusterImage, list[Exception | None]]:
-    plan = plan_alter_configs(image, entries, live().resolver(image), NODE_ID)
-    draft = MetadataDraft(image)
+def apply_changes(
+    image: MetadataImage, entries: Sequence[ResourceChange]
+) -> tuple[MetadataImage, list[Exception | None]]:
+    plan = plan_alter_configs(image, entries, make_dynamic_config().resolver(image), NODE_ID)
+    builder = MetadataImageBuilder(image)
     for offset, record in enumerate(plan.records, image.end_offset):
-        draft.replay(record, offset)
-    after, delta = draft.finish(end_offset=image.end_offset + len(plan.records), epoch=1, timestamp_ms=0)
+        builder.replay(record, offset)
+    after, delta = builder.build(end_offset=image.end_offset + len(plan.records), epoch=1, timestamp_ms=0)
     assert delta.changed_configs == {(r.resource_type, r.resource_name) for r in plan.records}  # type: ignore[attr-defined]
     assert [result.resource for result in plan.result] == [entry.resource for entry in entries]
     return after, [result.error for result in plan.result]
 
 
-def refusal(entry: ResourceChange, image: ClusterImage | None = None) -> Exception | None:
+def alter_error(entry: ResourceChange, image: MetadataImage | None = None) -> Exception | None:
     image = image or image_with()
-    after, errors = planned(image, [entry])
+    after, errors = apply_changes(image, [entry])
     assert errors[0] is None or after.configs == image.configs
     return errors[0]
 
 
-def test_single_keys_are_set_and_deleted_and_lists_changed() -> None:
+def test_incremental_set_delete_and_append() -> None:
     image = image_with(t={"retention.ms": "1", "flush.ms": "2"})
     entry = change(
         T,
@@ -88,34 +90,36 @@ def test_single_keys_are_set_and_deleted_and_lists_changed() -> None:
         ("segment.ms", "x", DELETE),
         ("cleanup.policy", "compact", APPEND),
     )
-    after, errors = planned(image, [entry])
+    after, errors = apply_changes(image, [entry])
     assert errors == [None]
     assert after.topic_config("t") == {"retention.ms": "7", "cleanup.policy": "delete,compact"}
 
 
-def test_the_older_request_replaces_everything() -> None:
+def test_legacy_alter_configs_replaces_all_overrides() -> None:
     image = image_with(t={"compression.type": "gzip", "flush.ms": "100"}, u={"flush.ms": "3"})
-    after, _ = planned(image, [replace_by(T, ("compression.type", "gzip"))])
+    after, _ = apply_changes(image, [replace_all(T, ("compression.type", "gzip"))])
     assert after.configs == {T: {"compression.type": "gzip"}, U: {"flush.ms": "3"}}
-    after, _ = planned(after, [replace_by(U)])
+    after, _ = apply_changes(after, [replace_all(U)])
     assert after.configs == {T: {"compression.type": "gzip"}}
 
 
-def test_a_value_equal_to_the_default_is_stored_and_one_that_is_there_already_is_not_written_again() -> None:
-    after, _ = planned(image_with(), [change(T, ("cleanup.policy", "delete"))])
+def test_default_value_is_stored_and_unchanged_value_is_not_rewritten() -> None:
+    after, _ = apply_changes(image_with(), [change(T, ("cleanup.policy", "delete"))])
     assert after.topic_config("t") == {"cleanup.policy": "delete"}
-    plan = plan_alter_configs(after, [change(T, ("cleanup.policy", "delete"))], live().resolver(after), NODE_ID)
+    plan = plan_alter_configs(
+        after, [change(T, ("cleanup.policy", "delete"))], make_dynamic_config().resolver(after), NODE_ID
+    )
     assert plan.records == []
 
 
-def test_a_resource_changes_wholly_or_not_at_all_and_spares_its_neighbours() -> None:
+def test_resources_are_altered_atomically_and_independently() -> None:
     entries = [
         change(T, ("retention.ms", "1"), ("segment.ms", "0")),
         change(U, ("retention.ms", "5")),
         change((TOPIC_RESOURCE, "no"), ("retention.ms", "5")),
         change(BROKER, ("log.retention.ms", "9")),
     ]
-    after, errors = planned(image_with(), entries)
+    after, errors = apply_changes(image_with(), entries)
     assert [type(error) for error in errors] == [
         InvalidConfiguration,
         type(None),
@@ -125,16 +129,16 @@ def test_a_resource_changes_wholly_or_not_at_all_and_spares_its_neighbours() -> 
     assert after.configs == {U: {"retention.ms": "5"}, BROKER: {"log.retention.ms": "9"}}
 
 
-def test_a_resource_that_stands_twice_is_refused_both_times() -> None:
+def test_duplicate_resource_rejects_both_entries() -> None:
     entries = [change(T, ("retention.ms", "1")), change(U, ("retention.ms", "1")), change(T, ("retention.ms", "1"))]
-    after, errors = planned(image_with(), entries)
+    after, errors = apply_changes(image_with(), entries)
     assert [type(error) for error in errors] == [InvalidRequest, type(None), InvalidRequest]
     assert str(errors[0]) == "Each resource must appear at most once."
     assert after.configs == {U: {"retention.ms": "1"}}
 
 
 @pytest.mark.parametrize(
-    ("entry", "kind", "message"),
+    ("entry", "error_type", "message"),
     [
         (change(T, ("retention.ms", "1"), ("retention.ms", None, DELETE)), InvalidRequest, "duplicate config keys"),
         (
@@ -142,7 +146,7 @@ def test_a_resource_that_stands_twice_is_refused_both_times() -> None:
             InvalidRequest,
             "Null value not supported for : retention.ms, segment.ms",
         ),
-        (replace_by(T, ("retention.ms", None)), InvalidRequest, "Null value not supported for : retention.ms"),
+        (replace_all(T, ("retention.ms", None)), InvalidRequest, "Null value not supported for : retention.ms"),
         (change(T, ("retention.ms", "1", 9)), InvalidRequest, "Unknown operations type 9"),
         (change(BROKER, ("log.retention.ms", "1", -1)), InvalidRequest, "Unknown operations type -1"),
         (change((99, "t"), ("retention.ms", "1")), InvalidRequest, "Unknown resource type 99"),
@@ -179,94 +183,96 @@ def test_a_resource_that_stands_twice_is_refused_both_times() -> None:
         (change(DEFAULTS, ("sasl.enabled.mechanisms", "PLAIN")), InvalidRequest, "at default cluster level"),
     ],
 )
-def test_refused_alterations(entry: ResourceChange, kind: type[Exception], message: str) -> None:
-    error = refusal(entry)
-    assert type(error) is kind
+def test_invalid_alteration_is_rejected(entry: ResourceChange, error_type: type[Exception], message: str) -> None:
+    error = alter_error(entry)
+    assert type(error) is error_type
     assert message in str(error)
 
 
-def test_deleting_what_is_not_there_is_no_fault() -> None:
-    assert refusal(change(T, ("no.such", None, DELETE))) is None
-    assert refusal(change(BROKER, ("log.retention.hours", None, DELETE))) is None
+def test_deleting_unset_key_succeeds() -> None:
+    assert alter_error(change(T, ("no.such", None, DELETE))) is None
+    assert alter_error(change(BROKER, ("log.retention.hours", None, DELETE))) is None
 
 
-def test_compaction_lags_are_compared_as_they_would_be_in_force() -> None:
-    image, _ = planned(image_with(), [change(DEFAULTS, ("log.cleaner.max.compaction.lag.ms", "10"))])
-    error = refusal(change(T, ("min.compaction.lag.ms", "11")), image)
+def test_compaction_lags_are_validated_against_effective_values() -> None:
+    image, _ = apply_changes(image_with(), [change(DEFAULTS, ("log.cleaner.max.compaction.lag.ms", "10"))])
+    error = alter_error(change(T, ("min.compaction.lag.ms", "11")), image)
     assert str(error) == ("conflict topic config setting min.compaction.lag.ms (11) > max.compaction.lag.ms (10)")
-    assert refusal(change(T, ("min.compaction.lag.ms", "11"), ("max.compaction.lag.ms", "11")), image) is None
+    assert alter_error(change(T, ("min.compaction.lag.ms", "11"), ("max.compaction.lag.ms", "11")), image) is None
 
 
-def test_stored_broker_values_that_count_no_more_hinder_no_change_and_stay_until_they_are_named() -> None:
+def test_invalid_stored_broker_configs_are_preserved_until_altered() -> None:
     stored = {"num.partitions": "3", "log.segment.bytes": "x", "log.roll.ms": "5"}
-    image = ClusterImage("c", configs={BROKER: stored})
-    after, errors = planned(image, [change(BROKER, ("log.retention.ms", "9"), ("log.segment.bytes", None, DELETE))])
+    image = MetadataImage("c", configs={BROKER: stored})
+    after, errors = apply_changes(
+        image, [change(BROKER, ("log.retention.ms", "9"), ("log.segment.bytes", None, DELETE))]
+    )
     assert errors == [None]
     assert after.configs[BROKER] == {"num.partitions": "3", "log.roll.ms": "5", "log.retention.ms": "9"}
-    after, errors = planned(image, [replace_by(BROKER, ("log.retention.ms", "9"))])
+    after, errors = apply_changes(image, [replace_all(BROKER, ("log.retention.ms", "9"))])
     assert (after.configs[BROKER], errors) == ({"log.retention.ms": "9"}, [None])
 
 
-def test_a_command_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_per_request_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(configs, "MAX_RECORDS_PER_COMMAND", 2)
-    assert refusal(change(T, ("retention.ms", "1"), ("flush.ms", "1"))) is None
+    assert alter_error(change(T, ("retention.ms", "1"), ("flush.ms", "1"))) is None
     with pytest.raises(PolicyViolation):
-        refusal(change(T, ("retention.ms", "1"), ("flush.ms", "1"), ("segment.ms", "1")))
+        alter_error(change(T, ("retention.ms", "1"), ("flush.ms", "1"), ("segment.ms", "1")))
 
 
 def test_records_survive_a_snapshot() -> None:
     entries = [change(T, ("flush.ms", "1")), change(BROKER, ("log.retention.ms", "2")), change(DEFAULTS, ("x.y", "z"))]
-    image, _ = planned(image_with(), entries)
-    data = encode_snapshot(image_records(image), level=29, epoch=1, last_timestamp_ms=0, now_ms=0)
-    again, _ = decode_snapshot(data, SnapshotId(9, 1), "c")
-    assert again.configs == image.configs
+    image, _ = apply_changes(image_with(), entries)
+    data = encode_snapshot(image_records(image), metadata_version=29, epoch=1, last_timestamp_ms=0, now_ms=0)
+    restored, _ = decode_snapshot(data, SnapshotId(9, 1), "c")
+    assert restored.configs == image.configs
     assert all(type(record) is not ConfigRecord or record.value for record in image_records(image))
 
 
-# What is in force.
+# Effective values.
 
 
-def test_layers_of_an_image_lie_above_the_static_configuration() -> None:
-    config = live()
+def test_dynamic_configs_override_static_config() -> None:
+    config = make_dynamic_config()
     image = image_with(u={"retention.ms": "5"})
     assert config.log_config("t", image).retention_ms == 7_200_000
-    image, _ = planned(image, [change(DEFAULTS, ("log.retention.ms", "3"), ("log.segment.bytes", "2097152"))])
+    image, _ = apply_changes(image, [change(DEFAULTS, ("log.retention.ms", "3"), ("log.segment.bytes", "2097152"))])
     assert config.log_config("t", image).retention_ms == 3
-    image, _ = planned(image, [change(BROKER, ("log.retention.ms", "4"))])
+    image, _ = apply_changes(image, [change(BROKER, ("log.retention.ms", "4"))])
     assert config.log_config("t", image).retention_ms == 4
     assert config.log_config("t", image).segment_bytes == 2_097_152
     assert config.log_config("u", image).retention_ms == 5
-    effective = config.resolver(image).effective("retention.ms", image.topic_config("u"))
-    assert [(link.name, link.text, link.source) for link in effective.synonyms] == [
+    effective = config.resolver(image).resolve("retention.ms", image.topic_config("u"))
+    assert [(synonym.name, synonym.text, synonym.source) for synonym in effective.synonyms] == [
         ("retention.ms", "5", ConfigSource.DYNAMIC_TOPIC),
         ("log.retention.ms", "4", ConfigSource.DYNAMIC_BROKER),
         ("log.retention.ms", "3", ConfigSource.DYNAMIC_DEFAULT_BROKER),
         ("log.retention.hours", "2", ConfigSource.STATIC_BROKER),
         ("log.retention.hours", "168", ConfigSource.DEFAULT),
     ]
-    image, _ = planned(image, [replace_by(BROKER), replace_by(DEFAULTS)])
+    image, _ = apply_changes(image, [replace_all(BROKER), replace_all(DEFAULTS)])
     assert config.log_config("t", image).retention_ms == 7_200_000
 
 
-def test_values_of_other_brokers_do_not_count_here() -> None:
+def test_configs_of_other_brokers_are_ignored() -> None:
     image = image_with()
-    other = ClusterImage("c", configs={(BROKER_RESOURCE, "2"): {"log.retention.ms": "4"}})
-    assert live().log_config("t", other) == live().log_config("t", image)
+    other = MetadataImage("c", configs={(BROKER_RESOURCE, "2"): {"log.retention.ms": "4"}})
+    assert make_dynamic_config().log_config("t", other) == make_dynamic_config().log_config("t", image)
 
 
-def test_logs_without_overrides_share_their_settings() -> None:
-    config, image = live(), image_with(u={"retention.ms": "5"})
+def test_topics_without_overrides_share_log_config() -> None:
+    config, image = make_dynamic_config(), image_with(u={"retention.ms": "5"})
     assert config.log_config("t", image) is config.log_config("v", image)
-    plain = config.log_config("t", image)
-    # A change that no log heeds gives no new value either.
-    image, _ = planned(image, [change(BROKER, ("num.io.threads", "9"))])
-    assert config.log_config("t", image) is plain
+    default_config = config.log_config("t", image)
+    # A change that does not affect logs keeps the same instance.
+    image, _ = apply_changes(image, [change(BROKER, ("num.io.threads", "9"))])
+    assert config.log_config("t", image) is default_config
 
 
-def test_stored_values_that_cannot_be_read_yield_to_what_is_below(caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_stored_values_fall_back_to_next_layer(caplog: pytest.LogCaptureFixture) -> None:
     stored = {BROKER: {"log.retention.ms": "soon"}, DEFAULTS: {"log.segment.bytes": "7"}, T: {"flush.ms": "later"}}
-    image = ClusterImage("c", topics_by_name=image_with().topics_by_name, configs=stored)
-    config = live().log_config("t", image)
+    image = MetadataImage("c", topics_by_name=image_with().topics_by_name, configs=stored)
+    config = make_dynamic_config().log_config("t", image)
     assert (config.retention_ms, config.segment_bytes) == (7_200_000, LogConfig().segment_bytes)
     assert config.flush_ms == LogConfig().flush_ms
     for text in ("soon", "7", "later"):
@@ -276,7 +282,7 @@ def test_stored_values_that_cannot_be_read_yield_to_what_is_below(caplog: pytest
 # Through the controller.
 
 
-async def test_what_was_altered_is_in_the_log_and_in_the_snapshot(node: Node) -> None:
+async def test_altered_configs_survive_restart_and_snapshot(node: Node) -> None:
     controller = await node.start()
     await controller.create_topics([NewTopic("t", 1, 1)])
     await controller.alter_configs([change(T, ("flush.ms", "1")), change(DEFAULTS, ("log.retention.ms", "9"))])
@@ -286,7 +292,7 @@ async def test_what_was_altered_is_in_the_log_and_in_the_snapshot(node: Node) ->
     await controller.close()
     controller = await node.start()
     assert controller.image.configs == {T: {"flush.ms": "1"}, DEFAULTS: {"log.retention.ms": "9"}}
-    controller._log.snapshot(controller.image)
+    controller._log.create_snapshot(controller.image)
     await controller.alter_configs([change(T, ("flush.ms", None, DELETE))])
     await controller.close()
     controller = await node.start()
@@ -294,7 +300,7 @@ async def test_what_was_altered_is_in_the_log_and_in_the_snapshot(node: Node) ->
     await controller.close()
 
 
-async def test_nothing_is_in_force_that_did_not_reach_the_disk(node: Node) -> None:
+async def test_config_is_not_applied_when_flush_fails(node: Node) -> None:
     controller = await node.start()
     await controller.create_topics([NewTopic("t", 1, 1)])
 
@@ -310,8 +316,8 @@ async def test_nothing_is_in_force_that_did_not_reach_the_disk(node: Node) -> No
 GROUP, METRICS = (GROUP_RESOURCE, "g"), (CLIENT_METRICS_RESOURCE, "m")
 
 
-def test_groups_and_subscriptions_have_configs_of_their_own() -> None:
-    image, errors = planned(
+def test_alter_group_and_client_metrics_configs() -> None:
+    image, errors = apply_changes(
         image_with(),
         [
             change(GROUP, ("consumer.session.timeout.ms", "50000")),
@@ -321,7 +327,7 @@ def test_groups_and_subscriptions_have_configs_of_their_own() -> None:
     assert errors == [None, None]
     assert image.configs[GROUP] == {"consumer.session.timeout.ms": "50000"}
     assert image.configs[METRICS] == {"metrics": "a.", "interval.ms": "100"}
-    image, errors = planned(image, [replace_by(GROUP), change(METRICS, ("interval.ms", None, DELETE))])
+    image, errors = apply_changes(image, [replace_all(GROUP), change(METRICS, ("interval.ms", None, DELETE))])
     assert errors == [None, None]
     assert (GROUP in image.configs, image.configs[METRICS]) == (False, {"metrics": "a."})
 
@@ -341,6 +347,6 @@ def test_groups_and_subscriptions_have_configs_of_their_own() -> None:
         (change(METRICS, ("metrics", "a.", APPEND)), InvalidConfiguration),
     ],
 )
-def test_refused_configs_of_groups_and_subscriptions(entry: ResourceChange, error: type) -> None:
-    image, errors = planned(image_with(), [entry])
-    assert ([type(one) for one in errors], image.configs) == ([error], {})
+def test_invalid_group_and_client_metrics_configs_are_rejected(entry: ResourceChange, error: type) -> None:
+    image, errors = apply_changes(image_with(), [entry])
+    assert ([type(item) for item in errors], image.configs) == ([error], {})

@@ -12,28 +12,28 @@ from typing import Any
 
 import pytest
 
-from broker.metadata import log
-from broker.metadata.controller import run
-from broker.metadata.controller.partitions import NewPartitions
-from broker.metadata.controller.run import Controller, SnapshotRules
-from broker.metadata.controller.topics import NewTopic, TopicToDelete
-from broker.metadata.errors import ControllerClosed, ForeignQuorum, PolicyViolation, TopicDeletionDisabled
-from broker.metadata.framing import iter_cluster_batches
-from broker.metadata.image import ClusterImage, Delta
-from config.views import BrokerConfig
-from protocol.stored.cluster import PartitionChangeRecord
-from storage.env.posix import PosixFile
-from storage.errors import StorageFailure
-from storage.types import TopicPartition
+from odradek.broker.metadata import log
+from odradek.broker.metadata.controller import quorum_controller
+from odradek.broker.metadata.controller.partitions import NewPartitions
+from odradek.broker.metadata.controller.quorum_controller import Controller, SnapshotPolicy
+from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
+from odradek.broker.metadata.errors import ControllerClosed, PolicyViolation, TopicDeletionDisabled, UnsupportedVoterSet
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.serde import iter_metadata_batches
+from odradek.config.views import BrokerConfig
+from odradek.protocol.stored.cluster import PartitionChangeRecord
+from odradek.storage.env.posix import PosixFile
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
 from tests.unit.broker.conftest import DIRECTORY_ID, Node
 
 
 def record_names(node: Node) -> list[str]:
     content = (node.log_path / "00000000000000000000.log").read_bytes()
-    return [type(message).__name__ for _, messages in iter_cluster_batches(content) for _, message in messages]
+    return [type(message).__name__ for _, messages in iter_metadata_batches(content) for _, message in messages]
 
 
-def epochs(image: ClusterImage, topic: str) -> list[int]:
+def epochs(image: MetadataImage, topic: str) -> list[int]:
     return [partition.leader_epoch for partition in image.topics_by_name[topic].partitions]
 
 
@@ -42,7 +42,7 @@ async def create(controller: Controller, *names: str) -> None:
     assert [result.error for result in results] == [None] * len(names)
 
 
-async def test_a_fresh_log_begins_as_the_reference_begins_it(node: Node) -> None:
+async def test_new_log_matches_kafka_bootstrap_layout(node: Node) -> None:
     controller = await node.start()
     await controller.close()
     assert record_names(node) == [
@@ -68,7 +68,7 @@ async def test_a_fresh_log_begins_as_the_reference_begins_it(node: Node) -> None
     }
 
 
-async def test_topics_configs_and_ids_survive_restarts_and_epochs_rise_by_one(node: Node) -> None:
+async def test_metadata_survives_restarts_and_epochs_increment(node: Node) -> None:
     controller = await node.start()
     await controller.create_topics([NewTopic("t", 2, 1, configs=(("retention.ms", "1000"),))])
     first = controller.image
@@ -86,15 +86,15 @@ async def test_topics_configs_and_ids_survive_restarts_and_epochs_rise_by_one(no
     await controller.close()
 
 
-async def test_a_log_that_was_never_closed_loads_the_same(node: Node) -> None:
+async def test_log_loads_after_unclean_shutdown(node: Node) -> None:
     controller = await node.start()
     await create(controller, "t")
-    again = await node.start()
-    assert epochs(again.image, "t") == [1, 1]
-    await again.close()
+    restarted = await node.start()
+    assert epochs(restarted.image, "t") == [1, 1]
+    await restarted.close()
 
 
-async def test_the_answer_waits_for_the_disk_and_nobody_sees_the_topic_before(node: Node) -> None:
+async def test_command_is_not_visible_or_acknowledged_before_flush(node: Node) -> None:
     controller = await node.start()
     synced = asyncio.Event()
 
@@ -104,15 +104,15 @@ async def test_the_answer_waits_for_the_disk_and_nobody_sees_the_topic_before(no
 
     node.flush = flush
     creation = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
-    question = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
+    duplicate = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
     for _ in range(5):
         await asyncio.sleep(0)
     assert not creation.done()
-    assert not question.done()
+    assert not duplicate.done()
     assert "t" not in controller.image.topics_by_name
     synced.set()
     assert (await creation)[0].error is None
-    assert "already exists" in str((await question)[0].error)
+    assert "already exists" in str((await duplicate)[0].error)
     assert "t" in controller.image.topics_by_name
     await controller.close()
 
@@ -135,65 +135,65 @@ async def test_concurrent_commands_share_a_flush(node: Node) -> None:
     await controller.close()
 
 
-async def test_many_callers_that_auto_create_one_name_make_one_topic(node: Node) -> None:
+async def test_concurrent_auto_creation_creates_topic_once(node: Node) -> None:
     controller = await node.start()
     created: list[str] = []
     seen: list[bool] = []
 
-    async def ask() -> None:
-        await controller.auto_create(["t", "own"])
+    async def request_topics() -> None:
+        await controller.auto_create_topics(["t", "own"])
         seen.append("t" in controller.image.topics_by_name)
 
     controller._publishers.subscribe(lambda delta, image: created.extend(t.name for t in delta.created_topics))
-    await asyncio.gather(*(ask() for _ in range(20)))
+    await asyncio.gather(*(request_topics() for _ in range(20)))
     assert created == ["t", "own"]
     assert seen == [True] * 20
     assert len(controller.image.topics_by_name["t"].partitions) == node.config.num_partitions
-    await controller.auto_create(["__consumer_offsets"])
+    await controller.auto_create_topics(["__consumer_offsets"])
     assert len(controller.image.topics_by_name["__consumer_offsets"].partitions) == 3
     await controller.close()
 
 
-async def test_publishers_hear_everything_once_in_order(node: Node) -> None:
+async def test_publishers_receive_each_delta_once_in_order(node: Node) -> None:
     controller = await node.start()
     await create(controller, "old")
     await controller.close()
     controller = node.controller()
-    heard: list[tuple[str, Delta]] = []
-    controller.subscribe(lambda delta, image: heard.append(("first", delta)))
-    controller.subscribe(lambda delta, image: heard.append(("second", delta)))
+    published: list[tuple[str, MetadataDelta]] = []
+    controller.subscribe(lambda delta, image: published.append(("first", delta)))
+    controller.subscribe(lambda delta, image: published.append(("second", delta)))
     controller.load()
-    await controller.start(node.registration(), node.where)
-    assert [who for who, _ in heard] == ["first", "second"]
-    assert [p.topic_partition for p in heard[0][1].created_partitions] == [("old", 0), ("old", 1)]
-    heard.clear()
+    await controller.start(node.registration(), node.assignments)
+    assert [name for name, _ in published] == ["first", "second"]
+    assert [p.topic_partition for p in published[0][1].created_partitions] == [("old", 0), ("old", 1)]
+    published.clear()
     await create(controller, "new")
     await controller.create_partitions([NewPartitions("new", 3)])
     await controller.delete_topics([TopicToDelete("new")])
-    deltas = [delta for who, delta in heard if who == "first"]
+    deltas = [delta for name, delta in published if name == "first"]
     assert [t.name for t in deltas[0].created_topics] == ["new"]
     assert [p.partition for p in deltas[1].created_partitions] == [2]
     assert [len(t.partitions) for t in deltas[2].deleted_topics] == [3]
     await controller.close()
 
 
-async def test_a_step_is_prepared_before_anybody_sees_it(node: Node) -> None:
+async def test_pre_publish_hook_runs_before_delta_is_visible(node: Node) -> None:
     controller = node.controller()
     order: list[str] = []
-    begun, ready = asyncio.Event(), asyncio.Event()
+    started, ready = asyncio.Event(), asyncio.Event()
 
-    async def prepare(delta: Delta, image: ClusterImage) -> None:
+    async def prepare(delta: MetadataDelta, image: MetadataImage) -> None:
         order.append("prepare")
-        begun.set()
+        started.set()
         assert "t" in image.topics_by_name and "t" not in controller.image.topics_by_name
         await ready.wait()
 
     controller.subscribe(lambda delta, image: order.append("publish"), prepare)
     controller.load()
-    await controller.start(node.registration(), node.where)
+    await controller.start(node.registration(), node.assignments)
     order.clear()
     creation = asyncio.ensure_future(create(controller, "t"))
-    await asyncio.wait_for(begun.wait(), 5)
+    await asyncio.wait_for(started.wait(), 5)
     assert order == ["prepare"] and not creation.done()
     ready.set()
     await creation
@@ -201,7 +201,7 @@ async def test_a_step_is_prepared_before_anybody_sees_it(node: Node) -> None:
     await controller.close()
 
 
-async def test_a_topic_created_again_has_another_id(node: Node) -> None:
+async def test_recreated_topic_has_new_id(node: Node) -> None:
     controller = await node.start()
     await create(controller, "t")
     first = controller.image.topics_by_name["t"].topic_id
@@ -246,7 +246,7 @@ async def test_deletion_can_be_switched_off(node: Node) -> None:
     await controller.close()
 
 
-async def test_a_command_too_large_for_one_batch_is_refused_and_the_next_one_works(
+async def test_oversized_command_is_rejected_without_stopping_controller(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller = await node.start()
@@ -258,7 +258,7 @@ async def test_a_command_too_large_for_one_batch_is_refused_and_the_next_one_wor
     await controller.close()
 
 
-async def test_a_failed_flush_stops_the_controller_for_good(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_flush_is_fatal(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     controller = await node.start()
 
     async def flush(call: Callable[[], Any]) -> Any:
@@ -272,22 +272,20 @@ async def test_a_failed_flush_stops_the_controller_for_good(node: Node, monkeypa
     with pytest.raises(ControllerClosed, match="disk gone"):
         await controller.create_topics([NewTopic("c", 1, 1)])
     assert controller.image.topics_by_name == {}
-    monkeypatch.setattr(PosixFile, "sync", lambda file: pytest.fail("a second sync might say that all is well"))
+    monkeypatch.setattr(PosixFile, "sync", lambda file: pytest.fail("a failed fsync must not be retried"))
     with pytest.raises(StorageFailure, match="disk gone"):
         await controller.close()
 
 
-async def test_a_failed_append_stops_the_controller_for_good_and_is_reported(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_append_is_fatal_and_reported(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     controller = await node.start()
     failures: list[BaseException] = []
     node.tasks._on_failure = failures.append
 
-    def refuse(*arguments: Any) -> None:
+    def fail_write(*arguments: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(PosixFile, "write_at", refuse)
+    monkeypatch.setattr(PosixFile, "write_at", fail_write)
     for _ in range(2):
         with pytest.raises(ControllerClosed, match="No space left on device"):
             await controller.create_topics([NewTopic("t", 1, 1)])
@@ -296,35 +294,37 @@ async def test_a_failed_append_stops_the_controller_for_good_and_is_reported(
         await controller.close()
 
 
-async def test_a_report_in_pieces_that_fails_halfway_leaves_no_failure_that_nobody_looked_at(
+async def test_failed_multi_batch_command_leaves_no_unretrieved_exception(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller = await node.start()
     await create(controller, "t")
-    unseen: list[dict[str, Any]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: unseen.append(context))
-    monkeypatch.setattr(run, "MAX_RECORDS_PER_COMMAND", 1)
-    write_at, left = PosixFile.write_at, [1]
+    unhandled: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: unhandled.append(context))
+    monkeypatch.setattr(quorum_controller, "MAX_RECORDS_PER_COMMAND", 1)
+    write_at, remaining_writes = PosixFile.write_at, [1]
 
     def write_once(file: PosixFile, *arguments: Any) -> Any:
-        left[0] -= 1
-        if left[0] < 0:
+        remaining_writes[0] -= 1
+        if remaining_writes[0] < 0:
             raise OSError(errno.EIO, "Input/output error")
         return write_at(file, *arguments)
 
     monkeypatch.setattr(PosixFile, "write_at", write_once)
-    where = {TopicPartition("t", index): DIRECTORY_ID for index in range(2)}
+    assignments = {TopicPartition("t", index): DIRECTORY_ID for index in range(2)}
     with pytest.raises(ControllerClosed):
-        await controller.directories_offline({DIRECTORY_ID}, where)
+        await controller.handle_directories_offline({DIRECTORY_ID}, assignments)
     gc.collect()
-    assert left == [-1], "the first piece was written and waited for the disk"
-    assert unseen == []
+    assert remaining_writes == [-1], "the first batch was appended and awaited its flush"
+    assert unhandled == []
     with pytest.raises(StorageFailure):
         await controller.close()
 
 
-@pytest.mark.parametrize("call", [lambda log, image: log.snapshot(image), lambda log, image: log.snapshot_files()])
-async def test_a_directory_that_is_gone_is_a_failure_of_the_disk(node: Node, call: Callable[..., Any]) -> None:
+@pytest.mark.parametrize(
+    "call", [lambda log, image: log.create_snapshot(image), lambda log, image: log.list_snapshot_files()]
+)
+async def test_missing_directory_raises_storage_failure(node: Node, call: Callable[..., Any]) -> None:
     controller = await node.start()
     shutil.rmtree(node.log_path)
     with pytest.raises(StorageFailure, match="No such file or directory") as caught:
@@ -332,7 +332,7 @@ async def test_a_directory_that_is_gone_is_a_failure_of_the_disk(node: Node, cal
     assert caught.value.path == str(node.log_path)
 
 
-async def test_a_caller_that_goes_away_does_not_undo_its_command(node: Node) -> None:
+async def test_cancelled_caller_does_not_undo_command(node: Node) -> None:
     controller = await node.start()
     released = asyncio.Event()
 
@@ -351,15 +351,15 @@ async def test_a_caller_that_goes_away_does_not_undo_its_command(node: Node) -> 
     await controller.close()
 
 
-async def test_a_closed_controller_refuses_commands(node: Node) -> None:
+async def test_closed_controller_rejects_commands(node: Node) -> None:
     controller = await node.start()
     await controller.close()
     with pytest.raises(ControllerClosed):
         await controller.create_topics([NewTopic("t", 1, 1)])
 
 
-async def test_snapshots_are_written_when_due_and_loaded_with_the_log_behind_them(node: Node) -> None:
-    node.snapshots = SnapshotRules(max_bytes=500)
+async def test_image_is_restored_from_snapshot_and_log_tail(node: Node) -> None:
+    node.snapshot_policy = SnapshotPolicy(max_bytes=500)
     controller = await node.start()
     for round_ in range(4):
         await create(controller, f"a{round_}", f"b{round_}")
@@ -370,19 +370,19 @@ async def test_snapshots_are_written_when_due_and_loaded_with_the_log_behind_the
     expected = controller.image
     await controller.close()
     assert len(list(node.log_path.glob("*.checkpoint"))) > 2
-    loaded, unfinished = node.open_log().load()
-    assert not unfinished
+    loaded, has_open_transaction = node.open_log().load()
+    assert not has_open_transaction
     assert loaded.topics_by_id == expected.topics_by_id
     assert loaded.configs == expected.configs
     assert loaded.brokers == expected.brokers
     assert loaded.end_offset == expected.end_offset
 
 
-async def test_a_start_that_replayed_much_leaves_a_snapshot_for_the_next_one(node: Node) -> None:
+async def test_long_replay_at_startup_triggers_snapshot(node: Node) -> None:
     controller = await node.start()
     await create(controller, "a", "b")
     await controller.close()
-    node.snapshots = SnapshotRules(max_bytes=20_971_520, min_records=10)
+    node.snapshot_policy = SnapshotPolicy(max_bytes=20_971_520, min_records=10)
     controller = await node.start()
     await controller.close()
     assert len(list(node.log_path.glob("*.checkpoint"))) == 2
@@ -392,32 +392,32 @@ async def test_a_start_that_replayed_much_leaves_a_snapshot_for_the_next_one(nod
     await controller.close()
 
 
-async def test_a_damaged_snapshot_is_passed_over(node: Node) -> None:
+async def test_corrupt_snapshot_is_skipped(node: Node) -> None:
     controller = await node.start()
     await create(controller, "t")
-    controller._log.snapshot(controller.image)
+    controller._log.create_snapshot(controller.image)
     await controller.close()
     newest = max(node.log_path.glob("*.checkpoint"))
     newest.write_bytes(newest.read_bytes()[:-10])
     (node.log_path / (newest.name + ".part")).write_bytes(b"never finished")
-    again = await node.start()
-    assert epochs(again.image, "t") == [1, 1]
+    restarted = await node.start()
+    assert epochs(restarted.image, "t") == [1, 1]
     assert not list(node.log_path.glob("*.part"))
-    await again.close()
+    await restarted.close()
 
 
-async def test_a_log_cut_below_its_snapshot_goes_on_from_the_snapshot(node: Node) -> None:
+async def test_log_truncated_below_snapshot_resumes_from_snapshot(node: Node) -> None:
     controller = await node.start()
     await create(controller, "t")
-    controller._log.snapshot(controller.image)
+    controller._log.create_snapshot(controller.image)
     end = controller.image.end_offset
     await controller.close()
     for path in node.log_path.glob("00000000000000000000.*"):
         path.unlink()
-    again = await node.start()
-    assert epochs(again.image, "t") == [1, 1]
-    assert again.image.end_offset > end
-    await again.close()
+    restarted = await node.start()
+    assert epochs(restarted.image, "t") == [1, 1]
+    assert restarted.image.end_offset > end
+    await restarted.close()
 
 
 async def test_an_epoch_number_is_never_used_twice(node: Node) -> None:
@@ -425,16 +425,16 @@ async def test_an_epoch_number_is_never_used_twice(node: Node) -> None:
     await controller.close()
     state = node.log_path / "quorum-state"
     state.write_text(state.read_text().replace('"leaderEpoch":1', '"leaderEpoch":41'))
-    again = await node.start()
-    assert again.epoch == 42
-    await again.close()
+    restarted = await node.start()
+    assert restarted.epoch == 42
+    await restarted.close()
     state.unlink()
     last = await node.start()
     assert last.epoch == 43
     await last.close()
 
 
-async def test_a_new_controller_address_is_told_to_the_quorum(node: Node) -> None:
+async def test_changed_controller_endpoint_writes_voters_record(node: Node) -> None:
     controller = await node.start()
     await controller.close()
     node.voter = node.voter._replace(port=19_093)
@@ -446,26 +446,26 @@ async def test_a_new_controller_address_is_told_to_the_quorum(node: Node) -> Non
     assert record_names(node).count("VotersRecord") == 2
 
 
-async def test_a_directory_of_another_quorum_is_refused(node: Node) -> None:
+async def test_log_of_another_quorum_is_rejected(node: Node) -> None:
     controller = await node.start()
     await controller.close()
     node.voter = node.voter._replace(node_id=5)
-    with pytest.raises(ForeignQuorum, match="nodes \\[1\\]"):
+    with pytest.raises(UnsupportedVoterSet, match="nodes \\[1\\]"):
         await node.start()
 
 
-async def test_elections_of_many_partitions_are_cut_into_batches(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_elections_are_split_into_batches(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     controller = await node.start()
     await controller.create_topics([NewTopic("big", 250, 1)])
     await controller.close()
-    monkeypatch.setattr(run, "MAX_RECORDS_PER_COMMAND", 100)
+    monkeypatch.setattr(quorum_controller, "MAX_RECORDS_PER_COMMAND", 100)
     controller = await node.start()
     assert set(epochs(controller.image, "big")) == {1}
     await controller.close()
     content = (node.log_path / "00000000000000000000.log").read_bytes()
     sizes = [
         len(messages)
-        for _, messages in iter_cluster_batches(content)
+        for _, messages in iter_metadata_batches(content)
         if messages and isinstance(messages[-1][1], PartitionChangeRecord)
     ]
-    assert sizes == [100, 100, 51]  # the change of the broker's own state stands first
+    assert sizes == [100, 100, 51]  # includes the record that unfences the broker

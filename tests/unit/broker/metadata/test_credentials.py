@@ -1,4 +1,4 @@
-"""SCRAM credentials: what is refused, what is stored, and that nothing secret is shown."""
+"""SCRAM credential validation, storage and redaction."""
 
 from __future__ import annotations
 
@@ -8,23 +8,25 @@ from dataclasses import replace
 
 import pytest
 
-from broker.metadata.access import AccessImage, Credential
-from broker.metadata.controller.credentials import Upsertion, describe_credentials, plan_alter_credentials
-from broker.metadata.errors import (
+from odradek.broker.metadata.access import AccessImage, ScramCredential
+from odradek.broker.metadata.controller.credentials import Upsertion, describe_credentials, plan_alter_credentials
+from odradek.broker.metadata.errors import (
     DuplicateResource,
     ResourceNotFound,
     UnacceptableCredential,
     UnsupportedMechanism,
     UnsupportedVersion,
 )
-from broker.metadata.image import ClusterImage
-from protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
+from odradek.broker.metadata.image import MetadataImage
+from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
 from tests.unit.broker.conftest import Node
 
 SALTED = hashlib.pbkdf2_hmac("sha256", b"secret", b"salt", 4096)
-KNOWN = Credential(b"s", b"k", b"v", 5000)
-EMPTY = ClusterImage("c", features={"metadata.version": 29})
-IMAGE = replace(EMPTY, access=AccessImage(credentials={("u", 1): KNOWN, ("u", 2): KNOWN, ("a", 2): KNOWN}))
+CREDENTIAL = ScramCredential(b"s", b"k", b"v", 5000)
+EMPTY = MetadataImage("c", features={"metadata.version": 29})
+IMAGE = replace(
+    EMPTY, access=AccessImage(credentials={("u", 1): CREDENTIAL, ("u", 2): CREDENTIAL, ("a", 2): CREDENTIAL})
+)
 
 
 def upsertion(user: str = "u", mechanism: int = 1, iterations: int = 4096) -> Upsertion:
@@ -46,22 +48,24 @@ def upsertion(user: str = "u", mechanism: int = 1, iterations: int = 4096) -> Up
         ([("a", 1)], [], ResourceNotFound),
         ([("", 1)], [], UnacceptableCredential),
         ([("u", 9)], [], UnsupportedMechanism),
-        ([("a", 1)], [upsertion("a")], ResourceNotFound),  # the first refusal stays
+        ([("a", 1)], [upsertion("a")], ResourceNotFound),  # the first error wins
     ],
 )
-def test_refusals(deletions: list[tuple[str, int]], upsertions: list[Upsertion], error: type) -> None:
+def test_invalid_alteration_is_rejected(
+    deletions: list[tuple[str, int]], upsertions: list[Upsertion], error: type
+) -> None:
     plan = plan_alter_credentials(IMAGE, deletions, upsertions)
-    assert (plan.records, [type(one.error) for one in plan.result]) == ([], [error])
+    assert (plan.records, [type(item.error) for item in plan.result]) == ([], [error])
 
 
-def test_users_stand_alone() -> None:
+def test_users_are_altered_independently() -> None:
     plan = plan_alter_credentials(IMAGE, [("u", 1)], [upsertion("new"), upsertion("bad", iterations=1)])
-    assert [(one.user, one.error is None) for one in plan.result] == [("u", True), ("new", True), ("bad", False)]
-    assert [type(one) for one in plan.records] == [RemoveUserScramCredentialRecord, UserScramCredentialRecord]
+    assert [(item.user, item.error is None) for item in plan.result] == [("u", True), ("new", True), ("bad", False)]
+    assert [type(item) for item in plan.records] == [RemoveUserScramCredentialRecord, UserScramCredentialRecord]
 
 
 @pytest.mark.parametrize(("mechanism", "name"), [(1, "sha256"), (2, "sha512")])
-def test_what_is_stored_proves_a_password_without_being_one(mechanism: int, name: str) -> None:
+def test_derived_keys_are_stored_instead_of_password(mechanism: int, name: str) -> None:
     [record] = plan_alter_credentials(EMPTY, [], [upsertion(mechanism=mechanism)]).records
     assert isinstance(record, UserScramCredentialRecord)
     client_key = hmac.digest(SALTED, b"Client Key", name)
@@ -71,30 +75,30 @@ def test_what_is_stored_proves_a_password_without_being_one(mechanism: int, name
     assert SALTED not in (record.stored_key, record.server_key)
 
 
-def test_an_older_log_cannot_hold_them() -> None:
+def test_scram_requires_metadata_version_11() -> None:
     old = replace(EMPTY, features={"metadata.version": 10})
     assert isinstance(plan_alter_credentials(old, [], [upsertion()]).result[0].error, UnsupportedVersion)
     assert plan_alter_credentials(replace(EMPTY, features={"metadata.version": 11}), [], [upsertion()]).records
 
 
-def test_descriptions_name_mechanisms_and_iterations() -> None:
-    told = {one.user: list(one.credentials) for one in describe_credentials(IMAGE, None)}
-    assert told == {"a": [(2, 5000)], "u": [(1, 5000), (2, 5000)]}
+def test_describe_returns_mechanisms_and_iterations() -> None:
+    described = {item.user: list(item.credentials) for item in describe_credentials(IMAGE, None)}
+    assert described == {"a": [(2, 5000)], "u": [(1, 5000), (2, 5000)]}
     assert describe_credentials(IMAGE, []) == describe_credentials(IMAGE, None)
     results = describe_credentials(IMAGE, ["u", "x", "a", "a"])
-    assert [(one.user, type(one.error)) for one in results] == [
+    assert [(item.user, type(item.error)) for item in results] == [
         ("u", type(None)),
         ("x", ResourceNotFound),
         ("a", DuplicateResource),
     ]
 
 
-def test_secrets_stay_out_of_what_is_logged() -> None:
-    assert "k" not in repr(Credential(b"kkkk", b"kkkk", b"kkkk", 1)).replace("Credential", "")
+def test_repr_hides_secrets() -> None:
+    assert "k" not in repr(ScramCredential(b"kkkk", b"kkkk", b"kkkk", 1)).replace("Credential", "")
     assert "salt" not in repr(upsertion()) and "hidden" in repr(upsertion())
 
 
-async def test_they_survive_a_start(node: Node) -> None:
+async def test_credentials_survive_restart(node: Node) -> None:
     controller = await node.start()
     await controller.execute(lambda image: plan_alter_credentials(image, [], [upsertion(), upsertion("v", 2)]))
     before = controller.image.access

@@ -1,4 +1,4 @@
-"""Levels of features: which may be set, and that the log follows the level of `metadata.version`."""
+"""UpdateFeatures validation and the effect of `metadata.version` on the log."""
 
 from __future__ import annotations
 
@@ -6,35 +6,35 @@ from dataclasses import replace
 
 import pytest
 
-from broker.metadata.controller.feature_updates import FeatureUpdate, UpgradeType, plan_update_features
-from broker.metadata.controller.topics import NewTopic
-from broker.metadata.errors import InvalidUpdateVersion
-from broker.metadata.image import ClusterImage, FeatureRange
-from protocol.stored.cluster import FeatureLevelRecord
-from tests.harness.hosted import broker_image
+from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
+from odradek.broker.metadata.controller.topics import NewTopic
+from odradek.broker.metadata.errors import InvalidUpdateVersion
+from odradek.broker.metadata.image import FeatureRange, MetadataImage
+from odradek.protocol.stored.cluster import FeatureLevelRecord
+from tests.support.partition_host import broker_image
 from tests.unit.broker.conftest import Node
 
 UP, SAFE, UNSAFE = UpgradeType
 BROKER = broker_image(1)._replace(
     features=(FeatureRange("kraft.version", 0, 1), FeatureRange("metadata.version", 7, 30))
 )
-IMAGE = ClusterImage("c", brokers={1: BROKER}, features={"metadata.version": 29}, kraft_version=1)
+IMAGE = MetadataImage("c", brokers={1: BROKER}, features={"metadata.version": 29}, kraft_version=1)
 
 
-def at(level: int) -> ClusterImage:
+def image_at_level(level: int) -> MetadataImage:
     return replace(IMAGE, features={"metadata.version": level})
 
 
-def refusal(image: ClusterImage, *updates: tuple[str, int, int]) -> str:
-    with pytest.raises(InvalidUpdateVersion) as refused:
-        plan_update_features(image, [FeatureUpdate(*one) for one in updates], node_id=1)
+def update_error(image: MetadataImage, *updates: tuple[str, int, int]) -> str:
+    with pytest.raises(InvalidUpdateVersion) as raised:
+        plan_update_features(image, [FeatureUpdate(*item) for item in updates], node_id=1)
     prefix = "The update failed for all features since the following feature had an error: "
-    assert str(refused.value).startswith(prefix)
-    return str(refused.value).removeprefix(prefix)
+    assert str(raised.value).startswith(prefix)
+    return str(raised.value).removeprefix(prefix)
 
 
-def records(image: ClusterImage, *updates: tuple[str, int, int]) -> list[object]:
-    return plan_update_features(image, [FeatureUpdate(*one) for one in updates], node_id=1).records
+def records(image: MetadataImage, *updates: tuple[str, int, int]) -> list[object]:
+    return plan_update_features(image, [FeatureUpdate(*item) for item in updates], node_id=1).records
 
 
 @pytest.mark.parametrize(
@@ -50,47 +50,49 @@ def records(image: ClusterImage, *updates: tuple[str, int, int]) -> list[object]
         (("metadata.version", 28, UP), "Can't downgrade the version of this feature without"),
         (("metadata.version", 22, SAFE), "Refusing to perform the requested downgrade"),
         (("metadata.version", 22, UNSAFE), "Unsafe metadata downgrade is not supported"),
-        (("kraft.version", 0, SAFE), "The quorum of this node stays at version 1."),
+        (("kraft.version", 0, SAFE), "Changing kraft.version from 1 is not supported."),
     ],
 )
-def test_refusals(update: tuple[str, int, int], reason: str) -> None:
-    assert reason in refusal(IMAGE, update)
+def test_invalid_update_is_rejected(update: tuple[str, int, int], reason: str) -> None:
+    assert reason in update_error(IMAGE, update)
 
 
-def test_a_higher_level_is_no_downgrade() -> None:
-    assert "Can't downgrade to a newer version." in refusal(at(28), ("metadata.version", 29, SAFE))
+def test_downgrade_to_higher_level_is_rejected() -> None:
+    assert "Can't downgrade to a newer version." in update_error(image_at_level(28), ("metadata.version", 29, SAFE))
 
 
-def test_every_registered_broker_must_run_at_the_level() -> None:
+def test_all_registered_brokers_must_support_level() -> None:
     other = broker_image(2)._replace(features=(FeatureRange("metadata.version", 7, 20),))
-    image = replace(at(20), brokers={1: BROKER, 2: other})
-    assert "Broker 2 only supports versions 7-20" in refusal(image, ("metadata.version", 21, UP))
-    assert records(replace(at(19), brokers={1: BROKER, 2: other}), ("metadata.version", 20, UP))
+    image = replace(image_at_level(20), brokers={1: BROKER, 2: other})
+    assert "Broker 2 only supports versions 7-20" in update_error(image, ("metadata.version", 21, UP))
+    assert records(replace(image_at_level(19), brokers={1: BROKER, 2: other}), ("metadata.version", 20, UP))
 
 
 @pytest.mark.parametrize("level", range(23, 29))
-def test_levels_whose_records_are_the_same_can_be_taken_back(level: int) -> None:
+def test_downgrade_without_format_change_is_allowed(level: int) -> None:
     assert records(IMAGE, ("metadata.version", level, SAFE)) == [
         FeatureLevelRecord(name="metadata.version", feature_level=level)
     ]
 
 
-def test_what_only_the_newest_level_tells_is_not_given_up() -> None:
+def test_downgrade_from_level_30_is_rejected() -> None:
     assert records(IMAGE, ("metadata.version", 30, UP))
-    assert "Refusing to perform the requested downgrade" in refusal(at(30), ("metadata.version", 29, SAFE))
+    assert "Refusing to perform the requested downgrade" in update_error(
+        image_at_level(30), ("metadata.version", 29, SAFE)
+    )
 
 
-def test_what_is_as_it_is_needs_no_record() -> None:
+def test_unchanged_level_writes_no_record() -> None:
     assert records(IMAGE, ("metadata.version", 29, UP), ("kraft.version", 1, UP)) == []
     assert records(IMAGE) == []
 
 
-def test_of_one_feature_the_last_update_counts_and_one_refusal_stops_all() -> None:
+def test_last_update_wins_and_any_error_fails_request() -> None:
     assert len(records(IMAGE, ("metadata.version", 27, SAFE), ("metadata.version", 28, SAFE))) == 1
-    assert "feature x" in refusal(IMAGE, ("metadata.version", 28, SAFE), ("x", 1, UP))
+    assert "feature x" in update_error(IMAGE, ("metadata.version", 28, SAFE), ("x", 1, UP))
 
 
-async def test_the_log_writes_in_the_form_of_the_new_level_and_starts_again_from_it(node: Node) -> None:
+async def test_changed_metadata_version_survives_restart(node: Node) -> None:
     controller = await node.start()
     await controller.execute(
         lambda image: plan_update_features(image, [FeatureUpdate("metadata.version", 23, SAFE)], 1)

@@ -1,4 +1,4 @@
-"""Client quotas as plans: which entities and values there can be, and which entities a filter finds."""
+"""Client quota validation, alteration and filtering."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from dataclasses import replace
 
 import pytest
 
-from broker.metadata.access import AccessImage, QuotaEntity, quota_entity
-from broker.metadata.controller import quotas
-from broker.metadata.controller.quotas import (
+from odradek.broker.metadata.access import AccessImage, QuotaEntity, quota_entity
+from odradek.broker.metadata.controller import quotas
+from odradek.broker.metadata.controller.quotas import (
     QuotaAlteration,
     QuotaChange,
     QuotaFilter,
     describe_quotas,
     plan_alter_quotas,
 )
-from broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
-from broker.metadata.image import ClusterImage
+from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
+from odradek.broker.metadata.image import MetadataImage
 from tests.unit.broker.conftest import Node
 
-EMPTY = ClusterImage("c")
+EMPTY = MetadataImage("c")
 RATE = "producer_byte_rate"
 
 
@@ -28,17 +28,17 @@ def entity(**names: str | None) -> QuotaEntity:
     return quota_entity({kind.replace("_", "-"): name for kind, name in names.items()})
 
 
-def alteration(who: QuotaEntity, *changes: tuple[str, float | None]) -> QuotaAlteration:
-    return QuotaAlteration(who, tuple(QuotaChange(*one) for one in changes))
+def alteration(target: QuotaEntity, *changes: tuple[str, float | None]) -> QuotaAlteration:
+    return QuotaAlteration(target, tuple(QuotaChange(*item) for item in changes))
 
 
-def refused(*alterations: QuotaAlteration, unknown_hosts: tuple[str, ...] = ()) -> list[str | None]:
+def alter_errors(*alterations: QuotaAlteration, unknown_hosts: tuple[str, ...] = ()) -> list[str | None]:
     plan = plan_alter_quotas(EMPTY, alterations, unknown_hosts)
-    return [None if one.error is None else str(one.error) for one in plan.result]
+    return [None if item.error is None else str(item.error) for item in plan.result]
 
 
 @pytest.mark.parametrize(
-    "who",
+    "target",
     [
         entity(user="u"),
         entity(user=None),
@@ -47,22 +47,22 @@ def refused(*alterations: QuotaAlteration, unknown_hosts: tuple[str, ...] = ()) 
         entity(client_id=None, user=None),
     ],
 )
-def test_clients_are_users_client_ids_or_both_by_name_or_default(who: QuotaEntity) -> None:
+def test_user_and_client_id_entities_accept_client_quota_keys(target: QuotaEntity) -> None:
     keys = (RATE, "consumer_byte_rate", "request_percentage", "controller_mutation_rate")
-    assert refused(alteration(who, *((key, 1.0) for key in keys))) == [None]
-    assert refused(alteration(who, ("connection_creation_rate", 1.0))) == [
+    assert alter_errors(alteration(target, *((key, 1.0) for key in keys))) == [None]
+    assert alter_errors(alteration(target, ("connection_creation_rate", 1.0))) == [
         "Invalid configuration key connection_creation_rate"
     ]
 
 
 @pytest.mark.parametrize("name", ["127.0.0.1", "::1", "host", None])
-def test_addresses_have_a_connection_rate_alone(name: str | None) -> None:
-    assert refused(alteration(entity(ip=name), ("connection_creation_rate", 5.0))) == [None]
-    assert refused(alteration(entity(ip=name), (RATE, 5.0))) == [f"Invalid configuration key {RATE}"]
+def test_ip_entities_accept_only_connection_rate(name: str | None) -> None:
+    assert alter_errors(alteration(entity(ip=name), ("connection_creation_rate", 5.0))) == [None]
+    assert alter_errors(alteration(entity(ip=name), (RATE, 5.0))) == [f"Invalid configuration key {RATE}"]
 
 
 @pytest.mark.parametrize(
-    ("who", "message"),
+    ("target", "message"),
     [
         ((), "Invalid empty client quota entity"),
         (entity(color="red"), "Unhandled client quota entity type: color"),
@@ -72,12 +72,12 @@ def test_addresses_have_a_connection_rate_alone(name: str | None) -> None:
         (entity(ip="x y"), "x y is not a valid IP or resolvable host."),
     ],
 )
-def test_entities_that_cannot_be(who: QuotaEntity, message: str) -> None:
-    assert refused(alteration(who, (RATE, 1.0)), unknown_hosts=("x y",)) == [message]
+def test_invalid_entity_is_rejected(target: QuotaEntity, message: str) -> None:
+    assert alter_errors(alteration(target, (RATE, 1.0)), unknown_hosts=("x y",)) == [message]
 
 
-def test_an_address_stands_alone() -> None:
-    [message] = refused(alteration(entity(ip="127.0.0.1", user="u"), (RATE, 1.0)))
+def test_ip_cannot_be_combined_with_user() -> None:
+    [message] = alter_errors(alteration(entity(ip="127.0.0.1", user="u"), (RATE, 1.0)))
     assert message is not None and "should not be combined" in message
 
 
@@ -94,49 +94,49 @@ def test_an_address_stands_alone() -> None:
         ("request_percentage", 0.5, None),
         ("controller_mutation_rate", math.inf, None),
         ("no_such_key", 1.0, "Invalid configuration key no_such_key"),
-        ("no_such_key", None, None),  # removing what cannot be set does no harm
+        ("no_such_key", None, None),  # removing an unknown key is allowed
     ],
 )
-def test_values(key: str, value: float | None, message: str | None) -> None:
-    assert refused(alteration(entity(user="u"), (key, value))) == [message]
+def test_value_validation(key: str, value: float | None, message: str | None) -> None:
+    assert alter_errors(alteration(entity(user="u"), (key, value))) == [message]
 
 
-def test_an_address_may_have_only_so_many_connections() -> None:
-    who = entity(ip=None)
-    assert refused(alteration(who, ("connection_creation_rate", 2.0**31))) == [
+def test_connection_rate_must_be_int32() -> None:
+    target = entity(ip=None)
+    assert alter_errors(alteration(target, ("connection_creation_rate", 2.0**31))) == [
         "Proposed value for connection_creation_rate is too large for an INT."
     ]
-    assert refused(alteration(who, ("connection_creation_rate", 1.5))) == [
+    assert alter_errors(alteration(target, ("connection_creation_rate", 1.5))) == [
         "connection_creation_rate cannot be a fractional value."
     ]
 
 
-def test_what_stands_twice_is_refused_wholly() -> None:
-    who = entity(user="u")
-    plan = plan_alter_quotas(EMPTY, [alteration(who, (RATE, 1.0)), alteration(who, (RATE, 2.0))], ())
-    assert (plan.records, [str(one.error) for one in plan.result]) == (
+def test_duplicate_entity_or_key_is_rejected() -> None:
+    target = entity(user="u")
+    plan = plan_alter_quotas(EMPTY, [alteration(target, (RATE, 1.0)), alteration(target, (RATE, 2.0))], ())
+    assert (plan.records, [str(item.error) for item in plan.result]) == (
         [],
         ["Ignoring duplicate entity ClientQuotaEntity(entries={user=u})"],
     )
-    plan = plan_alter_quotas(EMPTY, [alteration(who, (RATE, 1.0), (RATE, None))], ())
+    plan = plan_alter_quotas(EMPTY, [alteration(target, (RATE, 1.0), (RATE, None))], ())
     assert plan.records == [] and isinstance(plan.result[0].error, InvalidRequest)
 
 
-def test_an_entity_changes_wholly_or_not_at_all_and_stands_alone() -> None:
+def test_entities_are_altered_atomically_and_independently() -> None:
     bad = alteration(entity(user="u"), (RATE, 1.0), ("consumer_byte_rate", -1.0))
     plan = plan_alter_quotas(EMPTY, [bad, alteration(entity(user="v"), (RATE, 1.0))], ())
-    assert [one.error is None for one in plan.result] == [False, True]
+    assert [item.error is None for item in plan.result] == [False, True]
     assert len(plan.records) == 1
 
 
-def test_only_what_changes_is_recorded() -> None:
-    who = entity(user="u")
-    image = replace(EMPTY, access=AccessImage(quotas={who: {RATE: 1.0}}))
-    assert plan_alter_quotas(image, [alteration(who, (RATE, 1.0), ("consumer_byte_rate", None))], ()).records == []
-    assert len(plan_alter_quotas(image, [alteration(who, (RATE, None))], ()).records) == 1
+def test_only_changed_values_are_recorded() -> None:
+    target = entity(user="u")
+    image = replace(EMPTY, access=AccessImage(quotas={target: {RATE: 1.0}}))
+    assert plan_alter_quotas(image, [alteration(target, (RATE, 1.0), ("consumer_byte_rate", None))], ()).records == []
+    assert len(plan_alter_quotas(image, [alteration(target, (RATE, None))], ()).records) == 1
 
 
-def test_one_request_changes_only_so_much(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_per_request_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "MAX_RECORDS_PER_COMMAND", 1)
     with pytest.raises(PolicyViolation):
         plan_alter_quotas(EMPTY, [alteration(entity(user=name), (RATE, 1.0)) for name in "ab"], ())
@@ -150,24 +150,27 @@ ENTITIES = {
     "default client": entity(user="u", client_id=None),
     "address": entity(ip="127.0.0.1"),
 }
-DESCRIBED = replace(EMPTY, access=AccessImage(quotas={one: {RATE: 1.0} for one in ENTITIES.values()}))
+IMAGE_WITH_QUOTAS = replace(EMPTY, access=AccessImage(quotas={item: {RATE: 1.0} for item in ENTITIES.values()}))
 
 
-def found(*filters: tuple[str, int, str | None], strict: bool = False) -> set[str]:
-    hits = [who for who, _ in describe_quotas(DESCRIBED, [QuotaFilter(*one) for one in filters], strict=strict)]
-    return {name for name, who in ENTITIES.items() if who in hits}
+def matching_names(*filters: tuple[str, int, str | None], strict: bool = False) -> set[str]:
+    hits = [
+        target
+        for target, _ in describe_quotas(IMAGE_WITH_QUOTAS, [QuotaFilter(*item) for item in filters], strict=strict)
+    ]
+    return {name for name, target in ENTITIES.items() if target in hits}
 
 
 def test_filters() -> None:
-    assert found() == set(ENTITIES)
-    assert found(strict=True) == set()
-    assert found(("user", 0, "u")) == {"user", "both", "default client"}
-    assert found(("user", 0, "u"), strict=True) == {"user"}
-    assert found(("user", 1, None)) == {"default user"}
-    assert found(("user", 2, None)) == {"user", "default user", "both", "default client"}
-    assert found(("user", 0, "u"), ("client-id", 1, None)) == {"default client"}
-    assert found(("client-id", 2, None), strict=True) == {"client"}
-    assert found(("ip", 2, None)) == {"address"}
+    assert matching_names() == set(ENTITIES)
+    assert matching_names(strict=True) == set()
+    assert matching_names(("user", 0, "u")) == {"user", "both", "default client"}
+    assert matching_names(("user", 0, "u"), strict=True) == {"user"}
+    assert matching_names(("user", 1, None)) == {"default user"}
+    assert matching_names(("user", 2, None)) == {"user", "default user", "both", "default client"}
+    assert matching_names(("user", 0, "u"), ("client-id", 1, None)) == {"default client"}
+    assert matching_names(("client-id", 2, None), strict=True) == {"client"}
+    assert matching_names(("ip", 2, None)) == {"address"}
 
 
 @pytest.mark.parametrize(
@@ -183,16 +186,16 @@ def test_filters() -> None:
         ([("user", 0, "x"), ("ip", 2, None)], InvalidRequest),
     ],
 )
-def test_filters_that_make_no_sense(filters: list[tuple[str, int, str | None]], error: type[MetadataError]) -> None:
+def test_invalid_filters_are_rejected(filters: list[tuple[str, int, str | None]], error: type[MetadataError]) -> None:
     with pytest.raises(error):
-        found(*filters)
+        matching_names(*filters)
 
 
-async def test_quotas_survive_a_start(node: Node) -> None:
+async def test_quotas_survive_restart(node: Node) -> None:
     controller = await node.start()
-    who = entity(user=None, client_id="c")
-    await controller.execute(lambda image: plan_alter_quotas(image, [alteration(who, (RATE, 7.0))], ()))
+    target = entity(user=None, client_id="c")
+    await controller.execute(lambda image: plan_alter_quotas(image, [alteration(target, (RATE, 7.0))], ()))
     await controller.close()
     controller = await node.start()
-    assert controller.image.access.quotas == {who: {RATE: 7.0}}
+    assert controller.image.access.quotas == {target: {RATE: 7.0}}
     await controller.close()

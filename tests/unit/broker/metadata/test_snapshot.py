@@ -2,10 +2,17 @@ from dataclasses import replace
 
 import pytest
 
-from broker.metadata.access import AccessImage, Acl, Credential
-from broker.metadata.errors import CorruptMetadata
-from broker.metadata.image import BrokerImage, ClusterImage, EndpointImage, FeatureRange, PartitionImage, TopicImage
-from broker.metadata.snapshot import (
+from odradek.broker.metadata.access import AccessImage, Acl, ScramCredential
+from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.image import (
+    BrokerImage,
+    EndpointImage,
+    FeatureRange,
+    MetadataImage,
+    PartitionImage,
+    TopicImage,
+)
+from odradek.broker.metadata.snapshot import (
     QuorumRecords,
     SnapshotId,
     decode_snapshot,
@@ -13,14 +20,14 @@ from broker.metadata.snapshot import (
     image_records,
     parse_snapshot_name,
 )
-from protocol.records.batch import iter_batches
-from protocol.stored.cluster import DelegationTokenRecord, FeatureLevelRecord
-from protocol.stored.raft import VotersRecord, VotersVoter
+from odradek.protocol.records.batch import iter_batches
+from odradek.protocol.stored.cluster import DelegationTokenRecord, FeatureLevelRecord
+from odradek.protocol.stored.raft import VotersRecord, VotersVoter
 
 A, DIR = bytes([1]) * 16, bytes([9]) * 16
 
 
-def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> ClusterImage:
+def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> MetadataImage:
     partition = PartitionImage(1, 4, 7, (1,), (1,), (DIR,), eligible_leader_replicas=(1,), last_known_elr=(1,))
     topic = TopicImage("t", A, (partition, partition._replace(leader=-1, isr=(), eligible_leader_replicas=())))
     broker = BrokerImage(
@@ -35,7 +42,7 @@ def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> Cl
         (DIR,),
         cordoned,
     )
-    return ClusterImage(
+    return MetadataImage(
         "cluster",
         topics_by_name={"t": topic},
         topics_by_id={A: topic},
@@ -45,7 +52,7 @@ def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> Cl
         next_producer_id=3000,
         access=AccessImage(
             {(("client-id", None), ("user", "x")): {"consumer_byte_rate": 1.5, "producer_byte_rate": 2.0}},
-            {("u", 2): Credential(b"salt", b"stored", b"server", 8192)},
+            {("u", 2): ScramCredential(b"salt", b"stored", b"server", 8192)},
             {A: Acl(2, "t", 3, "User:x", "*", 3, 3)},
         ),
         retained={("token", "t"): DelegationTokenRecord(token_id="t", owner="User:x")},
@@ -55,10 +62,10 @@ def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> Cl
     )
 
 
-def encoded(image: ClusterImage, quorum: QuorumRecords | None = None) -> bytes:
+def encode_image(image: MetadataImage, quorum: QuorumRecords | None = None) -> bytes:
     return encode_snapshot(
         image_records(image),
-        level=image.features["metadata.version"],
+        metadata_version=image.features["metadata.version"],
         epoch=image.epoch,
         last_timestamp_ms=image.last_timestamp_ms,
         now_ms=9,
@@ -66,20 +73,18 @@ def encoded(image: ClusterImage, quorum: QuorumRecords | None = None) -> bytes:
     )
 
 
-def test_an_image_comes_back_as_it_was() -> None:
+def test_image_round_trips() -> None:
     image = rich_image()
     voters = VotersRecord(voters=[VotersVoter(voter_id=1, voter_directory_id=DIR)])
-    loaded, quorum = decode_snapshot(encoded(image, QuorumRecords(1, voters)), SnapshotId(77, 5), "cluster")
+    loaded, quorum = decode_snapshot(encode_image(image, QuorumRecords(1, voters)), SnapshotId(77, 5), "cluster")
     assert replace(loaded, features_epoch=0) == image
     assert quorum == QuorumRecords(1, voters)
 
 
-@pytest.mark.parametrize(("level", "kept"), [(29, None), (30, (DIR,))])
-def test_cordoned_directories_are_kept_from_the_level_on_that_has_a_place_for_them(
-    level: int, kept: tuple[bytes, ...] | None
-) -> None:
-    loaded, _ = decode_snapshot(encoded(rich_image(level, (DIR,))), SnapshotId(77, 5), "cluster")
-    assert loaded.brokers == rich_image(level, kept).brokers
+@pytest.mark.parametrize(("level", "expected"), [(29, None), (30, (DIR,))])
+def test_cordoned_directories_are_stored_from_level_30(level: int, expected: tuple[bytes, ...] | None) -> None:
+    loaded, _ = decode_snapshot(encode_image(rich_image(level, (DIR,))), SnapshotId(77, 5), "cluster")
+    assert loaded.brokers == rich_image(level, expected).brokers
 
 
 def test_the_metadata_version_is_the_first_record() -> None:
@@ -88,14 +93,14 @@ def test_the_metadata_version_is_the_first_record() -> None:
 
 
 def test_batches_are_control_data_control_with_offsets_from_zero() -> None:
-    headers = [header for _, header in iter_batches(encoded(rich_image()))]
+    headers = [header for _, header in iter_batches(encode_image(rich_image()))]
     assert [header.is_control for header in headers] == [True, False, True]
     assert [header.base_offset for header in headers] == [0, 1, headers[1].next_offset]
     assert {header.partition_leader_epoch for header in headers} == {5}
 
 
-def test_a_cut_or_damaged_snapshot_is_refused() -> None:
-    content = encoded(rich_image())
+def test_truncated_or_corrupt_snapshot_is_rejected() -> None:
+    content = encode_image(rich_image())
     *_, (footer_at, _) = iter_batches(content)
     damaged = bytearray(content)
     damaged[100] ^= 1
@@ -104,7 +109,7 @@ def test_a_cut_or_damaged_snapshot_is_refused() -> None:
             decode_snapshot(broken, SnapshotId(77, 5), "cluster")
 
 
-def test_names() -> None:
+def test_snapshot_file_names() -> None:
     assert SnapshotId(12, 3).file_name == "00000000000000000012-0000000003.checkpoint"
     assert parse_snapshot_name("00000000000000000012-0000000003.checkpoint") == SnapshotId(12, 3)
     assert parse_snapshot_name("00000000000000000012-0000000003.checkpoint.part") is None

@@ -1,14 +1,14 @@
-"""Brokers of a former cluster are forgotten: nothing counts on them any more."""
+"""Unregistering brokers left over in imported metadata."""
 
 from __future__ import annotations
 
 import pytest
 
-from broker.metadata.apply import MetadataDraft
-from broker.metadata.controller.unregistration import plan_unregister_broker
-from broker.metadata.errors import BrokerIdNotRegistered, InvalidRequest
-from broker.metadata.image import NO_LEADER, ClusterImage, PartitionImage, TopicImage
-from tests.harness.hosted import broker_image
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller.brokers import plan_unregister_broker
+from odradek.broker.metadata.errors import BrokerIdNotRegistered, InvalidRequest
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
+from tests.support.partition_host import broker_image
 
 ID = bytes([5]) * 16
 
@@ -22,7 +22,7 @@ IMAGE_TOPIC = TopicImage(
     ID,
     (partition(1, (1, 2), (1, 2)), partition(2, (2, 1), (2, 1)), partition(2, (2,), (2,)), partition(1, (1,), (1,))),
 )
-IMAGE = ClusterImage(
+IMAGE = MetadataImage(
     "c",
     topics_by_name={"t": IMAGE_TOPIC},
     topics_by_id={ID: IMAGE_TOPIC},
@@ -31,20 +31,25 @@ IMAGE = ClusterImage(
 )
 
 
-def test_a_broker_that_is_gone_leads_nothing_and_is_in_sync_only_where_it_is_the_last() -> None:
+def test_unregistered_broker_loses_leadership_and_leaves_isr_unless_last() -> None:
     plan = plan_unregister_broker(IMAGE, 2, node_id=1)
-    draft = MetadataDraft(IMAGE)
+    builder = MetadataImageBuilder(IMAGE)
     for offset, record in enumerate(plan.records, IMAGE.end_offset):
-        draft.replay(record, offset)
-    after, delta = draft.finish(end_offset=20, epoch=1, timestamp_ms=0)
+        builder.replay(record, offset)
+    after, delta = builder.build(end_offset=20, epoch=1, timestamp_ms=0)
     assert list(after.brokers) == [1]
     partitions = after.topics_by_name["t"].partitions
-    assert [(one.leader, one.isr) for one in partitions] == [(1, (1,)), (NO_LEADER, (1,)), (NO_LEADER, (2,)), (1, (1,))]
-    assert [one.partition for one in delta.changed_partitions] == [0, 1, 2]
+    assert [(item.leader, item.isr) for item in partitions] == [
+        (1, (1,)),
+        (NO_LEADER, (1,)),
+        (NO_LEADER, (2,)),
+        (1, (1,)),
+    ]
+    assert [item.partition for item in delta.changed_partitions] == [0, 1, 2]
 
 
-def test_refusals() -> None:
+def test_unknown_or_local_broker_is_rejected() -> None:
     with pytest.raises(BrokerIdNotRegistered, match="Broker ID 7 is not currently registered"):
         plan_unregister_broker(IMAGE, 7, node_id=1)
-    with pytest.raises(InvalidRequest, match="Broker ID 1 is the broker that serves this cluster"):
+    with pytest.raises(InvalidRequest, match="Broker ID 1 is the only active broker in this cluster"):
         plan_unregister_broker(IMAGE, 1, node_id=1)

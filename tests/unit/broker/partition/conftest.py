@@ -1,4 +1,4 @@
-"""Partitions over real logs , as the metadata tells them."""
+"""A fixture that hosts partitions on real logs."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.hosted import Hosted
+from tests.support.partition_host import PartitionHost
 
 
 @pytest.fixture
-def hosted(tmp_path: Path) -> Iterator[Hosted]:
-    hosted = Hosted(tmp_path)
+def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
+    hosted = PartitionHost(tmp_path)
     yield hosted
     hosted.logs.close(clean=False)

@@ -1,4 +1,4 @@
-"""Searches of scheduled topics' long logs: which come first, and what becomes of one that comes to nothing."""
+"""Prioritization and failure handling of background delivery searches."""
 
 from __future__ import annotations
 
@@ -8,120 +8,120 @@ from typing import Any
 
 import pytest
 
-from broker.partition.delivery_searches import MAX_ATTEMPTS, MAX_SEARCHES
-from storage.errors import StorageFailure
-from tests.harness.delivery_stands import Stands
-from tests.harness.scheduled import E_MS, Scheduled
-from tests.unit.broker.api.test_fetch import until
+from odradek.broker.partition.delivery import MAX_CONCURRENT_SEARCHES, MAX_SEARCH_ATTEMPTS
+from odradek.storage.errors import StorageFailure
+from tests.support.delivery_scheduler import DeliverySchedulerHarness
+from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, ScheduledTopicHarness
+from tests.unit.broker.api.fetch.test_handler import wait_until
 
 
-async def test_a_search_that_somebody_waits_for_comes_before_the_others() -> None:
-    rig = Stands()
-    stands = [rig.stand(50) for _ in range(3)]
-    for stand in stands:
-        stand.is_behind = True
-    rig.run_next()
-    assert not rig.searched
-    await rig.deliveries.catch_up(stands[2])  # type: ignore[arg-type]
-    assert rig.searched[0] == "t-2"
-    await rig.searches_end()
-    assert sorted(rig.searched) == ["t-0", "t-1", "t-2"]
-    assert rig.most_running == MAX_SEARCHES
-    await rig.deliveries.close()
+async def test_awaited_search_runs_first() -> None:
+    harness = DeliverySchedulerHarness()
+    stubs = [harness.add_partition(50) for _ in range(3)]
+    for stub in stubs:
+        stub.is_behind = True
+    harness.run_next()
+    assert not harness.searched
+    await harness.deliveries.catch_up(stubs[2])  # type: ignore[arg-type]
+    assert harness.searched[0] == "t-2"
+    await harness.wait_for_searches()
+    assert sorted(harness.searched) == ["t-0", "t-1", "t-2"]
+    assert harness.max_running == MAX_CONCURRENT_SEARCHES
+    await harness.deliveries.close()
 
 
-async def test_a_search_that_goes_wrong_does_not_keep_the_others_and_is_made_again(
+async def test_failing_search_is_isolated_and_retried(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    rig = Stands()
-    first, second, _ = stands = [rig.stand(50) for _ in range(3)]
-    for stand in stands:
-        stand.is_behind = True
-    rig.run_next()
+    harness = DeliverySchedulerHarness()
+    first, second, _ = stubs = [harness.add_partition(50) for _ in range(3)]
+    for stub in stubs:
+        stub.is_behind = True
+    harness.run_next()
     first.fails = second.fails = True
-    await rig.searches_end()
-    assert rig.searched == ["t-0", "t-1", "t-2"] and "out of order" in caplog.text
+    await harness.wait_for_searches()
+    assert harness.searched == ["t-0", "t-1", "t-2"] and "out of order" in caplog.text
     first.fails = second.fails = False
-    while rig.run_next() < 900:
+    while harness.run_next() < 900:
         pass
-    await rig.searches_end()
-    assert rig.searched[3:] == ["t-0", "t-1"]
-    await rig.deliveries.close()
+    await harness.wait_for_searches()
+    assert harness.searched[3:] == ["t-0", "t-1"]
+    await harness.deliveries.close()
 
 
-async def test_who_is_searched_is_not_looked_at_meanwhile() -> None:
-    rig = Stands()
-    rig.stand(50).is_behind = True
-    rig.run_next()
-    rig.run_next()  # what was noted before the search was asked for
-    assert rig.run_next() == 1000
-    await rig.deliveries.close()
+async def test_partition_is_not_polled_during_search() -> None:
+    harness = DeliverySchedulerHarness()
+    harness.add_partition(50).is_behind = True
+    harness.run_next()
+    harness.run_next()  # scheduled before the search was requested
+    assert harness.run_next() == 1000
+    await harness.deliveries.close()
 
 
-async def test_who_could_not_be_searched_is_let_alone_for_a_second_whoever_fetches(
+async def test_failed_search_backs_off_despite_fetches(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    rig = Stands()
-    stand = rig.stand(50)
-    stand.is_behind = True
-    rig.run_next()
-    stand.fails = True
-    await rig.searches_end()
-    rig.run_next()
-    rig.deliveries.follow(stand)  # type: ignore[arg-type]
-    assert rig.run_next() >= 999
-    await rig.deliveries.close()
+    harness = DeliverySchedulerHarness()
+    stub = harness.add_partition(50)
+    stub.is_behind = True
+    harness.run_next()
+    stub.fails = True
+    await harness.wait_for_searches()
+    harness.run_next()
+    harness.deliveries.reschedule(stub)  # type: ignore[arg-type]
+    assert harness.run_next() >= 999
+    await harness.deliveries.close()
 
 
-async def test_after_the_end_nobody_is_followed() -> None:
-    rig = Stands()
-    await rig.deliveries.close()
-    rig.stand(50)
-    assert not rig.calls and not len(rig.deliveries)
+async def test_closed_scheduler_tracks_nothing() -> None:
+    harness = DeliverySchedulerHarness()
+    await harness.deliveries.close()
+    harness.add_partition(50)
+    assert not harness.calls and not len(harness.deliveries)
 
 
-async def test_every_batch_of_a_long_release_is_in_the_histogram_once_there_is_time(tmp_path: Path) -> None:
-    broker = Scheduled(tmp_path)
+async def test_bulk_release_is_eventually_counted_in_lateness(tmp_path: Path) -> None:
+    broker = ScheduledTopicHarness(tmp_path)
     broker.create()
     for _ in range(2000):
         broker.append(1000)
-    broker.pass_ms(1000 + E_MS)
-    delivery, lateness = broker.partition.delivery, broker.hosted.delivery_stats.lateness
+    broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
+    delivery, lateness = broker.partition.delivery, broker.host.delivery_stats.lateness
     assert delivery is not None and delivery.watermark == 2000
     assert lateness.count < 2000
-    await until(lambda: lateness.count == 2000)
-    assert (lateness.counts[0], lateness.total) == (2000, 0.0) and not delivery.has_uncounted
+    await wait_until(lambda: lateness.count == 2000)
+    assert (lateness.counts[0], lateness.total) == (2000, 0.0) and not delivery.has_unmeasured_ranges
     await broker.close()
 
 
-async def test_what_cannot_be_counted_is_left_out_and_keeps_nothing_from_being_searched(
+async def test_failed_lateness_scan_is_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def broken(log_dir: str, call: Callable[[], Any]) -> Any:
         raise StorageFailure("I/O error", log_dir)
 
-    broker = Scheduled(tmp_path)
+    broker = ScheduledTopicHarness(tmp_path)
     broker.create()
     for _ in range(600):
         broker.append(1000)
     with monkeypatch.context() as patch:
-        patch.setattr(broker.hosted.deliveries._searches, "_run_io", broken)
-        broker.pass_ms(1000 + E_MS)
-        await until(lambda: not broker.hosted.deliveries._searches._running_count)
-    counted = broker.hosted.delivery_stats.lateness.count
+        patch.setattr(broker.host.delivery_scheduler._searcher, "_run_in_executor", broken)
+        broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
+        await wait_until(lambda: not broker.host.delivery_scheduler._searcher._running_count)
+    counted = broker.host.delivery_stats.lateness.count
     assert 0 < counted < 600 and not caplog.records
     for _ in range(600):
         broker.append(1000)
-    broker.pass_ms(1000 + E_MS)
-    await until(lambda: broker.hosted.delivery_stats.lateness.count == counted + 600)
+    broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
+    await wait_until(lambda: broker.host.delivery_stats.lateness.count == counted + 600)
     await broker.close()
 
 
-async def test_a_log_that_is_never_known_is_let_alone_after_some_searches() -> None:
-    rig = Stands()
-    stand = rig.stand(50)
-    stand.is_behind = stand.stays_behind = True
-    rig.run_next()
-    await rig.searches_end()
-    assert rig.searched == ["t-0"] * MAX_ATTEMPTS and rig.deliveries.held_up == [stand]
-    await rig.deliveries.close()
+async def test_search_without_progress_gives_up_after_max_attempts() -> None:
+    harness = DeliverySchedulerHarness()
+    stub = harness.add_partition(50)
+    stub.is_behind = stub.stays_behind = True
+    harness.run_next()
+    await harness.wait_for_searches()
+    assert harness.searched == ["t-0"] * MAX_SEARCH_ATTEMPTS and harness.deliveries.stalled_partitions == [stub]
+    await harness.deliveries.close()

@@ -1,4 +1,4 @@
-"""One partition: who may write and read, and how the high watermark follows."""
+"""Leadership checks, appends and high watermark updates on one partition."""
 
 from __future__ import annotations
 
@@ -8,69 +8,68 @@ from typing import Any
 
 import pytest
 
-from broker.partition.errors import (
+from odradek.broker.partition.errors import (
     FencedLeaderEpoch,
     NotEnoughReplicas,
     NotLeader,
     PartitionOffline,
     UnknownLeaderEpoch,
 )
-from broker.partition.isr import high_watermark
-from broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED
-from config.views import LogConfig
-from protocol.records.builder import build_batch
-from storage.errors import StorageFailure
-from storage.types import AppendOrigin
-from tests.harness.hosted import NODE_ID, NOW_MS, OTHER_ID, Hosted
-from tests.harness.wakes import Wakes
+from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, compute_high_watermark
+from odradek.config.views import LogConfig
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import AppendOrigin
+from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost
+from tests.support.recording_watcher import RecordingWatcher
 
 
 def batch(value: bytes = b"v", **options: Any) -> bytearray:
     return build_batch([(b"k", value)], timestamp=NOW_MS, **options)
 
 
-def test_the_high_watermark_follows_the_log_end_while_we_are_alone_in_sync() -> None:
-    assert high_watermark((NODE_ID,), NODE_ID, current=3, log_end_offset=9) == 9
-    assert high_watermark((NODE_ID, OTHER_ID), NODE_ID, current=3, log_end_offset=9) == 3
-    assert high_watermark((), NODE_ID, current=3, log_end_offset=9) == 3
+def test_high_watermark_follows_log_end_for_sole_isr_member() -> None:
+    assert compute_high_watermark((NODE_ID,), NODE_ID, current=3, log_end_offset=9) == 9
+    assert compute_high_watermark((NODE_ID, OTHER_ID), NODE_ID, current=3, log_end_offset=9) == 3
+    assert compute_high_watermark((), NODE_ID, current=3, log_end_offset=9) == 3
 
 
-def test_an_append_is_visible_when_it_returns_and_wakes_whoever_waits(hosted: Hosted) -> None:
+def test_append_is_immediately_visible_and_wakes_waiters(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    waiter = Wakes()
+    waiter = RecordingWatcher()
     partition.waiters.add(waiter)
     data = batch()
     result = partition.append(data)
     assert (result.base_offset, result.last_offset, result.is_duplicate) == (0, 0, False)
-    assert partition.bound(READ_UNCOMMITTED) == partition.bound(READ_COMMITTED) == 1
+    assert partition.fetch_upper_bound(READ_UNCOMMITTED) == partition.fetch_upper_bound(READ_COMMITTED) == 1
     assert waiter.changed == {partition}
     assert (partition.stats.messages_in, partition.stats.bytes_in) == (1, len(data))
 
 
-def test_with_another_replica_in_sync_nothing_is_visible_yet(hosted: Hosted) -> None:
+def test_append_is_not_visible_while_another_replica_is_in_isr(hosted: PartitionHost) -> None:
     partition = hosted.create("t", replicas=(NODE_ID, OTHER_ID))
-    waiter = Wakes()
+    waiter = RecordingWatcher()
     partition.waiters.add(waiter)
     partition.append(batch())
     assert (partition.log.log_end_offset, partition.log.high_watermark) == (1, 0)
     assert not waiter.changed
-    hosted.lead("t", NODE_ID, epoch=1, isr=(NODE_ID,))
+    hosted.set_leader("t", NODE_ID, epoch=1, isr=(NODE_ID,))
     assert partition.log.high_watermark == 1
     assert waiter.changed == {partition}
 
 
-def test_a_duplicate_counts_once_and_wakes_nobody(hosted: Hosted) -> None:
+def test_duplicate_is_counted_once_and_does_not_wake_waiters(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    numbered = {"producer_id": 5, "producer_epoch": 0, "base_sequence": 0}
-    partition.append(batch(**numbered))
-    waiter = Wakes()
+    producer_fields = {"producer_id": 5, "producer_epoch": 0, "base_sequence": 0}
+    partition.append(batch(**producer_fields))
+    waiter = RecordingWatcher()
     partition.waiters.add(waiter)
-    assert partition.append(batch(**numbered)).is_duplicate
+    assert partition.append(batch(**producer_fields)).is_duplicate
     assert partition.stats.messages_in == 1
     assert not waiter.changed
 
 
-def test_only_the_leader_in_the_clients_epoch_serves(hosted: Hosted) -> None:
+def test_requests_require_leadership_in_client_epoch(hosted: PartitionHost) -> None:
     partition = hosted.create("t", epoch=4)
     partition.ensure_leader()
     partition.ensure_leader(4)
@@ -78,7 +77,7 @@ def test_only_the_leader_in_the_clients_epoch_serves(hosted: Hosted) -> None:
         partition.ensure_leader(3)
     with pytest.raises(UnknownLeaderEpoch):
         partition.ensure_leader(5)
-    hosted.lead("t", OTHER_ID, epoch=5)
+    hosted.set_leader("t", OTHER_ID, epoch=5)
     assert not partition.is_leader
     with pytest.raises(NotLeader) as raised:
         partition.append(batch())
@@ -88,74 +87,74 @@ def test_only_the_leader_in_the_clients_epoch_serves(hosted: Hosted) -> None:
     assert partition.log.log_end_offset == 0
 
 
-def test_each_of_our_epochs_begins_at_the_log_end(hosted: Hosted) -> None:
+def test_new_leader_epoch_starts_at_log_end(hosted: PartitionHost) -> None:
     partition = hosted.create("t", epoch=0)
     partition.append(batch())
-    hosted.lead("t", NODE_ID, epoch=2)
+    hosted.set_leader("t", NODE_ID, epoch=2)
     partition.append(batch())
     assert partition.log.epoch_entries() == [(0, 0), (2, 1)]
 
 
-def test_acks_all_needs_the_minimum_in_sync_but_coordinators_and_other_acks_do_not(hosted: Hosted) -> None:
-    two = LogConfig(min_insync_replicas=2)
-    partition = hosted.create("t", config=two, replicas=(NODE_ID, OTHER_ID), isr=(NODE_ID,))
+def test_min_isr_applies_only_to_client_acks_all(hosted: PartitionHost) -> None:
+    config = LogConfig(min_insync_replicas=2)
+    partition = hosted.create("t", config=config, replicas=(NODE_ID, OTHER_ID), isr=(NODE_ID,))
     with pytest.raises(NotEnoughReplicas, match=r"ISR Set\(1\) is insufficient .* min\.isr requirement of 2 .* t-0"):
         partition.append(batch(), acks=-1)
     assert partition.append(batch(), acks=1).base_offset == 0
     assert partition.append(batch(), origin=AppendOrigin.COORDINATOR).base_offset == 1
 
 
-def test_the_minimum_in_sync_is_never_more_than_the_replicas_there_are(hosted: Hosted) -> None:
+def test_min_isr_is_capped_at_replica_count(hosted: PartitionHost) -> None:
     partition = hosted.create("t", config=LogConfig(min_insync_replicas=2))
     assert partition.append(batch(), acks=-1).base_offset == 0
 
 
 @pytest.mark.pure
-def test_a_disk_that_fails_an_append_is_not_asked_again(hosted: Hosted, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_append_takes_directory_offline(hosted: PartitionHost, monkeypatch: pytest.MonkeyPatch) -> None:
     partition = hosted.create("t", partitions=2)
-    neighbour = hosted.manager.get("t", 1)
-    waiter = Wakes()
-    neighbour.waiters.add(waiter)
+    sibling = hosted.manager.get("t", 1)
+    waiter = RecordingWatcher()
+    sibling.waiters.add(waiter)
 
-    def refuse(*_: object, **__: object) -> None:
+    def fail_append(*_: object, **__: object) -> None:
         raise StorageFailure("write failed", partition.log.path) from OSError(errno.EIO, "I/O error")
 
-    monkeypatch.setattr(type(partition.log), "append", refuse)
+    monkeypatch.setattr(type(partition.log), "append", fail_append)
     with pytest.raises(StorageFailure):
         partition.append(batch())
     for index in (0, 1):
         with pytest.raises(PartitionOffline):
             hosted.manager.get("t", index)
-    assert waiter.changed == {neighbour}
+    assert waiter.changed == {sibling}
     assert (len(hosted.manager), hosted.manager.offline_count) == (0, 2)
     assert not any(log_dir.is_online for log_dir in hosted.logs.dirs)
 
 
-async def test_appends_on_hold_wait_though_the_disk_keeps_up_and_the_other_way_round(hosted: Hosted) -> None:
+async def test_backpressure_and_log_replacement_pause_appends_independently(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    partition.hold()
-    partition.close_gate()
-    waiting = asyncio.ensure_future(partition.room())
+    partition.begin_log_replacement()
+    partition.pause_appends()
+    waiting = asyncio.ensure_future(partition.wait_for_append_capacity())
     await asyncio.sleep(0)
-    partition.open_gate()
+    partition.resume_appends()
     await asyncio.sleep(0)
-    assert partition.is_on_hold and not waiting.done() and not partition.is_immediate
-    partition.close_gate()
-    partition.release()
+    assert partition.is_replacing_log and not waiting.done() and not partition.can_append_inline
+    partition.pause_appends()
+    partition.end_log_replacement()
     await asyncio.sleep(0)
-    assert not partition.is_on_hold and not waiting.done()
-    partition.open_gate()
+    assert not partition.is_replacing_log and not waiting.done()
+    partition.resume_appends()
     await waiting
     await asyncio.sleep(0)
-    assert partition.has_room and partition.is_immediate
+    assert partition.has_append_capacity and partition.can_append_inline
 
 
-async def test_a_partition_that_is_left_on_hold_lets_everybody_go(hosted: Hosted) -> None:
+async def test_deleting_paused_partition_releases_waiters(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    partition.hold()
-    waiting = asyncio.ensure_future(partition.room())
+    partition.begin_log_replacement()
+    waiting = asyncio.ensure_future(partition.wait_for_append_capacity())
     await asyncio.sleep(0)
     hosted.delete("t")
     await waiting
-    partition.release()
-    assert not partition.is_on_hold
+    partition.end_log_replacement()
+    assert not partition.is_replacing_log

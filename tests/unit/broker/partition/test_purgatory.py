@@ -1,4 +1,4 @@
-"""Waiters: woken by what they wait for, or by their deadline."""
+"""Wakeup and expiry of delayed operations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,14 @@ from collections.abc import Callable
 
 import pytest
 
-from broker.partition.purgatory import LOOKS_PER_TURN, MAX_STALE_TICKS, Parked, Purgatory, Waiter, Waiting
+from odradek.broker.partition.purgatory import (
+    MAX_OPERATIONS_PER_ITERATION,
+    MAX_STALE_TICKS,
+    AwaitableOperation,
+    DelayedOperation,
+    Purgatory,
+    PurgatoryEntry,
+)
 
 
 @pytest.fixture
@@ -15,47 +22,47 @@ async def purgatory() -> Purgatory:
     return Purgatory(asyncio.get_running_loop())
 
 
-def waiter_of(purgatory: Purgatory, wait_ms: int = 60_000) -> Waiter:
-    return Waiter(purgatory, asyncio.get_running_loop(), wait_ms)
+def make_waiter(purgatory: Purgatory, wait_ms: int = 60_000) -> AwaitableOperation:
+    return AwaitableOperation(purgatory, asyncio.get_running_loop(), wait_ms)
 
 
-async def test_a_wake_ends_the_wait_and_tells_what_changed(purgatory: Purgatory) -> None:
-    waiter = waiter_of(purgatory)
+async def test_wake_ends_wait_and_reports_changes(purgatory: Purgatory) -> None:
+    waiter = make_waiter(purgatory)
     waiting = asyncio.ensure_future(waiter.wait())
     await asyncio.sleep(0)
     assert not waiting.done()
     waiter.wake("a")
     waiter.wake("b")
     assert await waiting
-    assert waiter.take() == {"a", "b"} and not waiter.take()
+    assert waiter.take_changes() == {"a", "b"} and not waiter.take_changes()
 
 
-async def test_what_changed_before_the_wait_is_not_missed(purgatory: Purgatory) -> None:
-    waiter = waiter_of(purgatory)
+async def test_wake_before_wait_is_not_lost(purgatory: Purgatory) -> None:
+    waiter = make_waiter(purgatory)
     waiter.wake("a")
     assert await waiter.wait()
 
 
-async def test_what_was_taken_in_the_turn_in_which_it_changed_ends_no_wait(purgatory: Purgatory) -> None:
-    waiter = waiter_of(purgatory)
+async def test_already_taken_change_does_not_end_wait(purgatory: Purgatory) -> None:
+    waiter = make_waiter(purgatory)
     waiter.wake("a")
-    assert waiter.take() == {"a"}
+    assert waiter.take_changes() == {"a"}
     waiting = asyncio.ensure_future(waiter.wait())
     for _ in range(5):
         await asyncio.sleep(0)
     assert not waiting.done()
     waiter.wake("b")
-    assert await waiting and waiter.take() == {"b"}
+    assert await waiting and waiter.take_changes() == {"b"}
 
 
-async def test_a_wait_whose_time_is_up_ends_with_nothing_changed(purgatory: Purgatory) -> None:
-    waiter = waiter_of(purgatory, 10)
+async def test_expired_wait_returns_false(purgatory: Purgatory) -> None:
+    waiter = make_waiter(purgatory, 10)
     assert not await waiter.wait()
     assert not await waiter.wait()
 
 
-async def test_a_cancelled_wait_leaves_nothing_that_a_later_wake_could_trip_over(purgatory: Purgatory) -> None:
-    waiter = waiter_of(purgatory)
+async def test_wake_after_cancelled_wait_is_safe(purgatory: Purgatory) -> None:
+    waiter = make_waiter(purgatory)
     waiting = asyncio.ensure_future(waiter.wait())
     await asyncio.sleep(0)
     waiting.cancel()
@@ -63,131 +70,133 @@ async def test_a_cancelled_wait_leaves_nothing_that_a_later_wake_could_trip_over
     assert waiting.cancelled()
     waiter.wake("a")
     await asyncio.sleep(0)
-    assert waiter.take() == {"a"}
-    waiter.leave()
-    assert not kept_by(purgatory)
+    assert waiter.take_changes() == {"a"}
+    waiter.close()
+    assert not tracked_operations(purgatory)
 
 
 # --- requests without a task ---
 
 
-class Recorded(Parked):
-    """Writes down what it is told."""
+class RecordingOperation(DelayedOperation):
+    """Records its completion checks and expiry."""
 
     def __init__(self, purgatory: Purgatory) -> None:
         super().__init__(purgatory)
-        self.looks: list[set[object]] = []
+        self.checks: list[set[object]] = []
         self.expired_at: float | None = None
         self.failure: Exception | None = None
 
-    def look(self, changed: set[object]) -> None:
-        self.looks.append(changed)
+    def try_complete(self, changed: set[object]) -> None:
+        self.checks.append(changed)
         if self.failure is not None:
             raise self.failure
 
     def expire(self) -> None:
         self.expired_at = self._purgatory._loop.time()
-        self._purgatory.leave(self)
+        self._purgatory.remove(self)
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_what_is_woken_in_a_turn_looks_once_at_its_end() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_wakeups_in_one_iteration_cause_one_check() -> None:
     purgatory = Purgatory(asyncio.get_running_loop())
-    first, second, idle = (Recorded(purgatory) for _ in range(3))
-    for one in (first, second, idle):
-        purgatory.park(one, 60_000)
+    first, second, idle = (RecordingOperation(purgatory) for _ in range(3))
+    for operation in (first, second, idle):
+        purgatory.add(operation, 60_000)
     for source in ("a", "b", "a"):
         first.wake(source)
     second.wake("b")
-    assert not first.looks
+    assert not first.checks
     await asyncio.sleep(0)
-    assert (first.looks, second.looks, idle.looks) == ([{"a", "b"}], [{"b"}], [])
+    assert (first.checks, second.checks, idle.checks) == ([{"a", "b"}], [{"b"}], [])
     first.wake("c")
     await asyncio.sleep(0)
-    assert first.looks == [{"a", "b"}, {"c"}]
-    assert kept_by(purgatory) == {first, second, idle}
+    assert first.checks == [{"a", "b"}, {"c"}]
+    assert tracked_operations(purgatory) == {first, second, idle}
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_one_that_fails_does_not_keep_the_others(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_failing_operation_does_not_affect_others(caplog: pytest.LogCaptureFixture) -> None:
     purgatory = Purgatory(asyncio.get_running_loop())
-    broken, sound = Recorded(purgatory), Recorded(purgatory)
+    broken, healthy = RecordingOperation(purgatory), RecordingOperation(purgatory)
     broken.failure = ValueError("broken")
-    for one in (broken, sound):
-        purgatory.park(one, 60_000)
-        one.wake("a")
+    for operation in (broken, healthy):
+        purgatory.add(operation, 60_000)
+        operation.wake("a")
     await asyncio.sleep(0)
-    assert sound.looks and "broken" in caplog.text
+    assert healthy.checks and "broken" in caplog.text
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_one_that_has_left_is_told_nothing_any_more() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_removed_operation_is_not_checked_or_expired() -> None:
     purgatory = Purgatory(asyncio.get_running_loop())
-    parked = Recorded(purgatory)
-    purgatory.park(parked, 1)
-    parked.wake("a")
-    purgatory.leave(parked)
-    assert not kept_by(purgatory)
-    last = Recorded(purgatory)
-    purgatory.park(last, 2)
-    await expired(last)
-    assert not parked.looks and parked.expired_at is None
+    operation = RecordingOperation(purgatory)
+    purgatory.add(operation, 1)
+    operation.wake("a")
+    purgatory.remove(operation)
+    assert not tracked_operations(purgatory)
+    last = RecordingOperation(purgatory)
+    purgatory.add(last, 2)
+    await wait_until_expired(last)
+    assert not operation.checks and operation.expired_at is None
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_waits_end_in_their_order_and_never_too_early() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_operations_expire_in_order_and_never_early() -> None:
     loop = asyncio.get_running_loop()
     purgatory = Purgatory(loop)
-    began = loop.time()
-    waits = {wait_ms: Recorded(purgatory) for wait_ms in (30, 1, 10, 60_000)}
-    for wait_ms, parked in waits.items():
-        purgatory.park(parked, wait_ms)
-    await expired(waits[30])
-    ended = [waits[wait_ms].expired_at for wait_ms in (1, 10, 30)]
-    assert all(at is not None and at >= began + wait_ms / 1000 for at, wait_ms in zip(ended, (1, 10, 30), strict=True))
+    start_time = loop.time()
+    operations = {wait_ms: RecordingOperation(purgatory) for wait_ms in (30, 1, 10, 60_000)}
+    for wait_ms, operation in operations.items():
+        purgatory.add(operation, wait_ms)
+    await wait_until_expired(operations[30])
+    ended = [operations[wait_ms].expired_at for wait_ms in (1, 10, 30)]
+    assert all(
+        at is not None and at >= start_time + wait_ms / 1000 for at, wait_ms in zip(ended, (1, 10, 30), strict=True)
+    )
     assert ended == sorted(at for at in ended if at is not None)
-    assert waits[60_000].expired_at is None
+    assert operations[60_000].expired_at is None
     purgatory.expire_all()
-    assert waits[60_000].expired_at is not None and not kept_by(purgatory)
+    assert operations[60_000].expired_at is not None and not tracked_operations(purgatory)
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_one_that_parks_while_others_expire_is_not_forgotten() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_operation_added_during_expiry_still_expires() -> None:
     purgatory = Purgatory(asyncio.get_running_loop())
-    first, later = Recorded(purgatory), Recorded(purgatory)
+    first, later = RecordingOperation(purgatory), RecordingOperation(purgatory)
 
-    class Again(Recorded):
+    class ChainingOperation(RecordingOperation):
         def expire(self) -> None:
             super().expire()
-            purgatory.park(first, 1)
+            purgatory.add(first, 1)
 
-    again = Again(purgatory)
-    purgatory.park(again, 1)
-    purgatory.park(later, 20)
-    await expired(first)
-    await expired(later)
+    again = ChainingOperation(purgatory)
+    purgatory.add(again, 1)
+    purgatory.add(later, 20)
+    await wait_until_expired(first)
+    await wait_until_expired(later)
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_of_very_many_that_are_woken_some_look_with_each_turn_of_the_loop_and_each_once() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_mass_wakeup_is_spread_over_iterations() -> None:
     purgatory = Purgatory(asyncio.get_running_loop())
-    waits = [Recorded(purgatory) for _ in range(2 * LOOKS_PER_TURN + 1)]
-    for parked in waits:
-        purgatory.park(parked, 60_000)
-        parked.wake("a")
+    operations = [RecordingOperation(purgatory) for _ in range(2 * MAX_OPERATIONS_PER_ITERATION + 1)]
+    for operation in operations:
+        purgatory.add(operation, 60_000)
+        operation.wake("a")
     await asyncio.sleep(0)
-    waits[0].wake("b")
-    waits[-1].wake("b")
-    looked = [sum(bool(parked.looks) for parked in waits)]
-    while looked[-1] < len(waits) or len(waits[0].looks) < 2:
+    operations[0].wake("b")
+    operations[-1].wake("b")
+    checked_counts = [sum(bool(operation.checks) for operation in operations)]
+    while checked_counts[-1] < len(operations) or len(operations[0].checks) < 2:
         await asyncio.sleep(0)
-        looked.append(sum(bool(parked.looks) for parked in waits))
-    assert looked == [LOOKS_PER_TURN, 2 * LOOKS_PER_TURN, len(waits)]
-    assert (waits[0].looks, waits[-1].looks) == ([{"a"}, {"b"}], [{"a", "b"}])
+        checked_counts.append(sum(bool(operation.checks) for operation in operations))
+    assert checked_counts == [MAX_OPERATIONS_PER_ITERATION, 2 * MAX_OPERATIONS_PER_ITERATION, len(operations)]
+    assert (operations[0].checks, operations[-1].checks) == ([{"a"}, {"b"}], [{"a", "b"}])
 
 
 class SteppedLoop:
-    """A loop whose turns and time are the test's."""
+    """A fake event loop with manual time and iterations."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -208,58 +217,62 @@ class SteppedLoop:
         self.timer = None
 
     def fire(self) -> None:
-        """Call what the timer is for."""
+        """Run the timer callback."""
         callback, self.timer = self.timer, None
         assert callback is not None
         callback()
 
-    def turn(self) -> None:
-        """Call what was to be called with this turn."""
+    def run_once(self) -> None:
+        """Run the callbacks of one iteration."""
         called, self.soon = self.soon, []
         for callback in called:
             callback()
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_of_very_many_whose_time_is_up_at_once_some_go_on_with_each_turn_of_the_loop() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_mass_expiry_is_spread_over_iterations() -> None:
     loop = SteppedLoop()
     purgatory = Purgatory(loop)  # type: ignore[arg-type]
-    waits = [Recorded(purgatory) for _ in range(2 * LOOKS_PER_TURN + 1)]
-    for parked in waits:
-        purgatory.park(parked, 10)
-    later = Recorded(purgatory)
-    purgatory.park(later, 11)
+    operations = [RecordingOperation(purgatory) for _ in range(2 * MAX_OPERATIONS_PER_ITERATION + 1)]
+    for operation in operations:
+        purgatory.add(operation, 10)
+    later = RecordingOperation(purgatory)
+    purgatory.add(later, 11)
     loop.now = 0.010
     loop.fire()
-    ended = [sum(parked.expired_at is not None for parked in waits)]
+    ended = [sum(operation.expired_at is not None for operation in operations)]
     loop.now = 0.011
     loop.fire()
-    gone = next(parked for parked in waits if parked.expired_at is None)
-    purgatory.leave(gone)
+    removed = next(operation for operation in operations if operation.expired_at is None)
+    purgatory.remove(removed)
     while loop.soon:
         assert len(loop.soon) == 1
-        loop.turn()
-        ended.append(sum(parked.expired_at is not None for parked in waits))
-    assert ended[0] == LOOKS_PER_TURN and ended[1] - ended[0] <= LOOKS_PER_TURN and ended[-1] == len(waits) - 1
-    assert gone.expired_at is None and later.expired_at is not None and not kept_by(purgatory)
+        loop.run_once()
+        ended.append(sum(operation.expired_at is not None for operation in operations))
+    assert (
+        ended[0] == MAX_OPERATIONS_PER_ITERATION
+        and ended[1] - ended[0] <= MAX_OPERATIONS_PER_ITERATION
+        and ended[-1] == len(operations) - 1
+    )
+    assert removed.expired_at is None and later.expired_at is not None and not tracked_operations(purgatory)
 
 
-@pytest.mark.pure  # compiled classes are not extended by others
-async def test_long_waits_that_end_early_leave_nothing_behind() -> None:
+@pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_stale_ticks_are_bounded() -> None:
     loop = asyncio.get_running_loop()
     purgatory = Purgatory(loop)
     for wait_ms in range(3 * MAX_STALE_TICKS):
-        parked = Recorded(purgatory)
-        purgatory.park(parked, 1_000_000 + 10 * wait_ms)
-        purgatory.leave(parked)
+        operation = RecordingOperation(purgatory)
+        purgatory.add(operation, 1_000_000 + 10 * wait_ms)
+        purgatory.remove(operation)
     assert len(purgatory._ticks) <= MAX_STALE_TICKS + 2
 
 
-def kept_by(purgatory: Purgatory) -> set[Waiting]:
-    return set().union(*purgatory._due.values())
+def tracked_operations(purgatory: Purgatory) -> set[PurgatoryEntry]:
+    return set().union(*purgatory._buckets.values())
 
 
-async def expired(parked: Recorded) -> None:
+async def wait_until_expired(operation: RecordingOperation) -> None:
     async with asyncio.timeout(5):
-        while parked.expired_at is None:  # noqa: ASYNC110 - what is waited for is a state, not an event
+        while operation.expired_at is None:  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0)

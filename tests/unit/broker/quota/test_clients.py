@@ -1,4 +1,4 @@
-"""What a request is charged, and how long it is throttled: quotas on a clock that the test moves."""
+"""Tests for client quota usage and throttle times, using a simulated clock."""
 
 from __future__ import annotations
 
@@ -7,291 +7,290 @@ from typing import Any
 
 import pytest
 
-from broker.quota import clients as clients_module
-from broker.quota import kind as kind_module
-from broker.quota.clients import ClientQuotas, RequestMeter
-from broker.quota.entities import Sharers
-from broker.quota.kind import EXPIRY_MS, LONGEST_KNOWN_CLIENT
-from broker.quota.rates import INT_MAX, Windows
-from broker.runtime.tasks import start_inline
+from odradek.broker.quota import clients as clients_module
+from odradek.broker.quota import manager as kind_module
+from odradek.broker.quota.clients import ClientQuotas, RequestMeter
+from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, QuotaKey
+from odradek.broker.quota.rates import INT_MAX, QuotaWindows
+from odradek.broker.runtime.tasks import start_inline
 
 ANN = "User:ann"
 ANY_ID = (("client-id", None),)
 
 
-class Bench:
+class QuotaHarness:
     """Quotas and their clock."""
 
     def __init__(self) -> None:
         self.now_ns = 5_000_000_000
-        self.quotas = ClientQuotas(Windows(), Windows(), lambda: self.now_ns)
+        self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: self.now_ns)
 
     def set(self, **values: float) -> None:
-        self.quotas.follow({ANY_ID: values} if values else {})
+        self.quotas.update_quotas({ANY_ID: values} if values else {})
 
     def meter(self, request_bytes: int = 0, client_id: str = "app", principal: str = ANN) -> RequestMeter:
-        return self.quotas.meter(principal, client_id, request_bytes, self.now_ns)
+        return self.quotas.create_meter(principal, client_id, request_bytes, self.now_ns)
 
-    def produce(self, request_bytes: int, *, is_answered: bool = True, **who: Any) -> int:
-        meter = self.meter(request_bytes, **who)
-        meter.produced(is_answered=is_answered)
-        return meter.settle()
+    def produce(self, request_bytes: int, *, expects_response: bool = True, **client: Any) -> int:
+        meter = self.meter(request_bytes, **client)
+        meter.record_produce(expects_response=expects_response)
+        return meter.record_and_get_throttle_ms()
 
-    def pass_ms(self, duration_ms: float) -> None:
+    def advance_ms(self, duration_ms: float) -> None:
         self.now_ns += int(duration_ms * 1_000_000)
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench()
+def harness() -> QuotaHarness:
+    return QuotaHarness()
 
 
-def test_quotas_are_active_while_any_client_has_one(bench: Bench) -> None:
-    assert not bench.quotas.is_active
-    bench.quotas.follow({(("ip", None),): {"connection_creation_rate": 1.0}})
-    assert not bench.quotas.is_active
-    bench.set(consumer_byte_rate=1)
-    assert bench.quotas.is_active and not bench.quotas.measures_time
-    bench.set(request_percentage=1)
-    assert bench.quotas.is_active and bench.quotas.measures_time
-    bench.set()
-    assert not bench.quotas.is_active
+def test_quotas_are_active_while_any_client_has_one(harness: QuotaHarness) -> None:
+    assert not harness.quotas.is_active
+    harness.quotas.update_quotas({(("ip", None),): {"connection_creation_rate": 1.0}})
+    assert not harness.quotas.is_active
+    harness.set(consumer_byte_rate=1)
+    assert harness.quotas.is_active and not harness.quotas.has_request_quota
+    harness.set(request_percentage=1)
+    assert harness.quotas.is_active and harness.quotas.has_request_quota
+    harness.set()
+    assert not harness.quotas.is_active
 
 
-def test_only_who_has_a_quota_is_held_to_any(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clients_module, "MAX_KNOWN_CLIENTS", 2)
-    bench.quotas.follow(
+def test_has_quota_only_for_matching_clients(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clients_module, "MAX_CACHED_CLIENTS", 2)
+    harness.quotas.update_quotas(
         {(("client-id", "app"),): {"consumer_byte_rate": 1.0}, (("user", "bob"),): {"producer_byte_rate": 1.0}}
     )
     for _ in range(2):
         assert (
-            bench.quotas.holds(ANN, "app")
-            and bench.quotas.holds("User:bob", "")
-            and bench.quotas.holds("User:bob", "x")
+            harness.quotas.has_quota(ANN, "app")
+            and harness.quotas.has_quota("User:bob", "")
+            and harness.quotas.has_quota("User:bob", "x")
         )
-        assert not bench.quotas.holds(ANN, "x") and not bench.quotas.holds(ANN, "")
-    bench.set(request_percentage=1)
-    assert bench.quotas.holds(ANN, "x") and not bench.quotas.holds("User:bob", "")
+        assert not harness.quotas.has_quota(ANN, "x") and not harness.quotas.has_quota(ANN, "")
+    harness.set(request_percentage=1)
+    assert harness.quotas.has_quota(ANN, "x") and not harness.quotas.has_quota("User:bob", "")
 
 
-def test_what_is_produced_within_ten_windows_goes_through_and_the_rest_waits(bench: Bench) -> None:
-    bench.set(producer_byte_rate=100)
-    assert bench.produce(1_000) == 0
-    assert bench.produce(500) == 5_000
-    assert bench.produce(500, client_id="other") == 0
+def test_produce_is_throttled_after_burst_allowance(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=100)
+    assert harness.produce(1_000) == 0
+    assert harness.produce(500) == 5_000
+    assert harness.produce(500, client_id="other") == 0
 
 
-def test_those_who_share_a_quota_share_its_use(bench: Bench) -> None:
-    bench.quotas.follow({(("user", "ann"),): {"producer_byte_rate": 100.0}})
-    assert bench.produce(1_000, client_id="a") == 0
-    assert bench.produce(100, client_id="b") == 1_000
-    assert bench.produce(9_000, client_id="a", principal="User:bob") == 0
-    assert bench.produce(1, client_id="", principal=ANN) > 0
+def test_user_quota_is_shared_across_client_ids(harness: QuotaHarness) -> None:
+    harness.quotas.update_quotas({(("user", "ann"),): {"producer_byte_rate": 100.0}})
+    assert harness.produce(1_000, client_id="a") == 0
+    assert harness.produce(100, client_id="b") == 1_000
+    assert harness.produce(9_000, client_id="a", principal="User:bob") == 0
+    assert harness.produce(1, client_id="", principal=ANN) > 0
 
 
-def test_a_changed_quota_is_held_against_what_was_done_before(bench: Bench) -> None:
-    bench.set(producer_byte_rate=1_000)
-    bench.produce(5_000)
-    bench.set(producer_byte_rate=100)
-    assert bench.produce(0) == 40_000
-    bench.set(producer_byte_rate=1_000, consumer_byte_rate=1)
-    assert bench.produce(0) == 0
-    bench.set(consumer_byte_rate=1)
-    assert bench.quotas.produce.use_count == 0
+def test_updated_quota_applies_to_recorded_usage(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=1_000)
+    harness.produce(5_000)
+    harness.set(producer_byte_rate=100)
+    assert harness.produce(0) == 40_000
+    harness.set(producer_byte_rate=1_000, consumer_byte_rate=1)
+    assert harness.produce(0) == 0
+    harness.set(consumer_byte_rate=1)
+    assert harness.quotas.produce.sensor_count == 0
 
 
-def test_the_longest_of_several_throttle_times_counts_and_is_charged_to_its_quota(bench: Bench) -> None:
-    bench.set(producer_byte_rate=100, request_percentage=1)
-    meter = bench.meter(1_100)
-    bench.pass_ms(200)
-    meter.produced(is_answered=True)
-    assert meter.settle() == 1_000  # both ask for a second, the bytes came first
-    assert bench.quotas.produce.most_throttled(1)[0][1].throttled_ms == 1_000
-    assert bench.quotas.request.most_throttled(1)[0][1].throttled_count == 0
+def test_longest_throttle_wins_and_is_attributed_to_its_quota(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=100, request_percentage=1)
+    meter = harness.meter(1_100)
+    harness.advance_ms(200)
+    meter.record_produce(expects_response=True)
+    assert meter.record_and_get_throttle_ms() == 1_000  # a tie, and the byte rate was recorded first
+    assert harness.quotas.produce.most_throttled(1)[0][1].throttled_ms == 1_000
+    assert harness.quotas.request.most_throttled(1)[0][1].throttled_count == 0
 
 
-def test_who_asks_for_no_answer_is_held_to_bytes_but_not_to_time(bench: Bench) -> None:
-    bench.set(producer_byte_rate=100, request_percentage=0.001)
-    assert bench.produce(1_000, is_answered=False) == 0
-    assert bench.produce(100, is_answered=False) == 1_000
+def test_acks_0_is_exempt_only_from_request_time_quota(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=100, request_percentage=0.001)
+    assert harness.produce(1_000, expects_response=False) == 0
+    assert harness.produce(100, expects_response=False) == 1_000
 
 
-def test_time_is_counted_in_percent_of_one_thread_and_asks_for_a_window_at_most(bench: Bench) -> None:
-    bench.set(request_percentage=1)
-    meter = bench.meter()
-    bench.pass_ms(100)
-    assert meter.settle() == 0  # 10 % for a second is 1 % for ten
-    meter = bench.meter()
-    bench.pass_ms(5)
-    assert meter.settle() == 495  # the rate began with the end of the first request, 5 ms ago
-    meter = bench.meter()
-    bench.pass_ms(900)
-    assert meter.settle() == 1_000
+def test_request_time_throttle_is_capped_at_one_window(harness: QuotaHarness) -> None:
+    harness.set(request_percentage=1)
+    meter = harness.meter()
+    harness.advance_ms(100)
+    assert meter.record_and_get_throttle_ms() == 0  # 10 % for a second is 1 % for ten
+    meter = harness.meter()
+    harness.advance_ms(5)
+    assert meter.record_and_get_throttle_ms() == 495  # the rate began with the end of the first request, 5 ms ago
+    meter = harness.meter()
+    harness.advance_ms(900)
+    assert meter.record_and_get_throttle_ms() == 1_000
 
 
-def test_the_time_that_the_answer_takes_is_paid_by_the_next_request(bench: Bench) -> None:
-    bench.set(request_percentage=1)
-    meter = bench.meter()
-    assert meter.settle() == 0
-    bench.pass_ms(105)
+def test_response_encoding_time_counts_against_next_request(harness: QuotaHarness) -> None:
+    harness.set(request_percentage=1)
+    meter = harness.meter()
+    assert meter.record_and_get_throttle_ms() == 0
+    harness.advance_ms(105)
     meter.finish()
-    assert bench.meter().settle() == 395  # the rate began with the first answer, 105 ms ago
+    assert harness.meter().record_and_get_throttle_ms() == 395  # the rate began with the first response, 105 ms ago
 
 
-def test_an_exempt_request_is_not_held_to_its_time(bench: Bench) -> None:
-    bench.set(request_percentage=0.001)
-    meter = bench.meter()
+def test_exempt_request_time_is_not_recorded(harness: QuotaHarness) -> None:
+    harness.set(request_percentage=0.001)
+    meter = harness.meter()
     meter.exempt()
-    bench.pass_ms(500)
-    assert meter.settle() == 0
+    harness.advance_ms(500)
+    assert meter.record_and_get_throttle_ms() == 0
     meter.finish()
-    assert bench.quotas.request.use_count == 0
+    assert harness.quotas.request.sensor_count == 0
 
 
-async def test_the_time_that_a_request_waits_is_not_counted(bench: Bench) -> None:
-    bench.set(request_percentage=1)
+async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
+    harness.set(request_percentage=1)
     gate = asyncio.get_running_loop().create_future()
-    meter = bench.meter()
+    meter = harness.meter()
 
     async def work() -> str:
-        bench.pass_ms(30)
+        harness.advance_ms(30)
         value = await gate
-        bench.pass_ms(70)
+        harness.advance_ms(70)
         waiting.set()
         with pytest.raises(ZeroDivisionError):
             await failing
-        bench.pass_ms(5)
+        harness.advance_ms(5)
         return value
 
     failing, waiting = asyncio.get_running_loop().create_future(), asyncio.Event()
-    done, rest = start_inline(meter.timed(work()))  # type: ignore[arg-type]
+    done, rest = start_inline(meter.run_timed(work()))  # type: ignore[arg-type]
     assert not done
     task = asyncio.ensure_future(rest)
     await asyncio.sleep(0)
-    bench.pass_ms(60_000)
+    harness.advance_ms(60_000)
     gate.set_result("value")
     await waiting.wait()
-    bench.pass_ms(60_000)
+    harness.advance_ms(60_000)
     failing.set_exception(ZeroDivisionError())
     assert await task == "value"
-    assert meter.settle() == 500  # 105 ms, over a rate that has just begun
+    assert meter.record_and_get_throttle_ms() == 500  # 105 ms, over a rate that has just begun
 
 
-def test_a_fetch_that_is_not_given_is_not_counted(bench: Bench) -> None:
-    bench.set(consumer_byte_rate=100)
-    meter = bench.meter()
+def test_throttled_fetch_is_not_recorded(harness: QuotaHarness) -> None:
+    harness.set(consumer_byte_rate=100)
+    meter = harness.meter()
     assert meter.fetch_limit_bytes() == 1_000
-    assert meter.may_fetch(lambda: 900) and meter.settle() == 0
-    meter = bench.meter()
-    assert not meter.may_fetch(lambda: 300)
-    assert meter.settle() == 2_000
-    meter = bench.meter()
-    assert meter.may_fetch(lambda: 100) and meter.settle() == 0
+    assert meter.try_record_fetch(lambda: 900) and meter.record_and_get_throttle_ms() == 0
+    meter = harness.meter()
+    assert not meter.try_record_fetch(lambda: 300)
+    assert meter.record_and_get_throttle_ms() == 2_000
+    meter = harness.meter()
+    assert meter.try_record_fetch(lambda: 100) and meter.record_and_get_throttle_ms() == 0
 
 
-def test_a_batch_larger_than_all_windows_allow_gets_through_and_is_paid_for_afterwards(bench: Bench) -> None:
-    bench.set(consumer_byte_rate=100)
+def test_oversized_first_fetch_is_allowed_and_later_fetches_throttled(harness: QuotaHarness) -> None:
+    harness.set(consumer_byte_rate=100)
     for _ in range(2):
-        meter = bench.meter()
-        assert meter.may_fetch(lambda: 5_000) and meter.settle() == 0
-        meter = bench.meter()
-        assert not meter.may_fetch(lambda: 1)
-        assert meter.settle() > 40_000
-        bench.pass_ms(40_000)
+        meter = harness.meter()
+        assert meter.try_record_fetch(lambda: 5_000) and meter.record_and_get_throttle_ms() == 0
+        meter = harness.meter()
+        assert not meter.try_record_fetch(lambda: 1)
+        assert meter.record_and_get_throttle_ms() > 40_000
+        harness.advance_ms(40_000)
 
 
-def test_a_fetch_that_another_quota_throttles_is_not_given_either(bench: Bench) -> None:
-    bench.set(consumer_byte_rate=1_000_000, request_percentage=0.01)
-    meter = bench.meter()
-    bench.pass_ms(2)
-    assert not meter.may_fetch(lambda: 300)
-    assert meter.settle() == 1_000
-    assert bench.quotas.fetch.most_throttled(1)[0][1].measure.total == 0
+def test_request_time_quota_also_throttles_fetch(harness: QuotaHarness) -> None:
+    harness.set(consumer_byte_rate=1_000_000, request_percentage=0.01)
+    meter = harness.meter()
+    harness.advance_ms(2)
+    assert not meter.try_record_fetch(lambda: 300)
+    assert meter.record_and_get_throttle_ms() == 1_000
+    assert harness.quotas.fetch.most_throttled(1)[0][1].stat.total == 0
 
 
-def test_the_size_of_a_fetch_is_asked_for_only_when_it_counts(bench: Bench) -> None:
-    bench.set(producer_byte_rate=1)
-    meter = bench.meter()
+def test_response_size_is_computed_only_with_fetch_quota(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=1)
+    meter = harness.meter()
     assert meter.fetch_limit_bytes() == INT_MAX
-    assert meter.may_fetch(lambda: pytest.fail("nobody has a quota of that"))
+    assert meter.try_record_fetch(lambda: pytest.fail("no fetch quota is configured"))
 
 
-def test_strict_changes_may_overdraw_once_and_are_refused_then(bench: Bench) -> None:
-    bench.set(controller_mutation_rate=2)
-    meter = bench.meter()
-    quota = meter.mutations(strict=True)
+def test_strict_quota_rejects_after_one_overdraft(harness: QuotaHarness) -> None:
+    harness.set(controller_mutation_rate=2)
+    meter = harness.meter()
+    quota = meter.new_mutation_quota(strict=True)
     assert quota is not None
-    assert [quota.charge(count) for count in (20, 10, 1)] == [True, True, False]
-    bench.pass_ms(1_000)
-    assert meter.settle() == 3_000, "what is left of it when the answer goes out"
-    quota = bench.meter().mutations(strict=True)
+    assert [quota.try_record(count) for count in (20, 10, 1)] == [True, True, False]
+    harness.advance_ms(1_000)
+    assert meter.record_and_get_throttle_ms() == 3_000, "the time remaining when the response is sent"
+    quota = harness.meter().new_mutation_quota(strict=True)
     assert quota is not None
-    bench.pass_ms(3_000)
-    assert quota.charge(0)
+    harness.advance_ms(3_000)
+    assert quota.try_record(0)
 
 
-def test_a_strict_change_that_overdraws_is_not_throttled_itself(bench: Bench) -> None:
-    bench.set(controller_mutation_rate=2)
-    meter = bench.meter()
-    quota = meter.mutations(strict=True)
-    assert quota is not None and quota.charge(50)
-    assert meter.settle() == 0
+def test_strict_quota_does_not_throttle_overdrawing_request(harness: QuotaHarness) -> None:
+    harness.set(controller_mutation_rate=2)
+    meter = harness.meter()
+    quota = meter.new_mutation_quota(strict=True)
+    assert quota is not None and quota.try_record(50)
+    assert meter.record_and_get_throttle_ms() == 0
 
 
-def test_permissive_changes_all_pass_and_are_throttled_at_once(bench: Bench) -> None:
-    bench.set(controller_mutation_rate=2)
-    meter = bench.meter()
-    quota = meter.mutations(strict=False)
+def test_permissive_quota_accepts_all_and_throttles(harness: QuotaHarness) -> None:
+    harness.set(controller_mutation_rate=2)
+    meter = harness.meter()
+    quota = meter.new_mutation_quota(strict=False)
     assert quota is not None
-    assert quota.charge(22) and quota.throttle_ms() == 0
-    assert quota.charge(4) and quota.charge(4)
-    assert meter.settle() == 4_000
+    assert quota.try_record(22) and quota.throttle_ms() == 0
+    assert quota.try_record(4) and quota.try_record(4)
+    assert meter.record_and_get_throttle_ms() == 4_000
 
 
-def test_changes_on_behalf_of_a_client_do_not_throttle_its_request(bench: Bench) -> None:
-    bench.set(controller_mutation_rate=2)
-    meter = bench.meter()
-    quota = meter.mutations_on_behalf(strict=True)
+def test_implicit_mutations_do_not_throttle_request(harness: QuotaHarness) -> None:
+    harness.set(controller_mutation_rate=2)
+    meter = harness.meter()
+    quota = meter.new_implicit_mutation_quota(strict=True)
     assert quota is not None
-    assert quota.charge(30) and not quota.charge(1)
-    assert meter.settle() == 0
-    assert bench.meter(principal="User:x", client_id="").mutations(strict=True) is None
+    assert quota.try_record(30) and not quota.try_record(1)
+    assert meter.record_and_get_throttle_ms() == 0
+    assert harness.meter(principal="User:x", client_id="").new_mutation_quota(strict=True) is None
 
 
-def test_uses_are_forgotten_after_an_hour_without_any(bench: Bench) -> None:
-    bench.set(producer_byte_rate=100)
-    bench.produce(2_000, client_id="idle")
-    bench.pass_ms(EXPIRY_MS - 1)
-    bench.produce(1, client_id="busy")
-    bench.quotas.forget_idle()
-    assert bench.quotas.produce.use_count == 2
-    bench.pass_ms(1)
-    bench.quotas.forget_idle()
-    assert [sharers for sharers, _ in bench.quotas.produce.most_throttled(9)] == [Sharers("", "busy")]
+def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=100)
+    harness.produce(2_000, client_id="idle")
+    harness.advance_ms(SENSOR_EXPIRY_MS - 1)
+    harness.produce(1, client_id="busy")
+    harness.quotas.expire_idle()
+    assert harness.quotas.produce.sensor_count == 2
+    harness.advance_ms(1)
+    harness.quotas.expire_idle()
+    assert [key for key, _ in harness.quotas.produce.most_throttled(9)] == [QuotaKey("", "busy")]
 
 
-def test_of_too_many_uses_the_one_longest_ago_is_forgotten(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kind_module, "MAX_USES", 2)
-    monkeypatch.setattr(kind_module, "MAX_KNOWN_CLIENTS", 2)
-    bench.set(producer_byte_rate=100)
+def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kind_module, "MAX_SENSORS", 2)
+    monkeypatch.setattr(kind_module, "MAX_CACHED_CLIENTS", 2)
+    harness.set(producer_byte_rate=100)
     for client_id in ("a", "b", "a", "c", "a"):
-        bench.produce(400, client_id=client_id)
-    assert {sharers.client_id for sharers, _ in bench.quotas.produce.most_throttled(9)} == {"a", "c"}
-    assert bench.produce(0, client_id="a") == 2_000
+        harness.produce(400, client_id=client_id)
+    assert {key.client_id for key, _ in harness.quotas.produce.most_throttled(9)} == {"a", "c"}
+    assert harness.produce(0, client_id="a") == 2_000
 
 
-def test_long_names_leave_room_for_fewer_uses(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kind_module, "MAX_NAMES_LENGTH", 100)
-    bench.set(producer_byte_rate=100)
+def test_total_key_length_limits_sensor_count(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kind_module, "MAX_TOTAL_KEY_LENGTH", 100)
+    harness.set(producer_byte_rate=100)
     for name in "abc":
-        bench.produce(1, client_id=40 * name)
-    assert {sharers.client_id[0] for sharers, _ in bench.quotas.produce.most_throttled(9)} == {"b", "c"}
-    bench.produce(1, client_id=300 * "d")
-    assert [sharers.client_id[0] for sharers, _ in bench.quotas.produce.most_throttled(9)] == ["d"]
+        harness.produce(1, client_id=40 * name)
+    assert {key.client_id[0] for key, _ in harness.quotas.produce.most_throttled(9)} == {"b", "c"}
+    harness.produce(1, client_id=300 * "d")
+    assert [key.client_id[0] for key, _ in harness.quotas.produce.most_throttled(9)] == ["d"]
 
 
-def test_what_holds_for_a_client_of_a_long_name_is_not_remembered(bench: Bench) -> None:
-    bench.set(producer_byte_rate=100)
-    for client_id, is_remembered in ((LONGEST_KNOWN_CLIENT * "x", True), ((LONGEST_KNOWN_CLIENT + 1) * "x", False)):
-        assert bench.quotas.holds(ANN, client_id)
-        assert ((ANN, client_id) in bench.quotas._held) is is_remembered
+def test_long_client_ids_are_not_cached(harness: QuotaHarness) -> None:
+    harness.set(producer_byte_rate=100)
+    for client_id, is_remembered in ((MAX_CACHED_NAME_LENGTH * "x", True), ((MAX_CACHED_NAME_LENGTH + 1) * "x", False)):
+        assert harness.quotas.has_quota(ANN, client_id)
+        assert ((ANN, client_id) in harness.quotas._has_quota_cache) is is_remembered

@@ -1,4 +1,4 @@
-"""Rates over sampled windows and buckets of tokens, on times that the test gives."""
+"""Tests for sampled rates and token buckets."""
 
 from __future__ import annotations
 
@@ -9,53 +9,53 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.quota.rates import INT_MAX, SampledRate, TokenBucket, Windows
+from odradek.broker.quota.rates import INT_MAX, QuotaWindows, SampledRate, TokenBucket
 
-WINDOWS = Windows(11, 1_000)
+WINDOWS = QuotaWindows(11, 1_000)
 
 
 class Window:
-    """One window of the plain model."""
+    """One window of the reference model."""
 
     def __init__(self, now_ms: int) -> None:
-        self.empty(now_ms)
+        self.reset(now_ms)
 
-    def empty(self, now_ms: int) -> None:
+    def reset(self, now_ms: int) -> None:
         self.start = self.last = now_ms
         self.amount = 0.0
 
 
-class PlainRate:
-    """The rule as it is told: windows in a ring, each asked anew whether it still counts."""
+class ReferenceRate:
+    """A naive reference model that checks every window for expiry on each measurement."""
 
-    def __init__(self, windows: Windows, now_ms: int) -> None:
+    def __init__(self, windows: QuotaWindows, now_ms: int) -> None:
         self.windows = windows
         self.ring = [Window(now_ms)]
-        self.at = 0
+        self.current_index = 0
 
     def record(self, amount: float, now_ms: int) -> None:
-        if now_ms - self.ring[self.at].start >= self.windows.size_ms:
-            self.at = (self.at + 1) % (self.windows.number + 1)
-            if self.at == len(self.ring):
+        if now_ms - self.ring[self.current_index].start >= self.windows.size_ms:
+            self.current_index = (self.current_index + 1) % (self.windows.num_samples + 1)
+            if self.current_index == len(self.ring):
                 self.ring.append(Window(now_ms))
-            self.ring[self.at].empty(now_ms)
-        self.ring[self.at].amount += amount
-        self.ring[self.at].last = now_ms
+            self.ring[self.current_index].reset(now_ms)
+        self.ring[self.current_index].amount += amount
+        self.ring[self.current_index].last = now_ms
 
-    def look(self, now_ms: int) -> tuple[float, int]:
-        """Return the sum of what counts, and the time that it is spread over."""
+    def measure(self, now_ms: int) -> tuple[float, int]:
+        """Return the sum of the unexpired windows and the time that they span."""
         for window in self.ring:
-            if now_ms - window.last >= self.windows.number * self.windows.size_ms:
-                window.empty(now_ms)
+            if now_ms - window.last >= self.windows.num_samples * self.windows.size_ms:
+                window.reset(now_ms)
         elapsed = now_ms - min(window.start for window in self.ring)
         full = elapsed // self.windows.size_ms
-        if full < self.windows.number - 1:
-            elapsed += (self.windows.number - 1 - full) * self.windows.size_ms
+        if full < self.windows.num_samples - 1:
+            elapsed += (self.windows.num_samples - 1 - full) * self.windows.size_ms
         return sum(window.amount for window in self.ring), max(elapsed, 1)
 
 
 class Event(NamedTuple):
-    """Some time passes, then something is recorded, or only looked at."""
+    """A pause, an optional amount to record, and then a measurement."""
 
     pause_ms: int
     amount: int | None
@@ -72,46 +72,46 @@ EVENTS = st.lists(
 
 
 @settings(max_examples=100, deadline=None)
-@given(events=EVENTS, windows=st.builds(Windows, st.integers(1, 12), st.sampled_from([1_000, 2_000])))
-def test_a_rate_is_what_the_plain_model_says(events: list[Event], windows: Windows) -> None:
+@given(events=EVENTS, windows=st.builds(QuotaWindows, st.integers(1, 12), st.sampled_from([1_000, 2_000])))
+def test_rate_matches_reference_model(events: list[Event], windows: QuotaWindows) -> None:
     now_ms = 1_000_000
-    rate, plain = SampledRate(windows, now_ms), PlainRate(windows, now_ms)
+    rate, reference = SampledRate(windows, now_ms), ReferenceRate(windows, now_ms)
     for event in events:
         now_ms += event.pause_ms
         if event.amount is not None:
             rate.record(event.amount, now_ms)
-            plain.record(event.amount, now_ms)
+            reference.record(event.amount, now_ms)
             if event.amount < 0:
-                continue  # taken back unseen
-        amount, span_ms = plain.look(now_ms)
-        assert rate.measured_ms(now_ms) == span_ms
+                continue  # a reversal is not followed by a measurement
+        amount, span_ms = reference.measure(now_ms)
+        assert rate.measurement_span_ms(now_ms) == span_ms
         assert rate.per_second(now_ms) == pytest.approx(amount * 1000 / span_ms)
 
 
 @pytest.mark.parametrize("size", [10, 100, 1_000, 5_000])
-def test_whoever_waits_as_long_as_asked_gets_its_quota_and_no_more(size: int) -> None:
+def test_honouring_throttle_time_converges_to_quota(size: int) -> None:
     quota, now_ms, done = 1_000.0, 0, 0
-    chance = random.Random(size)
+    rng = random.Random(size)
     rate = SampledRate(WINDOWS, now_ms)
     while now_ms < 300_000:
-        amount = chance.randint(1, size)
+        amount = rng.randint(1, size)
         rate.record(amount, now_ms)
         done += amount
-        now_ms += chance.randint(0, 3) + rate.throttle_ms(quota, now_ms)
+        now_ms += rng.randint(0, 3) + rate.throttle_ms(quota, now_ms)
     assert done == pytest.approx(quota * now_ms / 1000, rel=0.1)
 
 
-def test_a_first_burst_is_spread_over_all_windows_but_the_one_that_runs() -> None:
+def test_initial_burst_is_padded_with_empty_windows() -> None:
     rate = SampledRate(WINDOWS, 0)
     rate.record(10_000, 0)
-    assert rate.measured_ms(0) == 10_000
+    assert rate.measurement_span_ms(0) == 10_000
     assert rate.per_second(0) == 1_000
     assert rate.throttle_ms(1_000, 0) == 0
     assert rate.throttle_ms(500, 0) == 10_000
-    assert rate.measured_ms(400) == 10_400
+    assert rate.measurement_span_ms(400) == 10_400
 
 
-def test_a_throttle_time_is_what_brings_a_full_rate_down_to_the_quota() -> None:
+def test_throttle_time_reduces_rate_to_quota() -> None:
     rate = SampledRate(WINDOWS, 0)
     for second in range(11):
         rate.record(1_500, second * 1_000)
@@ -120,7 +120,7 @@ def test_a_throttle_time_is_what_brings_a_full_rate_down_to_the_quota() -> None:
     assert rate.total * 1000 / (10_000 + throttle_ms) == pytest.approx(1_000)
 
 
-def test_what_was_done_counts_until_its_window_was_silent_for_all_windows() -> None:
+def test_window_expires_one_span_after_last_event() -> None:
     rate = SampledRate(WINDOWS, 0)
     rate.record(500, 0)
     rate.record(500, 900)
@@ -128,7 +128,7 @@ def test_what_was_done_counts_until_its_window_was_silent_for_all_windows() -> N
     assert rate.per_second(11_900) == 0
 
 
-def test_what_is_taken_back_was_never_there() -> None:
+def test_negative_amount_reverses_usage() -> None:
     rate = SampledRate(WINDOWS, 0)
     rate.record(700, 0)
     rate.record(9_000, 300)
@@ -144,20 +144,20 @@ def test_throttle_times_are_rounded_and_fit_into_a_response() -> None:
     assert rate.throttle_ms(1, 0) == INT_MAX
 
 
-def test_a_quota_of_nothing_is_waited_for_as_long_as_can_be_said() -> None:
-    rate = SampledRate(Windows(), 0)
+def test_zero_quota_returns_maximum_throttle_time() -> None:
+    rate = SampledRate(QuotaWindows(), 0)
     assert rate.throttle_ms(0, 0) == 0
     rate.record(1, 0)
     assert rate.throttle_ms(0, 0) == INT_MAX
 
 
-def test_a_bucket_is_full_at_first_and_grows_no_further() -> None:
+def test_bucket_starts_full_and_is_capped() -> None:
     bucket = TokenBucket(WINDOWS, 2.0, 5_000)
     assert bucket.tokens(2.0, 5_000) == 22
     assert bucket.tokens(2.0, 500_000) == 22
 
 
-def test_a_bucket_may_be_overdrawn_once_and_asks_for_the_time_to_fill_up_again() -> None:
+def test_overdrawn_bucket_throttles_until_balance_is_zero() -> None:
     bucket = TokenBucket(WINDOWS, 2.0, 0)
     bucket.record(30, 2.0, 0)
     assert bucket.tokens(2.0, 0) == -8
@@ -166,7 +166,7 @@ def test_a_bucket_may_be_overdrawn_once_and_asks_for_the_time_to_fill_up_again()
     assert bucket.throttle_ms(2.0, 4_000) == 0
 
 
-def test_a_bucket_keeps_its_credit_when_the_quota_changes_but_never_more_than_fits() -> None:
+def test_quota_change_keeps_tokens_up_to_new_capacity() -> None:
     bucket = TokenBucket(WINDOWS, 10.0, 0)
     assert bucket.tokens(1.0, 0) == 11
     bucket.record(6, 1.0, 0)

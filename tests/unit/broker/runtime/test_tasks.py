@@ -1,4 +1,4 @@
-"""Coroutines that run inline until they wait, and owned tasks."""
+"""Eager coroutine execution and task ownership."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import logging
 
 import pytest
 
-from broker.runtime.tasks import TaskOwner, start_inline
+from odradek.broker.runtime.tasks import TaskOwner, start_inline
 
 
-async def test_a_coroutine_that_never_waits_ends_inline_with_its_result() -> None:
+async def test_non_suspending_coroutine_completes_inline() -> None:
     async def work() -> int:
         return 7
 
     assert start_inline(work()) == (True, 7)
 
 
-async def test_a_coroutine_that_waits_goes_on_as_a_task_through_several_waits() -> None:
+async def test_suspended_coroutine_continues_in_task() -> None:
     first: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     second: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
@@ -27,16 +27,16 @@ async def test_a_coroutine_that_waits_goes_on_as_a_task_through_several_waits() 
         await asyncio.sleep(0)
         return total
 
-    done, rest = start_inline(work())
+    done, continuation = start_inline(work())
     assert not done
-    task = asyncio.ensure_future(rest)
+    task = asyncio.ensure_future(continuation)
     first.set_result(1)
     await asyncio.sleep(0)
     second.set_result(2)
     assert await task == 3
 
 
-async def test_an_exception_of_the_awaited_future_reaches_the_coroutine() -> None:
+async def test_exception_from_awaited_future_propagates() -> None:
     gate: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def work() -> str:
@@ -46,12 +46,12 @@ async def test_an_exception_of_the_awaited_future_reaches_the_coroutine() -> Non
             return f"caught {failure}"
         return "nothing"
 
-    _, rest = start_inline(work())
+    _, continuation = start_inline(work())
     gate.set_exception(ValueError("x"))
-    assert await rest == "caught x"
+    assert await continuation == "caught x"
 
 
-async def test_cancelling_the_task_runs_the_coroutines_clean_up() -> None:
+async def test_cancellation_runs_coroutine_cleanup() -> None:
     gate: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     cleaned: list[bool] = []
 
@@ -61,8 +61,8 @@ async def test_cancelling_the_task_runs_the_coroutines_clean_up() -> None:
         finally:
             cleaned.append(True)
 
-    _, rest = start_inline(work())
-    task = asyncio.ensure_future(rest)
+    _, continuation = start_inline(work())
+    task = asyncio.ensure_future(continuation)
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -71,7 +71,7 @@ async def test_cancelling_the_task_runs_the_coroutines_clean_up() -> None:
     assert gate.cancelled()
 
 
-async def test_an_owner_logs_a_failed_task_and_tells_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_task_is_logged_and_reported(caplog: pytest.LogCaptureFixture) -> None:
     failures: list[BaseException] = []
     owner = TaskOwner("unit", failures.append)
 
@@ -86,7 +86,7 @@ async def test_an_owner_logs_a_failed_task_and_tells_it(caplog: pytest.LogCaptur
     assert [str(failure) for failure in failures] == ["broken"]
 
 
-async def test_closing_an_owner_waits_until_its_tasks_have_cleaned_up() -> None:
+async def test_close_waits_for_task_cleanup() -> None:
     owner = TaskOwner("unit")
     steps: list[str] = []
 
@@ -103,7 +103,7 @@ async def test_closing_an_owner_waits_until_its_tasks_have_cleaned_up() -> None:
     assert steps == ["cleaned"]
 
 
-async def test_tasks_of_one_name_are_waited_for_alone() -> None:
+async def test_join_filters_by_name() -> None:
     owner = TaskOwner("owner")
     ends = {name: asyncio.Event() for name in ("a", "b")}
     for name, end in ends.items():

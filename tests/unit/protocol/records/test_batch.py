@@ -1,31 +1,31 @@
-"""The v2 batch: golden bytes both ways, CRC, patches, walking, control records."""
+"""Record batch v2: golden bytes, CRC, in-place updates, iteration and control records."""
 
 import pytest
 
-from protocol.records.batch import (
+from odradek.protocol.records.batch import (
     HEADER_SIZE,
     TimestampType,
-    check_crc,
+    has_valid_crc,
     iter_batches,
-    pack_head,
+    pack_header_prefix,
     parse_header,
     parse_prefix,
-    patch_head,
+    patch_header_prefix,
     patch_offset_and_epoch,
     patch_timestamps,
 )
-from protocol.records.builder import assemble, build_batch
-from protocol.records.control import (
-    ControlType,
+from odradek.protocol.records.builder import assemble_batch, build_batch
+from odradek.protocol.records.control import (
+    ControlRecordType,
     EndTxnMarker,
     build_control_batch,
     build_marker,
-    control_key,
-    control_type_of,
+    encode_control_key,
+    parse_control_type,
     parse_marker,
 )
-from protocol.records.errors import CorruptBatch, InvalidBatch
-from protocol.records.record import Record, iter_records
+from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.protocol.records.record import Record, iter_records
 
 TIME = 1700000000000
 ONE_RECORD = bytes.fromhex(
@@ -82,54 +82,54 @@ def test_golden_commit_marker():
         leader_epoch=3,
     )
     assert built == COMMIT_MARKER
-    assert parse_marker(COMMIT_MARKER) == EndTxnMarker(ControlType.COMMIT, 4)
+    assert parse_marker(COMMIT_MARKER) == EndTxnMarker(ControlRecordType.COMMIT, 4)
     assert parse_header(COMMIT_MARKER).last_sequence == -1
 
 
 def test_golden_empty_batch_left_by_compaction():
     header = parse_header(EMPTIED)
-    assert check_crc(EMPTIED, 0, header)
+    assert has_valid_crc(EMPTIED, 0, header)
     assert (header.record_count, header.last_offset, header.base_timestamp) == (0, 6, -1)
     assert list(iter_records(EMPTIED)) == []
     assert parse_marker(EMPTIED) is None
-    assert assemble(header, b"") == EMPTIED
+    assert assemble_batch(header, b"") == EMPTIED
 
 
 @pytest.mark.parametrize("batch", [ONE_RECORD, TRANSACTIONAL, COMMIT_MARKER, EMPTIED])
-def test_crc_notices_every_covered_byte(batch):
+def test_crc_detects_corruption_in_every_covered_byte(batch):
     header = parse_header(batch)
-    assert check_crc(batch, 0, header)
+    assert has_valid_crc(batch, 0, header)
     for position in range(21, len(batch)):
-        damaged = bytearray(batch)
-        damaged[position] ^= 1
-        assert not check_crc(damaged, 0, header)
-    assert not check_crc(batch[:-1], 0, header)
+        corrupt = bytearray(batch)
+        corrupt[position] ^= 1
+        assert not has_valid_crc(corrupt, 0, header)
+    assert not has_valid_crc(batch[:-1], 0, header)
 
 
 @pytest.mark.parametrize("size", [0, 11, 12, 60])
-def test_a_cut_header_is_corrupt(size):
+def test_truncated_header_is_corrupt(size):
     with pytest.raises(CorruptBatch):
         parse_header(ONE_RECORD[:size])
 
 
-def test_impossible_lengths_and_magics_are_corrupt():
+def test_invalid_length_or_magic_is_corrupt():
     for position, value in ((11, 48), (8, 0xFF), (16, 1), (16, 3)):
-        damaged = bytearray(ONE_RECORD)
-        damaged[position] = value
+        corrupt = bytearray(ONE_RECORD)
+        corrupt[position] = value
         with pytest.raises(CorruptBatch):
-            parse_header(damaged)
+            parse_header(corrupt)
 
 
-def test_a_prefix_tells_legacy_from_v2_and_refuses_zeros():
+def test_parse_prefix_handles_legacy_format_and_rejects_zeros():
     assert parse_prefix(ONE_RECORD) == (0, 70, 2)
     legacy = bytes(8) + (22).to_bytes(4, "big") + bytes(4) + b"\x01" + bytes(17)
     assert parse_prefix(legacy) == (0, 34, 1)
-    for damaged in (bytes(17), bytes(16), bytes(8) + (48).to_bytes(4, "big") + bytes(4) + b"\x02"):
+    for corrupt in (bytes(17), bytes(16), bytes(8) + (48).to_bytes(4, "big") + bytes(4) + b"\x02"):
         with pytest.raises(CorruptBatch):
-            parse_prefix(damaged)
+            parse_prefix(corrupt)
 
 
-def test_walking_stops_before_an_incomplete_batch():
+def test_iteration_stops_at_incomplete_batch():
     data = ONE_RECORD + TRANSACTIONAL + COMMIT_MARKER
     for cut in range(len(COMMIT_MARKER) + 1):
         found = [(position, header.base_offset) for position, header in iter_batches(data[: len(data) - cut])]
@@ -141,28 +141,28 @@ def test_offset_and_epoch_are_patched_outside_the_crc():
     patch_offset_and_epoch(batch, 70, 99, 12)
     header = parse_header(batch, 70)
     assert (header.base_offset, header.partition_leader_epoch) == (99, 12)
-    assert check_crc(batch, 70, header)
+    assert has_valid_crc(batch, 70, header)
     assert batch[:70] == ONE_RECORD
-    patch_head(batch, 0, 99, 58, 12)
-    assert batch[:70] == batch[70:] and batch[:16] == pack_head(99, 58, 12)
+    patch_header_prefix(batch, 0, 99, 58, 12)
+    assert batch[:70] == batch[70:] and batch[:16] == pack_header_prefix(99, 58, 12)
 
 
 def test_timestamps_are_patched_with_a_new_crc():
     batch = bytearray(TRANSACTIONAL)
     header = patch_timestamps(memoryview(batch), 0, parse_header(batch), 0x18, 42)
-    assert header == parse_header(batch) and check_crc(batch, 0, header)
+    assert header == parse_header(batch) and has_valid_crc(batch, 0, header)
     assert header.timestamp_type is TimestampType.LOG_APPEND_TIME and header.max_timestamp == 42
     assert [record.timestamp for record in iter_records(batch)] == [42, 42]
 
 
 def test_control_types_are_read_and_unknown_ones_skipped():
-    assert control_type_of(control_key(ControlType.KRAFT_VOTERS)) == 6
-    assert control_type_of(control_key(77) + b"more") == 77
-    for bad in (None, b"\0\0\0", b"\xff\xff\0\0"):
+    assert parse_control_type(encode_control_key(ControlRecordType.KRAFT_VOTERS)) == 6
+    assert parse_control_type(encode_control_key(77) + b"more") == 77
+    for invalid_key in (None, b"\0\0\0", b"\xff\xff\0\0"):
         with pytest.raises(InvalidBatch):
-            control_type_of(bad)
+            parse_control_type(invalid_key)
     batch = build_control_batch(
-        [(ControlType.LEADER_CHANGE, b"value"), (ControlType.SNAPSHOT_HEADER, b"")], timestamp=1
+        [(ControlRecordType.LEADER_CHANGE, b"value"), (ControlRecordType.SNAPSHOT_HEADER, b"")], timestamp=1
     )
     header = parse_header(batch)
     assert header.is_control and not header.is_transactional and header.record_count == 2
@@ -170,10 +170,12 @@ def test_control_types_are_read_and_unknown_ones_skipped():
 
 
 def test_a_marker_with_a_short_value_is_invalid():
-    batch = build_batch([(control_key(ControlType.ABORT), b"\0\0")], is_control=True, is_transactional=True)
+    batch = build_batch(
+        [(encode_control_key(ControlRecordType.ABORT), b"\0\0")], is_control=True, is_transactional=True
+    )
     with pytest.raises(InvalidBatch):
         parse_marker(batch)
 
 
-def test_the_header_is_as_long_as_its_fields():
+def test_empty_batch_has_header_size():
     assert len(EMPTIED) == HEADER_SIZE

@@ -1,4 +1,4 @@
-"""Codecs against independent implementations, damage, and bombs."""
+"""Compression codecs: interoperability, corrupt payloads and size limits."""
 
 import gzip
 import zlib
@@ -9,13 +9,13 @@ import pytest
 import xxhash
 import zstandard
 
-from protocol.records.compression import XERIAL_MAGIC, Codec, compress, decompress
-from protocol.records.errors import CorruptBatch, DecompressedTooLarge
+from odradek.protocol.records.compression import XERIAL_MAGIC, CompressionType, compress, decompress
+from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
 
 TEXT = b"".join(b'{"id":%d,"name":"a name that repeats"}' % number for number in range(4000))
 NOISE = bytes((number * number * 31 + (number >> 3)) & 0xFF for number in range(70_000))
 PAYLOADS = [b"x", TEXT, NOISE, bytes(200_000)]
-CODECS = [Codec.GZIP, Codec.SNAPPY, Codec.LZ4, Codec.ZSTD]
+CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]
 
 
 def xerial(data: bytes, block: int = 32 * 1024) -> bytes:
@@ -36,61 +36,61 @@ def zstd_stream(data: bytes) -> bytes:
     return encoder.compress(data) + encoder.flush()
 
 
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 @pytest.mark.parametrize("data", PAYLOADS)
 def test_round_trip_of_bytes_and_views(codec, data):
-    packed = compress(codec, memoryview(data))
-    assert decompress(codec, packed) == data
-    assert decompress(codec, memoryview(bytearray(packed))) == data
+    compressed = compress(codec, memoryview(data))
+    assert decompress(codec, compressed) == data
+    assert decompress(codec, memoryview(bytearray(compressed))) == data
 
 
 def test_our_output_is_read_by_other_implementations():
-    assert gzip.decompress(compress(Codec.GZIP, TEXT)) == TEXT
-    assert bytes(cramjam.lz4.decompress(compress(Codec.LZ4, TEXT))) == TEXT
-    assert bytes(cramjam.zstd.decompress(compress(Codec.ZSTD, TEXT))) == TEXT
-    assert compress(Codec.SNAPPY, NOISE) == xerial(NOISE)
+    assert gzip.decompress(compress(CompressionType.GZIP, TEXT)) == TEXT
+    assert bytes(cramjam.lz4.decompress(compress(CompressionType.LZ4, TEXT))) == TEXT
+    assert bytes(cramjam.zstd.decompress(compress(CompressionType.ZSTD, TEXT))) == TEXT
+    assert compress(CompressionType.SNAPPY, NOISE) == xerial(NOISE)
 
 
 def test_lz4_output_has_the_frame_that_java_requires():
-    frame = compress(Codec.LZ4, TEXT)
+    frame = compress(CompressionType.LZ4, TEXT)
     assert frame[:6] == bytes.fromhex("04224d186040")
 
 
 @pytest.mark.parametrize(
-    ("codec", "packed"),
+    ("codec", "compressed"),
     [
-        (Codec.GZIP, gzip.compress(TEXT[:7]) + gzip.compress(b"") + gzip.compress(TEXT[7:])),
-        (Codec.SNAPPY, bytes(cramjam.snappy.compress_raw(TEXT))),
-        (Codec.SNAPPY, xerial(TEXT, 1000)),
-        (Codec.SNAPPY, xerial(TEXT, 64 * 1024)),
-        (Codec.LZ4, lz4_frame(TEXT, store_size=True, content_checksum=True, block_checksum=True)),
-        (Codec.LZ4, lz4_frame(TEXT, block_size=lz4.frame.BLOCKSIZE_MAX4MB)),
-        (Codec.ZSTD, zstd_stream(TEXT)),
-        (Codec.ZSTD, zstd_stream(TEXT[:9]) + zstandard.compress(TEXT[9:500]) + zstd_stream(TEXT[500:])),
-        (Codec.ZSTD, zstandard.compress(TEXT[:500]) + zstandard.compress(TEXT[500:])),
+        (CompressionType.GZIP, gzip.compress(TEXT[:7]) + gzip.compress(b"") + gzip.compress(TEXT[7:])),
+        (CompressionType.SNAPPY, bytes(cramjam.snappy.compress_raw(TEXT))),
+        (CompressionType.SNAPPY, xerial(TEXT, 1000)),
+        (CompressionType.SNAPPY, xerial(TEXT, 64 * 1024)),
+        (CompressionType.LZ4, lz4_frame(TEXT, store_size=True, content_checksum=True, block_checksum=True)),
+        (CompressionType.LZ4, lz4_frame(TEXT, block_size=lz4.frame.BLOCKSIZE_MAX4MB)),
+        (CompressionType.ZSTD, zstd_stream(TEXT)),
+        (CompressionType.ZSTD, zstd_stream(TEXT[:9]) + zstandard.compress(TEXT[9:500]) + zstd_stream(TEXT[500:])),
+        (CompressionType.ZSTD, zstandard.compress(TEXT[:500]) + zstandard.compress(TEXT[500:])),
     ],
 )
-def test_every_framing_a_client_may_use(codec, packed):
-    assert decompress(codec, packed) == TEXT
+def test_all_client_framings_are_supported(codec, compressed):
+    assert decompress(codec, compressed) == TEXT
 
 
 def test_snappy_in_one_byte_chunks():
-    assert decompress(Codec.SNAPPY, xerial(TEXT[:500], 1)) == TEXT[:500]
+    assert decompress(CompressionType.SNAPPY, xerial(TEXT[:500], 1)) == TEXT[:500]
 
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_truncated_payloads_are_corrupt(codec):
-    packed = compress(codec, NOISE)
-    for size in (0, 1, 3, 10, 17, len(packed) // 2, len(packed) - 5, len(packed) - 1):
+    compressed = compress(codec, NOISE)
+    for size in (0, 1, 3, 10, 17, len(compressed) // 2, len(compressed) - 5, len(compressed) - 1):
         with pytest.raises(CorruptBatch):
-            decompress(codec, packed[:size])
+            decompress(codec, compressed[:size])
 
 
 def test_a_truncated_zstd_stream_without_size_is_corrupt():
-    packed = zstd_stream(NOISE)
-    for size in (5, len(packed) // 2, len(packed) - 1):
+    compressed = zstd_stream(NOISE)
+    for size in (5, len(compressed) // 2, len(compressed) - 1):
         with pytest.raises(CorruptBatch):
-            decompress(Codec.ZSTD, packed[:size])
+            decompress(CompressionType.ZSTD, compressed[:size])
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -110,67 +110,68 @@ def test_unknown_codecs_are_corrupt():
         decompress(5, b"anything")
 
 
-def test_lz4_with_linked_blocks_or_the_old_header_checksum_is_refused():
+def test_lz4_linked_blocks_and_legacy_checksum_are_rejected():
     with pytest.raises(CorruptBatch):
-        decompress(Codec.LZ4, lz4.frame.compress(TEXT))
+        decompress(CompressionType.LZ4, lz4.frame.compress(TEXT))
     old = bytearray(lz4_frame(TEXT))
     old[6] = (xxhash.xxh32(bytes(old[:6]), seed=0).intdigest() >> 8) & 0xFF
     with pytest.raises(CorruptBatch):
-        decompress(Codec.LZ4, bytes(old))
+        decompress(CompressionType.LZ4, bytes(old))
 
 
-@pytest.mark.parametrize("codec", Codec)
-def test_the_bound_is_exact(codec):
-    packed = compress(codec, TEXT)
-    assert decompress(codec, packed, max_size=len(TEXT)) == TEXT
+@pytest.mark.parametrize("codec", CompressionType)
+def test_size_limit_is_exact(codec):
+    compressed = compress(codec, TEXT)
+    assert decompress(codec, compressed, max_size=len(TEXT)) == TEXT
     with pytest.raises(DecompressedTooLarge):
-        decompress(codec, packed, max_size=len(TEXT) - 1)
+        decompress(codec, compressed, max_size=len(TEXT) - 1)
 
 
-def bomb(codec: Codec, mebibytes: int) -> bytes:
-    piece = bytes(1 << 20)
-    if codec is Codec.GZIP:
+def bomb(codec: CompressionType, mebibytes: int) -> bytes:
+    chunk = bytes(1 << 20)
+    if codec is CompressionType.GZIP:
         encoder = zlib.compressobj(9, zlib.DEFLATED, 31)
     else:
         encoder = zstandard.ZstdCompressor().compressobj()
-    return b"".join(encoder.compress(piece) for _ in range(mebibytes)) + encoder.flush()
+    return b"".join(encoder.compress(chunk) for _ in range(mebibytes)) + encoder.flush()
 
 
-@pytest.mark.parametrize("codec", [Codec.GZIP, Codec.ZSTD])
-def test_a_bomb_is_stopped_at_the_bound(codec):
+@pytest.mark.parametrize("codec", [CompressionType.GZIP, CompressionType.ZSTD])
+def test_bomb_is_rejected_at_size_limit(codec):
     with pytest.raises(DecompressedTooLarge):
         decompress(codec, bomb(codec, 64), max_size=1 << 20)
 
 
-def test_a_lying_size_allocates_nothing():
+def test_oversized_declared_size_is_rejected():
     with pytest.raises(DecompressedTooLarge):
-        decompress(Codec.SNAPPY, b"\xff\xff\xff\xff\x07" + bytes(50))
+        decompress(CompressionType.SNAPPY, b"\xff\xff\xff\xff\x07" + bytes(50))
     frame = zstandard.ZstdCompressor().compress(bytes(100_000_000))
     with pytest.raises(DecompressedTooLarge):
-        decompress(Codec.ZSTD, frame)
+        decompress(CompressionType.ZSTD, frame)
 
 
 def test_zstd_frames_with_checksums_are_read_and_checked():
     encoder = zstandard.ZstdCompressor(write_checksum=True)
-    packed = encoder.compress(TEXT) + encoder.compress(NOISE)
-    assert decompress(Codec.ZSTD, packed) == TEXT + NOISE
+    compressed = encoder.compress(TEXT) + encoder.compress(NOISE)
+    assert decompress(CompressionType.ZSTD, compressed) == TEXT + NOISE
     with pytest.raises(CorruptBatch):
-        decompress(Codec.ZSTD, packed[:-1] + bytes((packed[-1] ^ 1,)))
+        decompress(CompressionType.ZSTD, compressed[:-1] + bytes((compressed[-1] ^ 1,)))
 
 
-def test_a_large_zstd_frame_is_read_piece_by_piece():
+def test_large_zstd_frame_is_streamed():
     data = NOISE * 200
-    assert decompress(Codec.ZSTD, zstd_stream(data)) == data
+    assert decompress(CompressionType.ZSTD, zstd_stream(data)) == data
 
 
 @pytest.mark.parametrize(
-    ("codec", "levels"), [(Codec.GZIP, (1, 9, -1)), (Codec.LZ4, (1, 9, 17)), (Codec.ZSTD, (-5, 1, 22))]
+    ("codec", "levels"),
+    [(CompressionType.GZIP, (1, 9, -1)), (CompressionType.LZ4, (1, 9, 17)), (CompressionType.ZSTD, (-5, 1, 22))],
 )
-def test_levels_are_legal_and_readable(codec, levels):
+def test_compression_levels_round_trip(codec, levels):
     for level in levels:
         assert decompress(codec, compress(codec, TEXT, level)) == TEXT
 
 
 def test_a_high_zstd_level_compresses_better():
     words = b" ".join(b"word%d" % (number * number % 9973) for number in range(20_000))
-    assert len(compress(Codec.ZSTD, words, 22)) < len(compress(Codec.ZSTD, words, 1))
+    assert len(compress(CompressionType.ZSTD, words, 22)) < len(compress(CompressionType.ZSTD, words, 1))

@@ -1,14 +1,21 @@
 import pytest
 
-from storage.checkpoints.clean_shutdown import read_broker_epoch, take_clean_shutdown, write_clean_shutdown
-from storage.checkpoints.meta_properties import MetaProperties, read_meta_properties, write_meta_properties
-from storage.checkpoints.offsets import read_offsets, write_offsets
-from storage.checkpoints.partition_metadata import read_partition_metadata, write_partition_metadata
-from storage.errors import CorruptCheckpoint
-from storage.types import TopicPartition
+from odradek.storage.checkpoints.checkpoint_file import read_offsets, write_offsets
+from odradek.storage.checkpoints.metadata_files import (
+    MetaProperties,
+    read_broker_epoch,
+    read_meta_properties,
+    read_partition_metadata,
+    remove_clean_shutdown,
+    write_clean_shutdown,
+    write_meta_properties,
+    write_partition_metadata,
+)
+from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.types import TopicPartition
 
 
-def test_offsets_are_written_as_kafka_writes_them(fs, tmp_path):
+def test_offset_checkpoint_matches_kafka_format(fs, tmp_path):
     path = str(tmp_path / "recovery-point-offset-checkpoint")
     write_offsets(fs, path, {TopicPartition("orders", 0): 42})
     assert (tmp_path / "recovery-point-offset-checkpoint").read_bytes() == b"0\n1\norders 0 42\n"
@@ -20,7 +27,7 @@ def test_offsets_are_written_as_kafka_writes_them(fs, tmp_path):
     "content",
     [b"garbage", b"9\n0\n", b"0\n2\na 0 1\n", b"0\n1\na 0\n", b"0\n1\na x 1\n", b"0\n", b"0\nx\n", b"\xff\xfe"],
 )
-def test_malformed_checkpoints_are_refused(fs, tmp_path, content):
+def test_malformed_checkpoints_are_rejected(fs, tmp_path, content):
     path = tmp_path / "c"
     path.write_bytes(content)
     with pytest.raises(CorruptCheckpoint):
@@ -53,14 +60,14 @@ def test_meta_properties_of_both_versions_are_read(fs, tmp_path):
     assert read_meta_properties(fs, str(tmp_path)) == MetaProperties("abc", 7, None)
 
 
-def test_the_clean_shutdown_marker_is_taken_once(fs, tmp_path):
+def test_clean_shutdown_file_round_trip_and_removal(fs, tmp_path):
     directory = str(tmp_path)
-    assert not take_clean_shutdown(fs, directory)
+    assert not remove_clean_shutdown(fs, directory)
     write_clean_shutdown(fs, directory, 12)
     assert (tmp_path / ".kafka_cleanshutdown").read_bytes() == b'{"version":0,"brokerEpoch":12}'
     assert read_broker_epoch(fs, directory) == 12
-    assert take_clean_shutdown(fs, directory)
-    assert not take_clean_shutdown(fs, directory)
+    assert remove_clean_shutdown(fs, directory)
+    assert not remove_clean_shutdown(fs, directory)
     (tmp_path / ".kafka_cleanshutdown").write_bytes(b"")
     assert read_broker_epoch(fs, directory) == -1
-    assert take_clean_shutdown(fs, directory)
+    assert remove_clean_shutdown(fs, directory)

@@ -1,12 +1,12 @@
-"""A small compacted log and ways to fill it."""
+"""Fixtures for opening and filling a small compacted log."""
 
 import pytest
 
-from config.views import LogConfig
-from protocol.records.builder import build_batch
-from storage.log.partition_log import PartitionLog
-from storage.types import AppendOrigin
-from tests.sim.logs import TP
+from odradek.config.views import LogConfig
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import AppendOrigin
+from tests.support.sim.logs import TP
 
 COMPACT = LogConfig(
     segment_bytes=1 << 20,
@@ -29,7 +29,7 @@ def open_log(fs, clock, rng, tmp_path):
 
 @pytest.fixture
 def put(clock):
-    """Append one batch of (key, value) pairs and let it be replicated."""
+    """Append one batch of (key, value) pairs and advance the high watermark."""
 
     def put_(log: PartitionLog, *records, roll: bool = False, origin=AppendOrigin.CLIENT, **fields) -> int:
         fields.setdefault("timestamp", clock.now_ms())

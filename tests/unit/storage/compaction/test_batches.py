@@ -1,15 +1,15 @@
-"""Rewriting one batch: what every field of the header says afterwards, and what the records report."""
+"""Tests for the header fields and records of rebuilt batches."""
 
 from pathlib import Path
 
 import pytest
 
-from protocol.records.batch import HEADER_SIZE, TimestampType, check_crc, parse_header
-from protocol.records.builder import build_batch
-from protocol.records.compression import decompress
-from protocol.records.keys import keyed_records
-from protocol.records.record import iter_records
-from storage.compaction.batches import empty_batch, rebuilt_batch
+from odradek.protocol.records.batch import HEADER_SIZE, TimestampType, has_valid_crc, parse_header
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.compression import decompress
+from odradek.protocol.records.keys import scan_record_keys
+from odradek.protocol.records.record import iter_records
+from odradek.storage.compaction.batches import build_empty_batch, rebuild_batch
 
 T = 1_700_000_000_000
 HORIZON = T + 123_456_789
@@ -29,23 +29,23 @@ def build(codec=0, **fields):
 def rebuild(batch: bytes, *indexes: int, horizon: int | None = None, level: int | None = None) -> bytes:
     header = parse_header(batch)
     section = bytes(decompress(header.codec, batch[HEADER_SIZE:]))
-    rows = keyed_records(section, header.record_count, 0, len(section))
-    return bytes(rebuilt_batch(header, section, [rows[n] for n in indexes], new_horizon_ms=horizon, level=level))
+    rows = scan_record_keys(section, header.record_count, 0, len(section))
+    return bytes(rebuild_batch(header, section, [rows[n] for n in indexes], new_horizon_ms=horizon, level=level))
 
 
 @pytest.mark.parametrize("codec", range(5))
 @pytest.mark.parametrize("kept", [(0,), (1, 2), (0, 1, 2, 3), (3,), (0, 3)])
 @pytest.mark.parametrize("horizon", [None, HORIZON])
-def test_the_kept_records_read_as_before(codec, kept, horizon):
+def test_retained_records_are_unchanged(codec, kept, horizon):
     batch = build(codec)
     new = rebuild(batch, *kept, horizon=horizon)
     before = list(iter_records(batch))
     assert list(iter_records(new)) == [before[n] for n in kept]
-    assert check_crc(new, 0, parse_header(new))
+    assert has_valid_crc(new, 0, parse_header(new))
 
 
 @pytest.mark.parametrize("codec", range(5))
-def test_the_header_keeps_what_producers_and_followers_know_the_batch_by(codec):
+def test_header_preserves_offset_epoch_and_producer_fields(codec):
     old, new = (
         parse_header(build(codec, is_transactional=True)),
         parse_header(rebuild(build(codec, is_transactional=True), 1, 3)),
@@ -55,17 +55,17 @@ def test_the_header_keeps_what_producers_and_followers_know_the_batch_by(codec):
     assert (new.base_sequence, new.attributes, new.record_count) == (9, old.attributes, 2)
 
 
-def test_without_a_horizon_the_base_is_the_first_record_and_the_maximum_that_of_the_kept():
+def test_timestamps_derive_from_retained_records_without_delete_horizon():
     new = parse_header(rebuild(build(), 1, 3))
     assert (new.base_timestamp, new.max_timestamp) == (T + 3, T + 3)
 
 
-def test_a_horizon_is_the_base_timestamp_and_marks_the_batch():
+def test_delete_horizon_sets_base_timestamp_and_attribute():
     new = parse_header(rebuild(build(), 1, 2, horizon=HORIZON))
     assert (new.base_timestamp, new.max_timestamp, new.attributes & 0x40) == (HORIZON, T + 900, 0x40)
 
 
-def test_a_horizon_once_set_stays_when_more_records_go():
+def test_delete_horizon_survives_later_rebuild():
     first = rebuild(build(), 1, 2, horizon=HORIZON)
     second = rebuild(first, 0)
     header = parse_header(second)
@@ -74,7 +74,7 @@ def test_a_horizon_once_set_stays_when_more_records_go():
 
 
 @pytest.mark.parametrize("horizon", [None, HORIZON])
-def test_under_log_append_time_every_record_goes_on_reporting_the_maximum(horizon):
+def test_log_append_time_is_preserved(horizon):
     batch = build(timestamp_type=TimestampType.LOG_APPEND_TIME)
     new = rebuild(batch, 0, 1, horizon=horizon)
     header = parse_header(new)
@@ -83,52 +83,52 @@ def test_under_log_append_time_every_record_goes_on_reporting_the_maximum(horizo
     assert header.base_timestamp == (T + 900 if horizon is None else HORIZON)
 
 
-def test_records_without_timestamps_stay_without():
+def test_missing_timestamps_are_preserved():
     batch = bytes(build_batch([(b"a", b"1"), (b"b", b"2")]))
     header = parse_header(rebuild(batch, 1))
     assert (header.base_timestamp, header.max_timestamp) == (-1, -1)
 
 
-def test_the_topics_level_is_used():
+def test_compression_level_is_applied():
     records = [(b"%d" % n, b"some text " * 50 + b"%d" % (n * 7919)) for n in range(200)]
     batch = bytes(build_batch(records, codec=4))
     assert len(rebuild(batch, *range(199), level=19)) < len(rebuild(batch, *range(199), level=-50))
 
 
-def test_an_empty_batch_is_the_golden_one():
-    """Vector 4 of the format's documentation: vector 2 with both of its records gone."""
+def test_empty_batch_matches_golden_bytes():
+    """A two-record transactional batch with both records removed."""
     batch = bytes.fromhex(
         "0000000000000005000000450000000302ca315c1c0010000000010000018bcfe568000000018bcfe56805"
         "000000000000000700017fffffff0000000210000000026b02760014000a0201010202680278"
     )
-    assert empty_batch(parse_header(batch)).hex() == (
+    assert build_empty_batch(parse_header(batch)).hex() == (
         "0000000000000005000000310000000302ba695c04001000000001ffffffffffffffff0000018bcfe56805"
         "000000000000000700017fffffff00000000"
     )
 
 
-def test_every_byte_is_as_the_reference_writes_it():
+def test_rebuilt_batches_match_kafka_byte_for_byte():
     lines = Path(__file__).with_name("filtered_by_kafka.txt").read_text().splitlines()
     vectors = [line.split() for line in lines if not line.startswith("#")]
     assert len(vectors) > 20
-    for text, offsets, is_idle_marker, stays_empty, now_ms, retention_ms, expected in vectors:
+    for text, offsets, is_discardable_marker, retain_empty, now_ms, retention_ms, expected in vectors:
         batch = bytes.fromhex(text)
         header = parse_header(batch)
         kept = {int(offset) for offset in offsets.split(",") if offset != "-"}
-        rows = keyed_records(batch, header.record_count, HEADER_SIZE, len(batch))
-        left = [row for row in rows if header.base_offset + row[4] in kept]
-        needs_horizon = is_idle_marker == "1" or not all(row[6] for row in left)
-        if not left:
-            new = empty_batch(header) if stays_empty == "1" else b""
-        elif len(left) == len(rows) and not needs_horizon:
+        rows = scan_record_keys(batch, header.record_count, HEADER_SIZE, len(batch))
+        retained = [row for row in rows if header.base_offset + row[4] in kept]
+        needs_horizon = is_discardable_marker == "1" or not all(row[6] for row in retained)
+        if not retained:
+            new = build_empty_batch(header) if retain_empty == "1" else b""
+        elif len(retained) == len(rows) and not needs_horizon:
             new = batch
         else:
             horizon = int(now_ms) + int(retention_ms) if needs_horizon else None
-            new = rebuilt_batch(header, batch, left, new_horizon_ms=horizon, level=None)
+            new = rebuild_batch(header, batch, retained, new_horizon_ms=horizon, level=None)
         assert (bytes(new).hex() or "-") == expected
 
 
-def test_an_empty_batch_is_neither_compressed_nor_waits_for_a_horizon():
+def test_empty_batch_has_no_codec_or_delete_horizon():
     header = parse_header(rebuild(build(3), 1, horizon=HORIZON))
-    empty = parse_header(empty_batch(header))
+    empty = parse_header(build_empty_batch(header))
     assert (empty.attributes, empty.record_count, empty.last_offset) == (0, 0, 43)

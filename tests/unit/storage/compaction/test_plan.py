@@ -1,22 +1,22 @@
-"""What is dirty, what may be cleaned, and which segments become one."""
+"""Tests for dirty range computation, cleaning tasks and segment grouping."""
 
 from dataclasses import replace
 
 import pytest
 
-from config.views import CleanerConfig
-from protocol.records.control import build_marker
-from storage.compaction.plan import Dirtiness, SegmentSizes, group_segments, is_cleanable
-from storage.compaction.task import LastRecord, SourceSegment
-from storage.types import AppendOrigin
+from odradek.config.views import CleanerConfig
+from odradek.protocol.records.control import build_marker
+from odradek.storage.compaction.plan import DirtyRange, SegmentSizes, group_segments, is_cleanable
+from odradek.storage.compaction.task import LastRecord, SourceSegment
+from odradek.storage.types import AppendOrigin
 from tests.unit.storage.compaction.conftest import COMPACT
 
 DAY = 86_400_000
 
 
 @pytest.fixture
-def filled(open_log, put):
-    """Five segments with one batch each: bases 0, 2, 4, 6 and the active 8."""
+def filled_log(open_log, put):
+    """Five single-batch segments with base offsets 0, 2, 4, 6 and 8 (active)."""
 
     def filled_(config=COMPACT):
         log = open_log(config)
@@ -27,60 +27,64 @@ def filled(open_log, put):
     return filled_
 
 
-def size_of(log) -> int:
+def segment_size(log) -> int:
     return log.size_bytes // log.segment_count
 
 
-def test_everything_below_the_active_segment_is_dirty_at_first(filled, clock):
-    log = filled()
-    size = size_of(log)
-    assert log.cleaning.dirtiness(None, clock.now) == Dirtiness(0, 8, 0, 4 * size, False, 0, False)
+def test_all_sealed_segments_are_initially_dirty(filled_log, clock):
+    log = filled_log()
+    size = segment_size(log)
+    assert log.cleaning.compute_dirty_range(None, clock.now) == DirtyRange(0, 8, 0, 4 * size, False, 0, False)
 
 
-def test_the_checkpoint_divides_clean_from_dirty(filled, clock):
-    log = filled()
-    found = log.cleaning.dirtiness(4, clock.now)
-    assert (found.first_dirty_offset, found.clean_bytes, found.cleanable_bytes) == (
+def test_checkpoint_separates_clean_and_dirty_bytes(filled_log, clock):
+    log = filled_log()
+    dirty_range = log.cleaning.compute_dirty_range(4, clock.now)
+    assert (dirty_range.first_dirty_offset, dirty_range.clean_bytes, dirty_range.cleanable_bytes) == (
         4,
-        2 * size_of(log),
-        2 * size_of(log),
+        2 * segment_size(log),
+        2 * segment_size(log),
     )
-    assert found.ratio == 0.5
+    assert dirty_range.ratio == 0.5
 
 
-def test_a_checkpoint_inside_a_segment_counts_it_twice_as_the_reference_does(filled, clock):
-    log = filled()
-    found = log.cleaning.dirtiness(5, clock.now)
-    assert (found.clean_bytes, found.cleanable_bytes) == (3 * size_of(log), 2 * size_of(log))
+def test_segment_containing_checkpoint_counts_as_clean_and_dirty_like_kafka(filled_log, clock):
+    log = filled_log()
+    dirty_range = log.cleaning.compute_dirty_range(5, clock.now)
+    assert (dirty_range.clean_bytes, dirty_range.cleanable_bytes) == (3 * segment_size(log), 2 * segment_size(log))
 
 
-def test_a_clean_log_has_nothing_to_clean(filled, clock):
-    log = filled()
-    found = log.cleaning.dirtiness(8, clock.now)
-    assert (found.cleanable_bytes, found.ratio) == (0, 0.0)
-    assert log.cleaning.task(found, now_ms=clock.now, cleaner=CleanerConfig()) is None
+def test_clean_log_yields_no_task(filled_log, clock):
+    log = filled_log()
+    dirty_range = log.cleaning.compute_dirty_range(8, clock.now)
+    assert (dirty_range.cleanable_bytes, dirty_range.ratio) == (0, 0.0)
+    assert log.cleaning.create_task(dirty_range, now_ms=clock.now, cleaner_config=CleanerConfig()) is None
 
 
-def test_a_checkpoint_in_the_active_segment_leaves_nothing_to_clean(filled, clock):
-    found = filled().cleaning.dirtiness(9, clock.now)
-    assert (found.first_dirty_offset, found.first_uncleanable_offset, found.cleanable_bytes) == (9, 8, 0)
+def test_checkpoint_in_active_segment_leaves_nothing_cleanable(filled_log, clock):
+    dirty_range = filled_log().cleaning.compute_dirty_range(9, clock.now)
+    assert (dirty_range.first_dirty_offset, dirty_range.first_uncleanable_offset, dirty_range.cleanable_bytes) == (
+        9,
+        8,
+        0,
+    )
 
 
 @pytest.mark.parametrize("checkpoint", [11, 1 << 60])
-def test_a_checkpoint_above_the_end_is_reset(filled, clock, checkpoint):
-    found = filled().cleaning.dirtiness(checkpoint, clock.now)
-    assert (found.first_dirty_offset, found.checkpoint_is_reset) == (0, True)
+def test_checkpoint_beyond_log_end_is_reset(filled_log, clock, checkpoint):
+    dirty_range = filled_log().cleaning.compute_dirty_range(checkpoint, clock.now)
+    assert (dirty_range.first_dirty_offset, dirty_range.needs_checkpoint_reset) == (0, True)
 
 
-def test_a_checkpoint_below_the_start_is_reset(filled, clock):
-    log = filled()
+def test_checkpoint_below_log_start_is_reset(filled_log, clock):
+    log = filled_log()
     log.increment_log_start_offset(3)
-    found = log.cleaning.dirtiness(1, clock.now)
-    assert (found.first_dirty_offset, found.checkpoint_is_reset) == (3, True)
-    assert not log.cleaning.dirtiness(3, clock.now).checkpoint_is_reset
+    dirty_range = log.cleaning.compute_dirty_range(1, clock.now)
+    assert (dirty_range.first_dirty_offset, dirty_range.needs_checkpoint_reset) == (3, True)
+    assert not log.cleaning.compute_dirty_range(3, clock.now).needs_checkpoint_reset
 
 
-def test_the_segment_that_holds_the_last_stable_offset_is_uncleanable(open_log, put, clock):
+def test_segment_containing_last_stable_offset_is_uncleanable(open_log, put, clock):
     log = open_log()
     put(log, (b"a", b"1"), (b"b", b"1"), roll=True)
     put(log, (b"c", b"1"))
@@ -88,62 +92,68 @@ def test_the_segment_that_holds_the_last_stable_offset_is_uncleanable(open_log, 
     put(log, (b"a", b"2"), **fields, roll=True)
     put(log, (b"a", b"3"))
     assert log.last_stable_offset == 3
-    assert log.cleaning.dirtiness(None, clock.now).first_uncleanable_offset == 2
+    assert log.cleaning.compute_dirty_range(None, clock.now).first_uncleanable_offset == 2
     marker = build_marker(is_abort=False, producer_id=7, producer_epoch=0, coordinator_epoch=0, timestamp=clock.now)
     log.append(marker, leader_epoch=0, origin=AppendOrigin.COORDINATOR)
     log.advance_high_watermark(log.log_end_offset)
-    assert log.cleaning.dirtiness(None, clock.now).first_uncleanable_offset == 4
+    assert log.cleaning.compute_dirty_range(None, clock.now).first_uncleanable_offset == 4
 
 
-def test_a_young_record_blocks_its_segment_and_all_later_ones(filled, open_log, put, clock):
+def test_min_compaction_lag_excludes_recent_and_later_segments(filled_log, open_log, put, clock):
     log = open_log(replace(COMPACT, min_compaction_lag_ms=1000))
     for age in (5000, 1000, 999, 5000):
         put(log, (b"a", b"1"), timestamp=clock.now - age, roll=True)
-    assert log.cleaning.dirtiness(None, clock.now).first_uncleanable_offset == 2
-    assert log.cleaning.dirtiness(None, clock.now + 1).first_uncleanable_offset == 4
+    assert log.cleaning.compute_dirty_range(None, clock.now).first_uncleanable_offset == 2
+    assert log.cleaning.compute_dirty_range(None, clock.now + 1).first_uncleanable_offset == 4
 
 
-def test_a_segment_without_timestamps_is_as_young_as_its_file(open_log, put, clock, fs):
+def test_min_compaction_lag_falls_back_to_modification_time(open_log, put, clock, fs):
     log = open_log(replace(COMPACT, min_compaction_lag_ms=1000))
     put(log, (b"a", b"1"), timestamp=-1, roll=True)
     put(log, (b"a", b"1"))
     path = f"{log.path}/{0:020d}.log"
     fs.set_mtime_ms(path, clock.now - 999)
-    assert log.cleaning.dirtiness(None, clock.now).first_uncleanable_offset == 0
+    assert log.cleaning.compute_dirty_range(None, clock.now).first_uncleanable_offset == 0
     fs.set_mtime_ms(path, clock.now - 1000)
-    assert log.cleaning.dirtiness(None, clock.now).first_uncleanable_offset == 1
+    assert log.cleaning.compute_dirty_range(None, clock.now).first_uncleanable_offset == 1
 
 
-def test_the_oldest_first_batch_decides_whether_cleaning_is_overdue(open_log, put, clock):
+def test_max_compaction_lag_uses_oldest_first_batch(open_log, put, clock):
     log = open_log(replace(COMPACT, max_compaction_lag_ms=DAY, min_cleanable_dirty_ratio=1.0))
     put(log, (b"a", b"1"), timestamp=clock.now, roll=True)
     put(log, (b"a", b"1"), timestamp=clock.now - DAY, roll=True)
     put(log, (b"a", b"1"))
-    assert not log.cleaning.dirtiness(None, clock.now).is_forced
-    late = log.cleaning.dirtiness(None, clock.now + 1)
-    assert (late.is_forced, late.overdue_ms) == (True, 1)
+    assert not log.cleaning.compute_dirty_range(None, clock.now).is_forced
+    late = log.cleaning.compute_dirty_range(None, clock.now + 1)
+    assert (late.is_forced, late.compaction_delay_ms) == (True, 1)
     assert is_cleanable(late, log.config)
-    assert not log.cleaning.dirtiness(2, clock.now + 1).is_forced
+    assert not log.cleaning.compute_dirty_range(2, clock.now + 1).is_forced
 
 
-def test_the_ratio_must_be_exceeded(filled, clock):
-    log = filled()
-    half = log.cleaning.dirtiness(4, clock.now)
+def test_dirty_ratio_must_exceed_minimum(filled_log, clock):
+    log = filled_log()
+    half = log.cleaning.compute_dirty_range(4, clock.now)
     assert not is_cleanable(half, replace(COMPACT, min_cleanable_dirty_ratio=0.5))
     assert is_cleanable(half, replace(COMPACT, min_cleanable_dirty_ratio=0.49))
-    assert not is_cleanable(log.cleaning.dirtiness(None, clock.now), replace(COMPACT, min_cleanable_dirty_ratio=1.0))
-    assert not is_cleanable(log.cleaning.dirtiness(8, clock.now), replace(COMPACT, min_cleanable_dirty_ratio=0.0))
+    assert not is_cleanable(
+        log.cleaning.compute_dirty_range(None, clock.now), replace(COMPACT, min_cleanable_dirty_ratio=1.0)
+    )
+    assert not is_cleanable(
+        log.cleaning.compute_dirty_range(8, clock.now), replace(COMPACT, min_cleanable_dirty_ratio=0.0)
+    )
 
 
-def test_what_is_overdue_but_not_cleanable_stays(filled):
-    assert not is_cleanable(Dirtiness(0, 0, 10, 0, True, 5, False), COMPACT)
+def test_overdue_log_without_cleanable_bytes_is_not_cleaned(filled_log):
+    assert not is_cleanable(DirtyRange(0, 0, 10, 0, True, 5, False), COMPACT)
 
 
-def test_the_task_names_sources_producers_and_settings(filled, put, clock):
-    log = filled(replace(COMPACT, compression_gzip_level=9))
+def test_task_captures_sources_producers_and_config(filled_log, put, clock):
+    log = filled_log(replace(COMPACT, compression_gzip_level=9))
     put(log, (b"a", b"1"), producer_id=9, producer_epoch=1, base_sequence=0)
     cleaner = CleanerConfig(threads=2, dedupe_buffer_size=8 << 20, io_buffer_size=1 << 20)
-    task = log.cleaning.task(log.cleaning.dirtiness(4, clock.now), now_ms=clock.now, cleaner=cleaner)
+    task = log.cleaning.create_task(
+        log.cleaning.compute_dirty_range(4, clock.now), now_ms=clock.now, cleaner_config=cleaner
+    )
     size = task.sources[0].log_bytes
     assert task.sources == tuple(SourceSegment(base, size) for base in (0, 2, 4, 6))
     assert (task.first_dirty_offset, task.first_uncleanable_offset) == (4, 8)
@@ -152,11 +162,13 @@ def test_the_task_names_sources_producers_and_settings(filled, put, clock):
     assert task.active_producers == ()
 
 
-def test_only_producers_whose_last_batch_may_be_cleaned_are_named(open_log, put, clock):
+def test_task_includes_only_producers_with_cleanable_last_batch(open_log, put, clock):
     log = open_log()
     put(log, (b"a", b"1"), producer_id=9, producer_epoch=1, base_sequence=0, roll=True)
     put(log, (b"a", b"1"), producer_id=8, producer_epoch=0, base_sequence=0)
-    task = log.cleaning.task(log.cleaning.dirtiness(None, clock.now), now_ms=clock.now, cleaner=CleanerConfig())
+    task = log.cleaning.create_task(
+        log.cleaning.compute_dirty_range(None, clock.now), now_ms=clock.now, cleaner_config=CleanerConfig()
+    )
     assert task.active_producers == (LastRecord(9, 1, 0),)
 
 
@@ -172,7 +184,7 @@ def group(segments, *, log=100, index=100, end=1000):
     return bases(group_segments(segments, segment_bytes=log, segment_index_bytes=index, end_offset=end))
 
 
-def test_neighbours_are_joined_up_to_the_size_of_a_segment():
+def test_adjacent_segments_are_grouped_up_to_segment_bytes():
     segments = sizes((0, 40, 0, 0), (10, 60, 0, 0), (20, 1, 0, 0), (30, 100, 0, 0), (40, 200, 0, 0), (50, 1, 0, 0))
     assert group(segments) == [[0, 10], [20], [30], [40], [50]]
 
@@ -185,17 +197,20 @@ def test_both_indexes_must_fit(column):
     assert group(sizes(*rows)) == [[0, 10], [20]]
 
 
-def test_the_span_of_offsets_must_fit_into_31_bits():
-    most = (1 << 31) - 1
+def test_group_offset_range_must_fit_in_31_bits():
+    max_relative_offset = (1 << 31) - 1
     segments = sizes((0, 1, 0, 0), (10, 1, 0, 0))
-    assert group(segments, end=most + 1) == [[0, 10]]
-    assert group(segments, end=most + 2) == [[0], [10]]
-    assert group(sizes((0, 1, 0, 0), (10, 1, 0, 0), (most + 1, 1, 0, 0)), end=1 << 40) == [[0, 10], [most + 1]]
+    assert group(segments, end=max_relative_offset + 1) == [[0, 10]]
+    assert group(segments, end=max_relative_offset + 2) == [[0], [10]]
+    assert group(sizes((0, 1, 0, 0), (10, 1, 0, 0), (max_relative_offset + 1, 1, 0, 0)), end=1 << 40) == [
+        [0, 10],
+        [max_relative_offset + 1],
+    ]
 
 
-def test_an_empty_segment_joins_whatever_its_offsets():
+def test_empty_segment_is_grouped_regardless_of_offset():
     assert group(sizes((0, 1, 0, 0), (1 << 40, 0, 0, 0)), end=1 << 41) == [[0, 1 << 40]]
 
 
-def test_there_may_be_nothing_to_group():
+def test_no_segments_yields_no_groups():
     assert group([]) == []

@@ -1,12 +1,12 @@
-"""How far each log is clean, across restarts, deletions and lost tails."""
+"""Tests for cleaner checkpoints across restarts, deletion and truncation."""
 
 import pytest
 
-from config.views import LogConfig
-from storage.dirs.manager import LogManager
-from storage.errors import StorageFailure
-from storage.types import TopicPartition
-from tests.sim.logs import append
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
+from tests.support.sim.logs import append
 
 TP = TopicPartition("t", 0)
 OTHER = TopicPartition("t", 1)
@@ -36,7 +36,7 @@ def create(manager: LogManager, *partitions: TopicPartition, count: int = 5) -> 
         append(manager.create(tp, TOPIC_ID, LogConfig()), count)
 
 
-def test_offsets_are_known_after_a_restart(start, tmp_path):
+def test_checkpoint_survives_restart(start, tmp_path):
     manager = start()
     create(manager, TP, OTHER)
     assert manager.cleaner_checkpoint(TP) is None
@@ -47,14 +47,14 @@ def test_offsets_are_known_after_a_restart(start, tmp_path):
     assert (manager.cleaner_checkpoint(TP), manager.cleaner_checkpoint(OTHER)) == (3, None)
 
 
-def test_an_offset_above_the_end_of_the_log_is_forgotten_at_once(start, tmp_path):
+def test_checkpoint_beyond_log_end_is_dropped_at_startup(start, tmp_path):
     create(start(), TP, OTHER)
     (tmp_path / "cleaner-offset-checkpoint").write_text("0\n2\nt 0 6\nt 1 5\n")
     manager = start()
     assert (manager.cleaner_checkpoint(TP), manager.cleaner_checkpoint(OTHER)) == (None, 5)
 
 
-def test_a_deleted_log_takes_its_offset_with_it(start, tmp_path):
+def test_log_deletion_removes_checkpoint(start, tmp_path):
     manager = start()
     create(manager, TP, OTHER)
     for tp in (TP, OTHER):
@@ -67,9 +67,9 @@ def test_a_deleted_log_takes_its_offset_with_it(start, tmp_path):
     assert manager.cleaner_checkpoint(TP) is None
 
 
-def test_an_offset_of_a_log_that_is_gone_is_not_taken(start):
+def test_checkpoint_for_offline_log_is_ignored(start):
     manager = start()
     create(manager, TP)
-    manager.fail_dir(manager.dirs[0], StorageFailure("EIO", manager.dirs[0].path))
+    manager.handle_log_dir_failure(manager.dirs[0], StorageFailure("EIO", manager.dirs[0].path))
     manager.set_cleaner_checkpoint(TP, 2)
     assert manager.cleaner_checkpoint(TP) is None

@@ -1,15 +1,15 @@
-"""Which directory takes a new log, and when none may."""
+"""Tests for selecting the log directory of a new log."""
 
 import os
 
 import pytest
 
-from config.views import LogConfig
-from storage.dirs import placement
-from storage.dirs.manager import LogManager
-from storage.errors import StorageFailure
-from storage.types import TopicPartition
-from tests.sim.moves import begin
+from odradek.config.views import LogConfig
+from odradek.storage.dirs import placement
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
+from tests.support.sim.moves import begin_move
 
 TOPIC_ID = bytes(range(16))
 CONFIG = LogConfig()
@@ -26,52 +26,52 @@ def manager(fs, clock, rng, tmp_path):
 
 
 def place(manager: LogManager, number: int, **options) -> int:
-    """Create a log and return the number of the directory that took it."""
+    """Create a log and return the index of its directory."""
     tp = TopicPartition("t", number)
     manager.create(tp, TOPIC_ID, CONFIG, **options)
-    return manager.dirs.index(manager.dir_of(tp))
+    return manager.dirs.index(manager.dir_for_partition(tp))
 
 
-def prefer(manager: LogManager, number: int, where: int) -> None:
-    manager.prefer(TopicPartition("t", number), manager.dirs[where].path)
+def prefer(manager: LogManager, number: int, dir_index: int) -> None:
+    manager.set_preferred_dir(TopicPartition("t", number), manager.dirs[dir_index].path)
 
 
-def test_the_directory_with_the_fewest_logs_takes_the_next_one(manager):
-    for number, where in enumerate((A, A, B)):
-        prefer(manager, number, where)
-        assert place(manager, number) == where
+def test_directory_with_fewest_logs_is_selected(manager):
+    for number, dir_index in enumerate((A, A, B)):
+        prefer(manager, number, dir_index)
+        assert place(manager, number) == dir_index
     assert place(manager, 3) == C
 
 
-def test_equal_counts_are_decided_by_the_configured_order(manager):
+def test_ties_follow_configured_order(manager):
     assert [place(manager, number) for number in range(6)] == [A, B, C, A, B, C]
 
 
-def test_copies_count(manager):
+def test_future_logs_count_towards_load(manager):
     assert [place(manager, number) for number in range(2)] == [A, B]
-    begin(manager, TopicPartition("t", 0), manager.dirs[C].path)
+    begin_move(manager, TopicPartition("t", 0), manager.dirs[C].path)
     assert place(manager, 2) == A
 
 
-def test_a_preference_wins_over_the_count_and_is_used_once(manager):
+def test_preferred_dir_overrides_load_and_is_used_once(manager):
     tp = TopicPartition("t", 0)
     prefer(manager, 0, B)
     prefer(manager, 0, C)
-    assert manager.preferred == {tp: manager.dirs[C].path}
+    assert manager.preferred_dirs == {tp: manager.dirs[C].path}
     assert place(manager, 0) == C
-    assert manager.preferred == {}
+    assert manager.preferred_dirs == {}
     manager.delete(tp)
     assert place(manager, 0) == A
 
 
-def test_a_preference_is_used_up_by_a_copy(manager):
+def test_future_log_clears_preferred_dir(manager):
     place(manager, 0)
     prefer(manager, 0, B)
-    begin(manager, TopicPartition("t", 0), manager.dirs[B].path)
-    assert manager.preferred == {}
+    begin_move(manager, TopicPartition("t", 0), manager.dirs[B].path)
+    assert manager.preferred_dirs == {}
 
 
-def test_a_directory_that_the_metadata_names_wins_over_the_count_and_a_preference_over_it(manager):
+def test_precedence_is_preferred_then_assigned_then_least_loaded(manager):
     assert place(manager, 0) == A
     assert place(manager, 1, directory_id=manager.dirs[A].directory_id) == A
     prefer(manager, 2, B)
@@ -79,65 +79,65 @@ def test_a_directory_that_the_metadata_names_wins_over_the_count_and_a_preferenc
 
 
 @pytest.mark.parametrize("number", [0, 1, 2, 99])
-def test_a_reserved_id_names_no_directory(manager, number):
+def test_reserved_directory_id_is_ignored(manager, number):
     place(manager, 0)
     assert place(manager, 1, directory_id=number.to_bytes(16, "big")) == B
 
 
-def test_cordoned_directories_are_passed_over(manager):
+def test_cordoned_directories_are_skipped(manager):
     manager.cordoned = frozenset({manager.dirs[A].path, manager.dirs[C].path})
     assert [place(manager, number) for number in range(3)] == [B, B, B]
     manager.cordoned = frozenset()
     assert place(manager, 3) == A
 
 
-def test_where_all_are_cordoned_the_first_takes_what_is_under_way(manager):
+def test_first_online_directory_is_used_if_all_are_cordoned(manager):
     manager.cordoned = frozenset(log_dir.path for log_dir in manager.dirs)
     assert [place(manager, number) for number in range(2)] == [A, A]
-    manager.fail_dir(manager.dirs[A], StorageFailure("EIO", manager.dirs[A].path))
+    manager.handle_log_dir_failure(manager.dirs[A], StorageFailure("EIO", manager.dirs[A].path))
     assert place(manager, 2) == B
 
 
-def test_what_asked_for_a_directory_by_name_gets_it_cordoned_or_not(manager):
-    """Kafka's rule: a request for a cordoned directory is refused, one that came before it was cordoned holds."""
+def test_explicitly_chosen_directory_is_used_even_if_cordoned(manager):
+    """As in Kafka, a request accepted before the directory was cordoned remains in effect."""
     prefer(manager, 0, B)
     manager.cordoned = frozenset({manager.dirs[B].path})
     assert place(manager, 0) == B
     assert place(manager, 1, directory_id=manager.dirs[B].directory_id) == B
 
 
-def test_a_preferred_directory_that_is_offline_is_not_replaced_by_another(manager):
+def test_offline_preferred_dir_has_no_fallback(manager):
     prefer(manager, 0, B)
-    manager.fail_dir(manager.dirs[B], StorageFailure("EIO", manager.dirs[B].path))
-    with pytest.raises(StorageFailure, match="no log directory can take"):
+    manager.handle_log_dir_failure(manager.dirs[B], StorageFailure("EIO", manager.dirs[B].path))
+    with pytest.raises(StorageFailure, match="no log directory available"):
         place(manager, 0)
-    assert manager.preferred == {TopicPartition("t", 0): manager.dirs[B].path}
+    assert manager.preferred_dirs == {TopicPartition("t", 0): manager.dirs[B].path}
     assert place(manager, 1) == A
 
 
-def test_a_directory_that_takes_nothing_goes_offline_and_the_next_is_tried(manager, tmp_path):
+def test_creation_failure_takes_directory_offline_and_tries_next(manager, tmp_path):
     (tmp_path / "a" / "t-0").touch()
     assert place(manager, 0) == B
     assert [log_dir.is_online for log_dir in manager.dirs] == [False, True, True]
     os.rename(tmp_path / "b", tmp_path / "elsewhere")
     os.rename(tmp_path / "c", tmp_path / "elsewhere2")
-    with pytest.raises(StorageFailure, match="no log directory can take"):
+    with pytest.raises(StorageFailure, match="no log directory available"):
         place(manager, 1)
     assert not any(log_dir.is_online for log_dir in manager.dirs)
 
 
-def test_a_log_is_not_begun_anew_beside_an_unfinished_copy(manager):
+def test_log_is_not_recreated_while_future_log_exists(manager):
     tp = TopicPartition("t", 0)
     place(manager, 0)
-    future = begin(manager, tp, manager.dirs[B].path)
-    manager.fail_dir(manager.dirs[A], StorageFailure("EIO", manager.dirs[A].path))
-    with pytest.raises(StorageFailure, match=f"unfinished copy.*{future.log.path}"):
-        manager.ensure_not_elsewhere(tp, manager.dirs[A].directory_id)
+    future = begin_move(manager, tp, manager.dirs[B].path)
+    manager.handle_log_dir_failure(manager.dirs[A], StorageFailure("EIO", manager.dirs[A].path))
+    with pytest.raises(StorageFailure, match=f"incomplete future log.*{future.log.path}"):
+        manager.ensure_safe_to_recreate(tp, manager.dirs[A].directory_id)
 
 
-def test_preferences_are_bounded_and_the_oldest_go_first(manager, monkeypatch):
-    monkeypatch.setattr(placement, "MAX_PREFERRED", 3)
-    monkeypatch.setattr(placement, "FORGOTTEN_AT_ONCE", 1)
+def test_oldest_preferred_dirs_are_evicted_at_limit(manager, monkeypatch):
+    monkeypatch.setattr(placement, "MAX_PREFERRED_DIRS", 3)
+    monkeypatch.setattr(placement, "EVICTION_BATCH_SIZE", 1)
     for number in (0, 1, 2, 0, 3):
         prefer(manager, number, B)
-    assert [tp.partition for tp in manager.preferred] == [2, 0, 3]
+    assert [tp.partition for tp in manager.preferred_dirs] == [2, 0, 3]

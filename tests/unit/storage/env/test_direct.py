@@ -3,32 +3,32 @@ import os
 
 import pytest
 
-from storage.env import posix
-from storage.env.aligned import WRITE_STEP_BYTES, AlignedBuffers
-from storage.env.direct import direct_block_bytes, reserve_blocks
-from storage.env.posix import PosixFileSystem
+from odradek.storage.env import posix
+from odradek.storage.env.direct import direct_block_bytes, reserve_blocks
+from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
+from odradek.storage.env.posix import PosixFileSystem
 
 SHM = "/dev/shm"
 
 
 @pytest.fixture
 def direct(fs, tmp_path):
-    """A direct handle of an empty file, where the test directory's file system has such a thing."""
+    """An O_DIRECT handle to an empty file; skips the test if unsupported."""
     path = str(tmp_path / "file")
     fs.open(path, create=True).close()
     file = fs.open_direct(path)
     if file is None:
-        pytest.skip("the file system of the test directory does not tell how to write past the page cache")
+        pytest.skip("the file system of the test directory does not support O_DIRECT")
     yield file
     file.close()
 
 
-def test_reserving_takes_blocks_and_leaves_the_length(fs, tmp_path):
+def test_reserve_allocates_blocks_without_changing_size(fs, tmp_path):
     file = fs.open(str(tmp_path / "file"), create=True)
     try:
         file.reserve(1 << 20)
     except OSError as error:
-        pytest.skip(f"the file system of the test directory reserves nothing: {error}")
+        pytest.skip(f"the file system of the test directory does not support fallocate: {error}")
     status = os.fstat(file.fd)
     assert (status.st_size, status.st_blocks * 512 >= 1 << 20) == (0, True)
     file.truncate(0)
@@ -36,7 +36,7 @@ def test_reserving_takes_blocks_and_leaves_the_length(fs, tmp_path):
     file.close()
 
 
-def test_a_reservation_beyond_the_disk_is_refused_and_takes_nothing(fs, tmp_path):
+def test_reserve_beyond_free_space_fails_without_allocating(fs, tmp_path):
     file = fs.open(str(tmp_path / "file"), create=True)
     space = os.fstatvfs(file.fd)
     too_much = (space.f_bavail + 1) * space.f_frsize
@@ -46,20 +46,20 @@ def test_a_reservation_beyond_the_disk_is_refused_and_takes_nothing(fs, tmp_path
     file.close()
 
 
-def test_a_refused_reservation_says_why():
-    reading, writing = os.pipe()
+def test_failed_reserve_reports_errno():
+    read_fd, write_fd = os.pipe()
     try:
-        with pytest.raises(OSError) as refused:
-            reserve_blocks(writing, 4096)
-        assert refused.value.errno in (errno.ESPIPE, errno.ENODEV)
-        assert direct_block_bytes(writing) is None
+        with pytest.raises(OSError) as exc_info:
+            reserve_blocks(write_fd, 4096)
+        assert exc_info.value.errno in (errno.ESPIPE, errno.ENODEV)
+        assert direct_block_bytes(write_fd) is None
     finally:
-        os.close(reading)
-        os.close(writing)
+        os.close(read_fd)
+        os.close(write_fd)
 
 
-@pytest.mark.skipif(not os.path.isdir(SHM), reason="there is no tmpfs at hand")
-def test_a_file_system_in_memory_has_no_direct_files(fs):
+@pytest.mark.skipif(not os.path.isdir(SHM), reason="requires tmpfs")
+def test_tmpfs_does_not_support_direct_io(fs):
     path = f"{SHM}/odradek-test-{os.getpid()}"
     fs.open(path, create=True).close()
     try:
@@ -68,13 +68,13 @@ def test_a_file_system_in_memory_has_no_direct_files(fs):
         os.unlink(path)
 
 
-def test_a_missing_file_is_an_error_and_no_answer(fs, tmp_path):
+def test_open_direct_on_missing_file_raises(fs, tmp_path):
     with pytest.raises(FileNotFoundError):
         fs.open_direct(str(tmp_path / "missing"))
 
 
-@pytest.mark.parametrize("blocks", [1, 7, 3 * WRITE_STEP_BYTES // 512 + 1])
-def test_what_is_written_past_the_page_cache_is_read_through_it(fs, direct, blocks):
+@pytest.mark.parametrize("blocks", [1, 7, 3 * DIRECT_WRITE_CHUNK_BYTES // 512 + 1])
+def test_direct_writes_are_visible_to_buffered_reads(fs, direct, blocks):
     size = blocks * direct.block_bytes
     data = os.urandom(size)
     reader = fs.open(direct.path)
@@ -86,36 +86,36 @@ def test_what_is_written_past_the_page_cache_is_read_through_it(fs, direct, bloc
     reader.close()
 
 
-def test_a_short_direct_write_goes_on_from_the_last_whole_block(direct, monkeypatch):
+def test_short_direct_write_resumes_at_block_boundary(direct, monkeypatch):
     block = direct.block_bytes
     data = os.urandom(8 * block)
     lengths = iter([3 * block + 5, block, block + block // 2])
     calls = []
 
-    def short(fd, view, position):
+    def short_pwrite(fd, view, position):
         calls.append((len(view), position))
         count = min(len(view), next(lengths, len(view)))
-        kept = count - count % block
-        os.pwrite(fd, view[:kept], position)
+        written = count - count % block
+        os.pwrite(fd, view[:written], position)
         return count
 
-    monkeypatch.setattr(posix, "pwrite", short)
+    monkeypatch.setattr(posix, "pwrite", short_pwrite)
     direct.write_at(data, 0)
     assert calls == [(8 * block, 0), (5 * block, 3 * block), (4 * block, 4 * block), (3 * block, 5 * block)]
     assert PosixFileSystem().read_file(direct.path) == data
 
 
-def test_a_direct_write_without_progress_is_an_error(direct, monkeypatch):
+def test_direct_write_without_progress_raises(direct, monkeypatch):
     monkeypatch.setattr(posix, "pwrite", lambda fd, view, position: 10)
     with pytest.raises(OSError, match="no progress"):
         direct.write_at(bytes(direct.block_bytes), 0)
 
 
-def test_aligned_memory_is_lent_again_and_a_few_spare_pieces_are_kept():
-    buffers = AlignedBuffers()
-    lent = [buffers.take() for _ in range(10)]
-    assert all(len(memory) == WRITE_STEP_BYTES for memory in lent)
-    for memory in lent:
-        buffers.give_back(memory)
-    kept = [buffers.take() for _ in range(10)]
-    assert sum(any(memory is one for one in lent) for memory in kept) == 4
+def test_aligned_buffer_pool_reuses_bounded_number_of_buffers():
+    buffers = AlignedBufferPool()
+    acquired = [buffers.acquire() for _ in range(10)]
+    assert all(len(memory) == DIRECT_WRITE_CHUNK_BYTES for memory in acquired)
+    for memory in acquired:
+        buffers.release(memory)
+    reacquired = [buffers.acquire() for _ in range(10)]
+    assert sum(any(memory is buffer for buffer in acquired) for memory in reacquired) == 4

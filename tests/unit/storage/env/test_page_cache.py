@@ -1,12 +1,19 @@
-"""The hints of a read ahead: which range, in which pieces, and that they never matter but for speed."""
+"""Tests for read-ahead hints and page cache residency probes."""
 
 import errno
 import os
 
 import pytest
 
-from storage.env.page_cache import HINT_PIECE_BYTES, is_resident, load, read_ahead_end, read_resident, will_need
-from tests.harness.machine import skip_in_memory
+from odradek.storage.env.page_cache import (
+    FADVISE_CHUNK_BYTES,
+    advise_will_need,
+    is_resident,
+    load,
+    read_ahead_end,
+    read_resident,
+)
+from tests.support.prerequisites import skip_if_in_memory
 
 MIB = 1 << 20
 
@@ -23,27 +30,27 @@ def fd(tmp_path):
 
 @pytest.fixture
 def hints(monkeypatch) -> list[tuple[int, int]]:
-    given: list[tuple[int, int]] = []
+    recorded: list[tuple[int, int]] = []
 
     def advise(fd: int, position: int, size: int, advice: int) -> None:
         assert advice == os.POSIX_FADV_WILLNEED
-        given.append((position, size))
+        recorded.append((position, size))
 
     monkeypatch.setattr(os, "posix_fadvise", advise)
-    return given
+    return recorded
 
 
 def covered(hints: list[tuple[int, int]]) -> tuple[int, int]:
     """Return the contiguous range that the hints cover."""
-    at = hints[0][0]
+    end = hints[0][0]
     for position, size in hints:
-        assert position == at and 0 < size <= 131072
-        at += size
-    return hints[0][0], at
+        assert position == end and 0 < size <= 131072
+        end += size
+    return hints[0][0], end
 
 
 @pytest.mark.parametrize(
-    ("position", "window", "most", "end", "calls"),
+    ("position", "window", "max_bytes", "end", "calls"),
     [
         (5000, MIB, 4 * MIB, 5000 + 2 * MIB, 16),
         (0, 8 * MIB, 4 * MIB, 12 * MIB, 96),
@@ -53,65 +60,65 @@ def covered(hints: list[tuple[int, int]]) -> tuple[int, int]:
         (40 * MIB, MIB, 4 * MIB, None, 0),
     ],
 )
-def test_a_range_is_hinted_in_pieces_up_to_the_end_of_the_file(fd, hints, position, window, most, end, calls):
-    will_need(fd, position, read_ahead_end(position, window, most))
+def test_range_is_advised_in_chunks_up_to_end_of_file(fd, hints, position, window, max_bytes, end, calls):
+    advise_will_need(fd, position, read_ahead_end(position, window, max_bytes))
     assert len(hints) == calls
     if end is not None:
         assert covered(hints) == (position, end)
-        assert HINT_PIECE_BYTES == 131072
+        assert FADVISE_CHUNK_BYTES == 131072
 
 
-def test_a_kernel_that_refuses_hints_is_no_failure(fd, monkeypatch):
-    def refuse(*_):
+def test_fadvise_error_is_ignored(fd, monkeypatch):
+    def failing_fadvise(*_):
         raise OSError(22, "Invalid argument")
 
-    monkeypatch.setattr(os, "posix_fadvise", refuse)
-    will_need(fd, 0, MIB)
+    monkeypatch.setattr(os, "posix_fadvise", failing_fadvise)
+    advise_will_need(fd, 0, MIB)
     load(fd, 0, MIB)
 
 
-def test_without_hints_in_the_system_nothing_is_done(fd, monkeypatch):
+def test_missing_fadvise_is_ignored(fd, monkeypatch):
     monkeypatch.delattr(os, "posix_fadvise")
-    will_need(fd, 0, MIB)
+    advise_will_need(fd, 0, MIB)
     load(fd, 0, MIB)
 
 
-def test_a_closed_file_is_no_failure(hints):
-    will_need(2**20, 0, MIB)
+def test_invalid_descriptor_is_ignored(hints):
+    advise_will_need(2**20, 0, MIB)
     assert hints == []
 
 
-def test_what_cannot_be_read_is_not_there_and_what_cannot_be_told_is(monkeypatch):
-    """Whoever loads the unreadable range finds out what the disk says."""
-    for code, is_there in ((errno.EIO, False), (errno.EAGAIN, False), (errno.EOPNOTSUPP, True)):
+def test_is_resident_is_false_on_io_error_and_true_if_unsupported(monkeypatch):
+    """The I/O error surfaces when the caller loads the range."""
+    for code, expected in ((errno.EIO, False), (errno.EAGAIN, False), (errno.EOPNOTSUPP, True)):
 
         def preadv(fd, buffers, position, flags, code=code):
             raise OSError(code, os.strerror(code))
 
         monkeypatch.setattr(os, "preadv", preadv)
-        assert is_resident(0, 0, 100) is is_there
+        assert is_resident(0, 0, 100) is expected
 
 
-def test_a_small_range_is_read_whole_and_without_waiting_or_not_at_all(tmp_path, monkeypatch):
-    skip_in_memory(tmp_path)
+def test_read_resident_returns_full_range_or_none(tmp_path, monkeypatch):
+    skip_if_in_memory(tmp_path)
     path = tmp_path / "small"
     path.write_bytes(b"0123456789")
     fd = os.open(path, os.O_RDONLY)
     flags = []
     preadv = os.preadv
 
-    def noted(fd: int, buffers, position: int, flag: int) -> int:
+    def recording_preadv(fd: int, buffers, position: int, flag: int) -> int:
         flags.append(flag)
         return preadv(fd, buffers, position, flag)
 
-    monkeypatch.setattr(os, "preadv", noted)
+    monkeypatch.setattr(os, "preadv", recording_preadv)
     assert read_resident(fd, 3, 5) == b"34567"
-    assert read_resident(fd, 3, 8) is None, "the file ends before"
+    assert read_resident(fd, 3, 8) is None, "the range exceeds the file"
     assert set(flags) == {getattr(os, "RWF_NOWAIT", 0)}
 
-    def refuse(*_) -> int:
+    def blocking_preadv(*_) -> int:
         raise BlockingIOError(errno.EAGAIN, "cold")
 
-    monkeypatch.setattr(os, "preadv", refuse)
+    monkeypatch.setattr(os, "preadv", blocking_preadv)
     assert read_resident(fd, 3, 5) is None
     os.close(fd)

@@ -4,16 +4,16 @@ import os
 
 import pytest
 
-from storage.env.posix import PosixFile
-from storage.errors import StorageFailure
-from tests.sim.logs import append, batch
+from odradek.storage.env.posix import PosixFile
+from odradek.storage.errors import StorageFailure
+from tests.support.sim.logs import append, batch
 
-SIZE = len(batch())
+BATCH_SIZE = len(batch())
 
 
 @pytest.fixture
 def synced(monkeypatch) -> list[str]:
-    """Note the names of the files that are synced."""
+    """Record the names of fsynced files."""
     names: list[str] = []
     monkeypatch.setattr(PosixFile, "sync", lambda file: names.append(file.path.rpartition("/")[2]))
     return names
@@ -32,10 +32,10 @@ def test_flush_messages_counts_offsets_since_the_last_flush_across_batches(open_
     assert log.recovery_point == log.log_end_offset == 15
 
 
-def test_what_a_running_flush_covers_is_not_counted_again(open_log):
+def test_in_flight_flush_counts_as_flushed(open_log):
     log = open_log(flush_messages=3)
     append(log, 3)
-    plan = log.durability.flush_plan()
+    plan = log.durability.plan_flush()
     append(log, 2)
     assert not log.durability.is_flush_due(plan.target_offset)
     append(log)
@@ -43,7 +43,7 @@ def test_what_a_running_flush_covers_is_not_counted_again(open_log):
     plan.release()
 
 
-def test_flush_on_append_is_due_with_every_append_and_without_settings_none_is(open_log):
+def test_flush_is_due_with_flush_on_append_but_not_by_default(open_log):
     log = open_log()
     append(log, 1000)
     assert not log.durability.is_flush_due(0)
@@ -53,13 +53,18 @@ def test_flush_on_append_is_due_with_every_append_and_without_settings_none_is(o
     assert log.durability.is_flush_due(1000)
 
 
-def test_flush_ms_counts_from_the_last_flush_and_asks_for_nothing_while_nothing_is_unflushed(open_log, clock):
+def test_flush_ms_counts_from_last_flush_only_when_dirty(open_log, clock):
     log = open_log(flush_ms=1000)
     assert log.durability.ms_until_flush(clock.now + 5000) is None
     append(log)
-    assert [log.durability.ms_until_flush(clock.now + passed) for passed in (0, 999, 1000, 9000)] == [1000, 1, 0, 0]
+    assert [log.durability.ms_until_flush(clock.now + elapsed_ms) for elapsed_ms in (0, 999, 1000, 9000)] == [
+        1000,
+        1,
+        0,
+        0,
+    ]
     assert log.durability.ms_until_flush(clock.now - 3_600_000) == 1000, (
-        "a clock that was set back postpones nothing for long"
+        "the delay is capped at flush.ms if the clock moves backwards"
     )
     clock.now += 400
     log.flush()
@@ -68,7 +73,7 @@ def test_flush_ms_counts_from_the_last_flush_and_asks_for_nothing_while_nothing_
     assert log.durability.ms_until_flush(clock.now) == 1000
 
 
-def test_flush_ms_of_zero_is_always_due_and_the_largest_never(open_log, clock):
+def test_zero_flush_ms_is_always_due_and_default_never(open_log, clock):
     log = open_log(flush_ms=0)
     append(log)
     assert log.durability.ms_until_flush(clock.now) == 0
@@ -78,20 +83,22 @@ def test_flush_ms_of_zero_is_always_due_and_the_largest_never(open_log, clock):
     assert log.durability.ms_until_flush(clock.now + 10**15) is None
 
 
-def test_a_roll_is_told_and_its_flush_takes_the_sealed_files_alone(open_log, synced):
-    log = open_log(segment_bytes=2 * SIZE)
+def test_roll_invokes_callback_and_flushes_only_sealed_segment(open_log, synced):
+    log = open_log(segment_bytes=2 * BATCH_SIZE)
     rolled: list[int] = []
-    log.durability.watch(on_rolled=lambda: rolled.append(log.durability.sealed_end_offset), on_window_full=lambda: None)
+    log.durability.set_callbacks(
+        on_rolled=lambda: rolled.append(log.durability.sealed_end_offset), on_writeback_due=lambda: None
+    )
     append(log)
     append(log)
     assert rolled == []
     append(log)
     assert rolled == [2]
     synced.clear()
-    plan = log.durability.flush_plan(below=2)
+    plan = log.durability.plan_flush(up_to_offset=2)
     plan.run()
-    log.durability.flushed(plan)
-    assert plan.has_sealed
+    log.durability.on_flush_completed(plan)
+    assert plan.has_sealed_segments
     assert log.recovery_point == 2
     assert "00000000000000000000.log" in synced
     assert not [name for name in synced if name.startswith("00000000000000000002")]
@@ -100,95 +107,95 @@ def test_a_roll_is_told_and_its_flush_takes_the_sealed_files_alone(open_log, syn
     assert "00000000000000000002.log" in synced
 
 
-def test_an_empty_segment_made_anew_is_no_roll(open_log):
+def test_rolling_empty_segment_does_not_invoke_callback(open_log):
     log = open_log()
-    told: list[None] = []
-    log.durability.watch(on_rolled=lambda: told.append(None), on_window_full=lambda: None)
+    calls: list[None] = []
+    log.durability.set_callbacks(on_rolled=lambda: calls.append(None), on_writeback_due=lambda: None)
     log.roll()
-    assert told == []
+    assert calls == []
     append(log)
     log.roll()
-    assert told == [None]
+    assert calls == [None]
 
 
-def test_below_an_offset_of_the_active_segment_everything_is_flushed(open_log):
-    log = open_log(segment_bytes=2 * SIZE)
+def test_offset_in_active_segment_flushes_everything(open_log):
+    log = open_log(segment_bytes=2 * BATCH_SIZE)
     for _ in range(3):
         append(log)
-    plan = log.durability.flush_plan(below=3)
-    assert (plan.target_offset, plan.has_sealed) == (3, True)
+    plan = log.durability.plan_flush(up_to_offset=3)
+    assert (plan.target_offset, plan.has_sealed_segments) == (3, True)
     plan.release()
     log.flush()
     append(log)
-    plan = log.durability.flush_plan(below=4)
-    assert (plan.target_offset, plan.has_sealed) == (4, False)
+    plan = log.durability.plan_flush(up_to_offset=4)
+    assert (plan.target_offset, plan.has_sealed_segments) == (4, False)
     plan.release()
 
 
-def test_a_log_that_was_closed_meanwhile_only_takes_back_its_pins(open_log):
+def test_flush_completing_after_close_keeps_recovery_point(open_log):
     log = open_log()
     append(log)
-    plan = log.durability.flush_plan()
-    log.fail()
+    plan = log.durability.plan_flush()
+    log.close_without_flush()
     plan.run()
-    log.durability.flushed(plan)
+    log.durability.on_flush_completed(plan)
     assert log.recovery_point == 0
 
 
-def test_a_failed_sync_moves_no_recovery_point(open_log, monkeypatch):
+def test_failed_fsync_keeps_recovery_point(open_log, monkeypatch):
     log = open_log()
     append(log)
 
-    def refuse(file: PosixFile) -> None:
+    def raise_io_error(file: PosixFile) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(PosixFile, "sync", refuse)
+    monkeypatch.setattr(PosixFile, "sync", raise_io_error)
     with pytest.raises(StorageFailure):
         log.flush()
     assert log.recovery_point == 0
 
 
-def test_an_append_leaves_the_epoch_file_to_the_flush_before_the_recovery_point_passes_the_batch(open_log):
+def test_epoch_checkpoint_is_written_by_flush_not_append(open_log):
     log = open_log()
     path = os.path.join(log.path, "leader-epoch-checkpoint")
     append(log, 5, epoch=3)
     log.assign_epoch(4)
     assert not os.path.exists(path)
     log.flush()
-    assert _lines(path) == ["3 0", "4 5"]
+    assert _checkpoint_entries(path) == ["3 0", "4 5"]
     append(log, epoch=4)
-    assert not log.durability.flush_plan().epochs, "the file has it already"
+    assert not log.durability.plan_flush().epoch_checkpoint, "the epoch is already checkpointed"
 
 
-def test_a_flush_that_failed_leaves_the_epochs_to_the_next_one(open_log, monkeypatch):
+def test_epochs_from_failed_flush_are_written_by_next_flush(open_log, monkeypatch):
     log = open_log()
     append(log, epoch=3)
-    plan = log.durability.flush_plan()
-    with monkeypatch.context() as broken, pytest.raises(StorageFailure):
-        broken.setattr(PosixFile, "sync", _refuse)
+    plan = log.durability.plan_flush()
+    with monkeypatch.context() as patch, pytest.raises(StorageFailure):
+        patch.setattr(PosixFile, "sync", _raise_io_error)
         plan.run()
-    log.durability.flush_failed(plan)
+    log.durability.on_flush_failed(plan)
     log.flush()
-    assert _lines(os.path.join(log.path, "leader-epoch-checkpoint")) == ["3 0"]
+    assert _checkpoint_entries(os.path.join(log.path, "leader-epoch-checkpoint")) == ["3 0"]
 
 
-def test_epochs_found_again_after_a_crash_are_written_by_the_next_flush(open_log):
+def test_recovered_epochs_are_written_by_next_flush(open_log):
     log = open_log()
     append(log, 5, epoch=3)
-    log.fail()
-    again = open_log()
-    path = os.path.join(again.path, "leader-epoch-checkpoint")
-    assert (again.epoch_entries(), os.path.exists(path)) == ([(3, 0)], False)
-    assert again.durability.has_unflushed_data
-    again.flush()
-    assert _lines(path) == ["3 0"]
-    assert not again.durability.has_unflushed_data
+    log.close_without_flush()
+    reopened_log = open_log()
+    path = os.path.join(reopened_log.path, "leader-epoch-checkpoint")
+    assert (reopened_log.epoch_entries(), os.path.exists(path)) == ([(3, 0)], False)
+    assert reopened_log.durability.has_unflushed_data
+    reopened_log.flush()
+    assert _checkpoint_entries(path) == ["3 0"]
+    assert not reopened_log.durability.has_unflushed_data
 
 
-def _lines(path: str) -> list[str]:
+def _checkpoint_entries(path: str) -> list[str]:
     with open(path) as file:
         return file.read().splitlines()[2:]
 
 
-def _refuse(file: PosixFile) -> None:
+def _raise_io_error(file: PosixFile) -> None:
     raise OSError(5, "Input/output error", file.path)

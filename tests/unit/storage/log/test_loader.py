@@ -5,19 +5,19 @@ from contextlib import suppress
 
 import pytest
 
-from config.views import LogConfig
-from storage.env.posix import PosixFile, PosixFileSystem
-from storage.errors import InconsistentTopicId, OutOfOrderSequence, StorageFailure
-from storage.log.partition_log import PartitionLog
-from storage.stats import StorageStats
-from tests.sim.logs import NOW, TP, append, append_marker, batch, file_names, offsets_of, read_all
+from odradek.config.views import LogConfig
+from odradek.storage.env.posix import PosixFile, PosixFileSystem
+from odradek.storage.errors import InconsistentTopicId, OutOfOrderSequence, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.stats import StorageStats
+from tests.support.sim.logs import NOW, TP, append, append_marker, batch, file_names, read_all, read_base_offsets
 
-SIZE = len(batch())
-SMALL = {"segment_bytes": 10 * SIZE, "index_interval_bytes": 2 * SIZE}
+BATCH_SIZE = len(batch())
+SMALL_SEGMENTS = {"segment_bytes": 10 * BATCH_SIZE, "index_interval_bytes": 2 * BATCH_SIZE}
 
 
-def filled(open_log, count: int = 35, **options):
-    log = open_log(**{**SMALL, **options})
+def build_log(open_log, count: int = 35, **options):
+    log = open_log(**{**SMALL_SEGMENTS, **options})
     log.assign_epoch(0)
     for n in range(count):
         append(log, timestamp=NOW + n)
@@ -26,51 +26,51 @@ def filled(open_log, count: int = 35, **options):
 
 def crash(log) -> None:
     """Leave the files as a killed process does: index files at full length, nothing trimmed."""
-    log.fail()
+    log.close_without_flush()
 
 
-def path_of(log, base: int, kind: str) -> str:
+def segment_path(log, base: int, kind: str) -> str:
     return os.path.join(log.path, f"{base:020d}{kind}")
 
 
-def assert_whole(log, count: int) -> None:
+def assert_log_intact(log, count: int) -> None:
     log.advance_high_watermark(log.log_end_offset)
     assert log.log_end_offset == count
-    assert offsets_of(log) == list(range(count))
-    assert offsets_of(log, max_bytes=1) == list(range(count))
+    assert read_base_offsets(log) == list(range(count))
+    assert read_base_offsets(log, max_bytes=1) == list(range(count))
     for n in range(0, count, 7):
-        assert log.offset_for_timestamp(NOW + n, bound=count).offset == n
+        assert log.offset_for_timestamp(NOW + n, max_offset=count).offset == n
 
 
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("validate", [True, False])
-def test_a_restart_changes_nothing(open_log, clean, validate):
-    log = filled(open_log)
+def test_restart_preserves_log(open_log, clean, validate):
+    log = build_log(open_log)
     before = read_all(log)
     if clean:
         log.close()
     else:
         crash(log)
-    again = open_log(clean=clean, validate_on_open=validate, high_watermark=35, **SMALL)
-    assert read_all(again) == before
-    assert_whole(again, 35)
-    assert again.recovery_point == (35 if clean else 0)
-    assert again.epoch_entries() == [(0, 0)]
-    assert append(again).base_offset == 35
+    reopened_log = open_log(clean=clean, validate_on_open=validate, high_watermark=35, **SMALL_SEGMENTS)
+    assert read_all(reopened_log) == before
+    assert_log_intact(reopened_log, 35)
+    assert reopened_log.recovery_point == (35 if clean else 0)
+    assert reopened_log.epoch_entries() == [(0, 0)]
+    assert append(reopened_log).base_offset == 35
 
 
-def test_a_clean_start_reads_no_batches_unless_asked_to(open_log):
-    filled(open_log).close()
+def test_clean_startup_skips_recovery_unless_validating(open_log):
+    build_log(open_log).close()
     stats = StorageStats()
-    open_log(clean=True, validate_on_open=False, stats=stats, **SMALL)
+    open_log(clean=True, validate_on_open=False, stats=stats, **SMALL_SEGMENTS)
     assert stats.recovered_segments == 0
-    open_log(clean=True, validate_on_open=True, stats=stats, **SMALL)
+    open_log(clean=True, validate_on_open=True, stats=stats, **SMALL_SEGMENTS)
     assert stats.recovered_segments == 1
-    open_log(clean=False, recovery_point=25, stats=stats, **SMALL)
+    open_log(clean=False, recovery_point=25, stats=stats, **SMALL_SEGMENTS)
     assert stats.recovered_segments == 3
 
 
-class CountedReads(PosixFileSystem):
+class ReadCountingFS(PosixFileSystem):
     """Counts the bytes read of each `.log`."""
 
     def __init__(self) -> None:
@@ -79,11 +79,11 @@ class CountedReads(PosixFileSystem):
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> PosixFile:
         file = super().open(path, create=create, writable=writable)
-        return CountedFile(self, os.dup(file.fd), path) if path.endswith(".log") else file
+        return ReadCountingFile(self, os.dup(file.fd), path) if path.endswith(".log") else file
 
 
-class CountedFile(PosixFile):
-    def __init__(self, owner: CountedReads, fd: int, path: str) -> None:
+class ReadCountingFile(PosixFile):
+    def __init__(self, owner: ReadCountingFS, fd: int, path: str) -> None:
         super().__init__(fd, path)
         self._counts = owner.read_bytes
         self._base = int(os.path.basename(path)[:20])
@@ -95,171 +95,171 @@ class CountedFile(PosixFile):
         return data
 
     def read_into(self, buffer: memoryview, position: int) -> int:
-        got = super().read_into(buffer, position)
-        self._counts[self._base] += got
-        return got
+        bytes_read = super().read_into(buffer, position)
+        self._counts[self._base] += bytes_read
+        return bytes_read
 
 
 @pytest.mark.parametrize(
     ("clean", "validate", "recovery_point", "expected"),
     [
-        (True, False, 0, {30: 1}),  # what follows the last index entry, for the log end
+        (True, False, 0, {30: 1}),  # from the last index entry, to find the log end
         (True, True, 0, {30: 5}),  # the active segment
-        (False, False, 25, {10: 1, 20: 10, 30: 5}),  # from the recovery point on, and the end of what is before it
+        (False, False, 25, {10: 1, 20: 10, 30: 5}),  # from the recovery point, plus the previous segment's tail
         (False, True, 0, {0: 10, 10: 10, 20: 10, 30: 5}),
     ],
 )
-def test_a_start_reads_only_what_it_must(clock, rng, tmp_path, open_log, clean, validate, recovery_point, expected):
-    log = filled(open_log)
+def test_startup_reads_only_required_data(clock, rng, tmp_path, open_log, clean, validate, recovery_point, expected):
+    log = build_log(open_log)
     if clean:
         log.close()
     else:
         crash(log)
-    fs = CountedReads()
-    config = LogConfig(validate_on_open=validate, **SMALL)
-    again = PartitionLog.open(fs, clock, rng, log.path, TP, config, clean=clean, recovery_point=recovery_point)
-    assert again.log_end_offset == 35
-    # Besides the scan, the batches from the last index entry on are looked at, four here, to find the log end.
+    fs = ReadCountingFS()
+    config = LogConfig(validate_on_open=validate, **SMALL_SEGMENTS)
+    reopened_log = PartitionLog.open(fs, clock, rng, log.path, TP, config, clean=clean, recovery_point=recovery_point)
+    assert reopened_log.log_end_offset == 35
+    # Finding the log end also reads the batches after the last index entry (up to four here).
     assert fs.read_bytes.keys() == expected.keys()
     for base, batches in expected.items():
-        assert (batches - 1) * SIZE < fs.read_bytes[base] <= (batches + 4) * SIZE
+        assert (batches - 1) * BATCH_SIZE < fs.read_bytes[base] <= (batches + 4) * BATCH_SIZE
 
 
 @pytest.mark.parametrize("recovery_point", [0, 35])
-def test_damage_above_the_recovery_point_ends_the_log_and_below_is_not_searched_for(open_log, recovery_point):
-    log = filled(open_log)
+def test_corruption_is_detected_only_above_recovery_point(open_log, recovery_point):
+    log = build_log(open_log)
     crash(log)
-    with open(path_of(log, 10, ".log"), "r+b") as file:
-        file.seek(5 * SIZE - 1)
+    with open(segment_path(log, 10, ".log"), "r+b") as file:
+        file.seek(5 * BATCH_SIZE - 1)
         file.write(b"\xff")
-    again = open_log(recovery_point=recovery_point, **SMALL)
+    reopened_log = open_log(recovery_point=recovery_point, **SMALL_SEGMENTS)
     if recovery_point:
-        assert again.log_end_offset == 35
+        assert reopened_log.log_end_offset == 35
         return
-    assert_whole(again, 14)
-    assert [name for name in file_names(again) if name.endswith(".log")] == [
+    assert_log_intact(reopened_log, 14)
+    assert [name for name in file_names(reopened_log) if name.endswith(".log")] == [
         "00000000000000000000.log",
         "00000000000000000010.log",
     ]
-    assert append(again).base_offset == 14
+    assert append(reopened_log).base_offset == 14
 
 
 @pytest.mark.parametrize("tail", [b"half", b"zeros"])
-def test_torn_and_zero_tails_are_cut(open_log, tail):
-    log = filled(open_log)
+def test_torn_and_zeroed_tails_are_truncated(open_log, tail):
+    log = build_log(open_log)
     crash(log)
-    size = os.path.getsize(path_of(log, 30, ".log"))
-    with open(path_of(log, 30, ".log"), "ab") as file:
-        file.write(bytes(batch())[: SIZE // 2] if tail == b"half" else bytes(65536))
-    again = open_log(**SMALL)
-    assert_whole(again, 35)
-    assert os.path.getsize(path_of(log, 30, ".log")) == size
+    size = os.path.getsize(segment_path(log, 30, ".log"))
+    with open(segment_path(log, 30, ".log"), "ab") as file:
+        file.write(bytes(batch())[: BATCH_SIZE // 2] if tail == b"half" else bytes(65536))
+    reopened_log = open_log(**SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 35)
+    assert os.path.getsize(segment_path(log, 30, ".log")) == size
 
 
-def test_validation_on_open_cuts_damage_after_a_clean_stop_too(open_log):
-    log = filled(open_log)
+def test_validate_on_open_truncates_corruption_after_clean_shutdown(open_log):
+    log = build_log(open_log)
     log.close()
-    with open(path_of(log, 30, ".log"), "r+b") as file:
+    with open(segment_path(log, 30, ".log"), "r+b") as file:
         file.seek(-1, os.SEEK_END)
         file.write(b"\xff")
-    assert open_log(clean=True, validate_on_open=False, **SMALL).log_end_offset == 35
-    assert open_log(clean=True, validate_on_open=True, **SMALL).log_end_offset == 34
+    assert open_log(clean=True, validate_on_open=False, **SMALL_SEGMENTS).log_end_offset == 35
+    assert open_log(clean=True, validate_on_open=True, **SMALL_SEGMENTS).log_end_offset == 34
 
 
 @pytest.mark.parametrize("recovery_point", [0, 35])
 @pytest.mark.parametrize("clean", [True, False])
-def test_damaged_and_missing_indexes_are_rebuilt(open_log, recovery_point, clean):
-    log = filled(open_log, 55)
+def test_corrupt_and_missing_indexes_are_rebuilt(open_log, recovery_point, clean):
+    log = build_log(open_log, 55)
     if clean:
         log.close()
     else:
         crash(log)
-    with open(path_of(log, 0, ".index"), "r+b") as file:
+    with open(segment_path(log, 0, ".index"), "r+b") as file:
         file.truncate(0)
-    with open(path_of(log, 10, ".index"), "r+b") as file:
+    with open(segment_path(log, 10, ".index"), "r+b") as file:
         file.truncate(5)
-    with open(path_of(log, 20, ".index"), "ab") as file:
+    with open(segment_path(log, 20, ".index"), "ab") as file:
         file.write(bytes(4096))
-    with open(path_of(log, 30, ".index"), "wb") as file:
+    with open(segment_path(log, 30, ".index"), "wb") as file:
         file.write(os.urandom(4096))
-    os.unlink(path_of(log, 40, ".index"))
-    os.unlink(path_of(log, 40, ".timeindex"))
-    with open(path_of(log, 9999, ".index"), "wb") as file:
+    os.unlink(segment_path(log, 40, ".index"))
+    os.unlink(segment_path(log, 40, ".timeindex"))
+    with open(segment_path(log, 9999, ".index"), "wb") as file:
         file.write(bytes(8))
     os.mkdir(os.path.join(log.path, "folder"))
     with open(os.path.join(log.path, "notes.txt"), "wb") as file:
         file.write(b"mine")
-    again = open_log(clean=clean, recovery_point=recovery_point, validate_on_open=False, **SMALL)
-    assert_whole(again, 55)
-    again.close()
+    reopened_log = open_log(clean=clean, recovery_point=recovery_point, validate_on_open=False, **SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 55)
+    reopened_log.close()
     for base in range(0, 50, 10):
-        entries = os.path.getsize(path_of(log, base, ".index"))
+        entries = os.path.getsize(segment_path(log, base, ".index"))
         assert entries % 8 == 0
         assert entries < 4096
-    assert not os.path.exists(path_of(log, 9999, ".index"))
-    assert {"folder", "notes.txt"} <= set(file_names(again))
+    assert not os.path.exists(segment_path(log, 9999, ".index"))
+    assert {"folder", "notes.txt"} <= set(file_names(reopened_log))
 
 
-def copy_segment(log, base: int, marker: str) -> None:
+def copy_segment(log, base: int, suffix: str) -> None:
     for kind in (".log", ".index", ".timeindex"):
-        shutil.copy(path_of(log, base, kind), path_of(log, base, kind + marker))
+        shutil.copy(segment_path(log, base, kind), segment_path(log, base, kind + suffix))
 
 
 def test_half_written_cleaner_output_is_removed(open_log):
-    log = filled(open_log)
+    log = build_log(open_log)
     log.close()
     copy_segment(log, 0, ".cleaned")
-    with open(path_of(log, 0, ".log.cleaned"), "r+b") as file:
-        file.truncate(3 * SIZE)
+    with open(segment_path(log, 0, ".log.cleaned"), "r+b") as file:
+        file.truncate(3 * BATCH_SIZE)
     copy_segment(log, 0, ".swap")  # of the same unfinished split
-    again = open_log(clean=True, **SMALL)
-    assert_whole(again, 35)
-    assert not [name for name in file_names(again) if "cleaned" in name or "swap" in name]
+    reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 35)
+    assert not [name for name in file_names(reopened_log) if "cleaned" in name or "swap" in name]
 
 
 @pytest.mark.parametrize("keep_originals", [True, False])
 def test_complete_swaps_are_installed(open_log, keep_originals):
-    log = filled(open_log)
+    log = build_log(open_log)
     log.close()
     copy_segment(log, 0, ".swap")
     if not keep_originals:
         for kind in (".log", ".index", ".timeindex"):
-            os.unlink(path_of(log, 0, kind))
-    again = open_log(clean=True, **SMALL)
-    assert_whole(again, 35)
-    assert not [name for name in file_names(again) if "swap" in name]
+            os.unlink(segment_path(log, 0, kind))
+    reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 35)
+    assert not [name for name in file_names(reopened_log) if "swap" in name]
 
 
-def test_a_swap_replaces_every_segment_it_was_made_from(open_log):
-    log = filled(open_log)
+def test_swap_replaces_all_source_segments(open_log):
+    log = build_log(open_log)
     log.close()
-    with open(path_of(log, 0, ".log.swap"), "wb") as merged:
+    with open(segment_path(log, 0, ".log.swap"), "wb") as merged:
         for base in (0, 10):
-            with open(path_of(log, base, ".log"), "rb") as file:
+            with open(segment_path(log, base, ".log"), "rb") as file:
                 merged.write(file.read())
-    again = open_log(clean=True, **SMALL)
-    assert_whole(again, 35)
-    assert again.segment_count == 3
+    reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 35)
+    assert reopened_log.segment_count == 3
 
 
-def test_pending_deletions_are_removed_and_foreign_ones_stay(open_log):
-    log = filled(open_log)
+def test_deleted_segment_files_are_removed_and_unrelated_files_kept(open_log):
+    log = build_log(open_log)
     log.close()
     copy_segment(log, 0, ".deleted")
     with open(os.path.join(log.path, "mine.deleted"), "wb") as file:
         file.write(b"")
     with open(os.path.join(log.path, "00000000000000000007-0000000001.checkpoint.deleted"), "wb") as file:
         file.write(b"")
-    again = open_log(clean=True, **SMALL)
-    assert_whole(again, 35)
-    assert [name for name in file_names(again) if "deleted" in name] == [
+    reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 35)
+    assert [name for name in file_names(reopened_log) if "deleted" in name] == [
         "00000000000000000007-0000000001.checkpoint.deleted",
         "mine.deleted",
     ]
 
 
-def test_one_line_a_log_tells_of_all_pending_deletions_and_one_a_file_of_the_rest(open_log, caplog):
-    log = filled(open_log)
+def test_deleted_files_are_logged_in_summary_and_cleaned_files_individually(open_log, caplog):
+    log = build_log(open_log)
     log.close()
     copy_segment(log, 0, ".deleted")
     copy_segment(log, 10, ".deleted")
@@ -269,8 +269,8 @@ def test_one_line_a_log_tells_of_all_pending_deletions_and_one_a_file_of_the_res
     assert len(pending) > 2
     assert unfinished
     with caplog.at_level(logging.DEBUG):
-        again = open_log(clean=True, **SMALL)
-    assert_whole(again, 35)
+        reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
+    assert_log_intact(reopened_log, 35)
     lines = {
         level: [line.getMessage() for line in caplog.records if line.levelno == level and "removing" in line.msg]
         for level in (logging.DEBUG, logging.INFO)
@@ -284,30 +284,30 @@ def test_one_line_a_log_tells_of_all_pending_deletions_and_one_a_file_of_the_res
     ]
 
 
-def test_a_log_that_ends_below_its_start_begins_anew(open_log):
-    log = filled(open_log)
+def test_log_ending_below_log_start_is_fully_truncated(open_log):
+    log = build_log(open_log)
     log.close()
-    again = open_log(clean=True, log_start_offset=100, **SMALL)
-    assert (again.log_start_offset, again.log_end_offset, again.high_watermark) == (100, 100, 100)
-    assert [name for name in file_names(again) if name.endswith(".log")] == ["00000000000000000100.log"]
-    assert append(again).base_offset == 100
+    reopened_log = open_log(clean=True, log_start_offset=100, **SMALL_SEGMENTS)
+    assert (reopened_log.log_start_offset, reopened_log.log_end_offset, reopened_log.high_watermark) == (100, 100, 100)
+    assert [name for name in file_names(reopened_log) if name.endswith(".log")] == ["00000000000000000100.log"]
+    assert append(reopened_log).base_offset == 100
 
 
-def test_log_start_and_high_watermark_come_from_the_checkpoints_within_the_log(open_log):
-    filled(open_log).close()
-    log = open_log(clean=True, log_start_offset=12, high_watermark=99, **SMALL)
+def test_checkpointed_offsets_are_clamped_to_log(open_log):
+    build_log(open_log).close()
+    log = open_log(clean=True, log_start_offset=12, high_watermark=99, **SMALL_SEGMENTS)
     assert (log.log_start_offset, log.high_watermark, log.log_end_offset) == (12, 35, 35)
     log.close()
-    log = open_log(clean=True, high_watermark=-5, **SMALL)
+    log = open_log(clean=True, high_watermark=-5, **SMALL_SEGMENTS)
     assert (log.log_start_offset, log.high_watermark) == (0, 0)
 
 
 @pytest.mark.parametrize("damage", ["empty", "flip", "version", "delete"])
 @pytest.mark.parametrize("clean", [True, False])
-def test_damaged_producer_snapshots_are_replaced_by_the_log(open_log, damage, clean):
+def test_corrupt_producer_snapshots_fall_back_to_replay(open_log, damage, clean):
     if clean and damage == "delete":
-        pytest.skip("without any snapshot a clean stop means an upgrade: the state is empty, as in the reference")
-    log = open_log(**SMALL)
+        pytest.skip("as in Kafka, a clean shutdown without snapshots is treated as an upgrade with empty state")
+    log = open_log(**SMALL_SEGMENTS)
     for sequence in range(0, 15, 5):
         append(log, 5, producer_id=4, producer_epoch=0, base_sequence=sequence)
     if clean:
@@ -328,15 +328,15 @@ def test_damaged_producer_snapshots_are_replaced_by_the_log(open_log, damage, cl
                     data[1 if damage == "version" else -1] ^= 0x63
                     file.seek(0)
                     file.write(data)
-    again = open_log(clean=clean, high_watermark=15, **SMALL)
-    assert append(again, 5, producer_id=4, producer_epoch=0, base_sequence=10).is_duplicate
-    assert append(again, 5, producer_id=4, producer_epoch=0, base_sequence=15).base_offset == 15
+    reopened_log = open_log(clean=clean, high_watermark=15, **SMALL_SEGMENTS)
+    assert append(reopened_log, 5, producer_id=4, producer_epoch=0, base_sequence=10).is_duplicate
+    assert append(reopened_log, 5, producer_id=4, producer_epoch=0, base_sequence=15).base_offset == 15
     with pytest.raises(OutOfOrderSequence):
-        append(again, 5, producer_id=4, producer_epoch=0, base_sequence=30)
+        append(reopened_log, 5, producer_id=4, producer_epoch=0, base_sequence=30)
 
 
 def transactional_log(open_log):
-    log = open_log(**SMALL)
+    log = open_log(**SMALL_SEGMENTS)
     for pid in range(8):
         for sequence in range(3):
             append(log, 1, producer_id=pid, producer_epoch=0, base_sequence=sequence, is_transactional=True)
@@ -349,7 +349,7 @@ def transactional_log(open_log):
 def test_lost_transaction_indexes_are_rebuilt(open_log, recovery_point):
     log = transactional_log(open_log)
     end = log.log_end_offset
-    expected = log.transactions.aborted(0, end)
+    expected = log.transactions.collect_aborted(0, end)
     assert expected == [(0, 0), (2, 8), (4, 16), (6, 24)]
     crash(log)
     indexes = [name for name in file_names(log) if name.endswith(".txnindex")]
@@ -361,27 +361,27 @@ def test_lost_transaction_indexes_are_rebuilt(open_log, recovery_point):
             file.write(bytes(34))
     with open(os.path.join(log.path, indexes[1]), "r+b") as file:
         file.truncate(10)
-    again = open_log(recovery_point=recovery_point, high_watermark=end, **SMALL)
-    assert again.transactions.aborted(0, end) == expected
-    assert again.last_stable_offset == end - 1
+    reopened_log = open_log(recovery_point=recovery_point, high_watermark=end, **SMALL_SEGMENTS)
+    assert reopened_log.transactions.collect_aborted(0, end) == expected
+    assert reopened_log.last_stable_offset == end - 1
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_transactions_are_found_again_where_all_indexes_are_lost(open_log, clean):
+def test_transactions_are_recovered_when_all_indexes_are_lost(open_log, clean):
     log = transactional_log(open_log)
     end = log.log_end_offset
-    expected = log.transactions.aborted(0, end)
+    expected = log.transactions.collect_aborted(0, end)
     log.close() if clean else crash(log)
     for name in file_names(log):
         if name.endswith(("index", ".snapshot")):
             os.unlink(os.path.join(log.path, name))
-    again = open_log(clean=clean, recovery_point=end, high_watermark=end, **SMALL)
-    assert again.transactions.aborted(0, end) == expected
-    assert again.last_stable_offset == end - 1
+    reopened_log = open_log(clean=clean, recovery_point=end, high_watermark=end, **SMALL_SEGMENTS)
+    assert reopened_log.transactions.collect_aborted(0, end) == expected
+    assert reopened_log.last_stable_offset == end - 1
 
 
-def test_a_damaged_epoch_file_is_filled_from_the_batches(open_log):
-    log = open_log(**SMALL)
+def test_corrupt_epoch_checkpoint_is_rebuilt_from_batches(open_log):
+    log = open_log(**SMALL_SEGMENTS)
     for epoch in range(3):
         log.assign_epoch(epoch)
         for _ in range(8):
@@ -389,24 +389,24 @@ def test_a_damaged_epoch_file_is_filled_from_the_batches(open_log):
     crash(log)
     with open(os.path.join(log.path, "leader-epoch-checkpoint"), "wb") as file:
         file.write(b"garbage")
-    again = open_log(**SMALL)
-    assert again.epoch_entries() == [(0, 0), (1, 8), (2, 16)]
-    assert again.end_offset_for_epoch(1) == (1, 16)
-    again.close()
-    assert open_log(clean=True, **SMALL).epoch_entries() == [(0, 0), (1, 8), (2, 16)]
+    reopened_log = open_log(**SMALL_SEGMENTS)
+    assert reopened_log.epoch_entries() == [(0, 0), (1, 8), (2, 16)]
+    assert reopened_log.end_offset_for_epoch(1) == (1, 16)
+    reopened_log.close()
+    assert open_log(clean=True, **SMALL_SEGMENTS).epoch_entries() == [(0, 0), (1, 8), (2, 16)]
 
 
-def test_an_epoch_without_batches_leaves_no_trace(open_log):
-    log = filled(open_log)
+def test_epoch_without_batches_is_not_persisted(open_log):
+    log = build_log(open_log)
     log.close()
-    again = open_log(clean=True, **SMALL)
-    again.assign_epoch(5)
-    assert again.latest_epoch == 5
-    again.close()
-    assert open_log(clean=True, **SMALL).epoch_entries() == [(0, 0)]
+    reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
+    reopened_log.assign_epoch(5)
+    assert reopened_log.latest_epoch == 5
+    reopened_log.close()
+    assert open_log(clean=True, **SMALL_SEGMENTS).epoch_entries() == [(0, 0)]
 
 
-def test_the_topic_id_is_kept_and_compared(open_log):
+def test_topic_id_is_persisted_and_checked(open_log):
     topic_id = bytes(range(16))
     open_log(topic_id=topic_id).close()
     assert open_log(clean=True).topic_id == topic_id
@@ -417,29 +417,29 @@ def test_the_topic_id_is_kept_and_compared(open_log):
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("kind", [".log", ".index", ".timeindex", ".txnindex", ".snapshot"])
-def test_a_pipe_in_the_place_of_a_file_is_told_of_and_never_waited_for(open_log, caplog, kind, clean):
-    log = filled(open_log)
+def test_fifo_named_like_segment_file_warns_without_blocking(open_log, caplog, kind, clean):
+    log = build_log(open_log)
     if clean:
         log.close()
     else:
         crash(log)
-    path = path_of(log, 10, kind)
+    path = segment_path(log, 10, kind)
     if os.path.exists(path):
         os.unlink(path)
     os.mkfifo(path)
     with caplog.at_level(logging.WARNING), suppress(StorageFailure):
-        open_log(clean=clean, **SMALL)
-    assert f"passing over what is no regular file path={path}" in caplog.text
+        open_log(clean=clean, **SMALL_SEGMENTS)
+    assert f"skipping non-regular file path={path}" in caplog.text
 
 
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("name", ["leader-epoch-checkpoint", "partition.metadata"])
-def test_a_pipe_in_the_place_of_what_every_log_has_is_a_failure_that_names_it(open_log, name):
-    log = filled(open_log)
+def test_fifo_named_like_metadata_file_fails_with_path(open_log, name):
+    log = build_log(open_log)
     log.close()
     path = os.path.join(log.path, name)
     with suppress(FileNotFoundError):
         os.unlink(path)
     os.mkfifo(path)
     with pytest.raises(StorageFailure, match=f"Not a regular file: '{path}'"):
-        open_log(**SMALL)
+        open_log(**SMALL_SEGMENTS)

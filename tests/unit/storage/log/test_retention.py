@@ -1,217 +1,255 @@
-"""The decision: which of the oldest segments may go. Segments here are numbers, the clock is an argument."""
+"""The effects of retention on files, offsets, epochs, snapshots, reads and restarts."""
 
-from __future__ import annotations
-
-from collections.abc import Callable
-from dataclasses import dataclass, field
+import logging
 
 import pytest
 
-from config.views import LogConfig
-from storage.log.retention import FUTURE_TOLERANCE_MS, MAX_SEGMENTS_PER_DECISION, Decision, Ends, Reason, deletable
+from odradek.storage.errors import OffsetOutOfRange
+from odradek.storage.log.deletion_queue import unlink_files
+from odradek.storage.log.retention import MAX_SEGMENTS_PER_DECISION
+from tests.support.sim.logs import NOW, append, append_marker, batch, file_names, read_base_offsets, run_retention
 
-NOW = 1_700_000_000_000
-UNLIMITED = -1
-HOUR = 3_600_000
-
-
-@dataclass
-class Fake:
-    """A segment of ten offsets."""
-
-    base_offset: int
-    size: int = 10
-    newest: int = NOW
-    asked: list[int] = field(default_factory=list)
-
-    def retention_timestamp(self) -> int:
-        self.asked.append(self.base_offset)
-        return self.newest
+BATCH_SIZE = len(batch())
+LATER = NOW + 1_000_000
 
 
-def segments(*newest: int, size: int = 10) -> list[Fake]:
-    return [Fake(10 * at, size, timestamp) for at, timestamp in enumerate(newest)]
+def segment_base_offsets(log) -> list[int]:
+    return [int(name[:-4]) for name in file_names(log) if name.endswith(".log")]
 
 
-def decide(
-    log: list[Fake],
-    *,
-    start: int = 0,
-    high_watermark: int | None = None,
-    end: int | None = None,
-    now_ms: int = NOW,
-    **config: object,
-) -> Decision:
-    settings = LogConfig(**{"retention_ms": UNLIMITED, "retention_bytes": UNLIMITED, **config})
-    end = log[-1].base_offset + 10 if end is None else end
-    ends = Ends(start, end if high_watermark is None else high_watermark, end)
-    return deletable(log, ends, settings, now_ms)
+def snapshots(log) -> list[int]:
+    return [int(name[:-9]) for name in file_names(log) if name.endswith(".snapshot")]
 
 
-def count(decision: Decision) -> int:
-    return len(decision.reasons)
+def deleted_files(log) -> list[str]:
+    return [name for name in file_names(log) if name.endswith(".deleted")]
 
 
-# --- time ---
+def expire(log, now_ms: int = LATER) -> int:
+    return run_retention(log, now_ms)
 
 
-def test_a_segment_of_exactly_the_age_stays_and_a_millisecond_later_goes() -> None:
-    log = segments(NOW - 1000, NOW)
-    assert count(decide(log, retention_ms=1000)) == 0
-    assert decide(log, retention_ms=1000, now_ms=NOW + 1).reasons == (Reason.TIME,)
+def fill(log, count: int = 6, *, timestamp: int = NOW) -> None:
+    for _ in range(count):
+        append(log, timestamp=timestamp)
 
 
-def test_zero_deletes_everything_older_than_now_strictly() -> None:
-    log = segments(NOW - 2, NOW - 1, NOW)
-    decision = decide(log, retention_ms=0)
-    assert count(decision) == 2 and not decision.needs_roll
+@pytest.fixture
+def open_small(open_log):
+    """Return a function that opens a log with two batches per segment."""
+    return lambda **options: open_log(
+        **{"segment_bytes": 2 * BATCH_SIZE, "index_interval_bytes": 0, "retention_ms": 1000, **options}
+    )
 
 
-def test_a_negative_retention_is_unlimited() -> None:
-    assert count(decide(segments(0, 0), retention_ms=-1)) == 0
+def test_deleting_expired_segments_advances_log_start(open_small):
+    log = open_small()
+    fill(log, 4)
+    fill(log, 2, timestamp=LATER)
+    assert expire(log) == 2
+    assert (log.log_start_offset, log.log_end_offset, segment_base_offsets(log)) == (4, 6, [4])
+    assert read_base_offsets(log) == [4, 5]
+    with pytest.raises(OffsetOutOfRange):
+        log.read(3, max_bytes=1 << 20, max_offset=6, min_one_batch=True)
 
 
-def test_the_walk_stops_at_the_first_segment_that_stays_though_later_ones_have_expired() -> None:
-    log = segments(0, NOW, 0)
-    assert count(decide(log, retention_ms=1000)) == 1
-    assert log[2].asked == []
+def test_expired_active_segment_is_rolled_and_deleted(open_small):
+    log = open_small()
+    fill(log, 5)
+    assert expire(log) == 3
+    assert (log.log_start_offset, log.high_watermark, log.log_end_offset, segment_base_offsets(log)) == (5, 5, 5, [5])
+    assert expire(log) == 0
+    append(log, timestamp=LATER)
+    assert read_base_offsets(log) == [5]
 
 
-def test_an_expired_active_segment_goes_after_a_roll() -> None:
-    decision = decide(segments(0, 0), retention_ms=1000)
-    assert count(decision) == 2 and decision.needs_roll
+def test_fully_expired_log_keeps_end_offset_across_restart(open_small):
+    log = open_small()
+    fill(log, 5)
+    expire(log)
+    for clean in (False, True):
+        log = open_small(clean=clean)
+        assert (log.log_start_offset, log.log_end_offset, deleted_files(log)) == (5, 5, [])
+        log.close()
 
 
-def test_an_empty_active_segment_is_never_deleted() -> None:
-    log = segments(0, 0)
-    log[-1].size = 0
-    decision = decide(log, retention_ms=0, end=10)
-    assert count(decision) == 1 and not decision.needs_roll
-    assert count(decide([Fake(0, 0, 0)], end=0, retention_ms=0, retention_bytes=0)) == 0
+@pytest.mark.parametrize("written_ms", [LATER - 1000, LATER - 1001])
+def test_modification_time_is_used_without_timestamps(open_small, fs, written_ms):
+    log = open_small(message_timestamp_type="CreateTime")
+    log.append(batch(timestamp=-1), leader_epoch=0)
+    log.advance_high_watermark(1)
+    fs.set_mtime_ms(log.path + f"/{0:020d}.log", written_ms)
+    assert expire(log) == (written_ms < LATER - 1000)
 
 
-@pytest.mark.parametrize(("high_watermark", "expected"), [(9, 0), (10, 1), (19, 1), (20, 2), (29, 2), (30, 3)])
-def test_nothing_at_or_beyond_the_high_watermark_goes(high_watermark: int, expected: int) -> None:
-    log = segments(0, 0, 0)
-    assert count(decide(log, retention_ms=1, high_watermark=high_watermark)) == expected
-    assert count(decide(log, retention_bytes=0, high_watermark=high_watermark)) == expected
+def test_zero_timestamp_expires(open_small):
+    log = open_small()
+    fill(log, 1, timestamp=0)
+    assert expire(log) == 1
 
 
-def test_timestamps_at_the_ends_of_their_range_do_not_overflow() -> None:
-    far = (1 << 63) - 1
-    assert count(decide(segments(far, 0), retention_ms=0)) == 0
-    assert count(decide(segments(0, far), retention_ms=far)) == 0
-    assert count(decide(segments(0, 0, 1 << 62), retention_ms=1000)) == 2
+def test_recent_record_retains_whole_segment(open_small):
+    log = open_small(segment_bytes=4 * BATCH_SIZE)
+    fill(log, 2)
+    fill(log, 1, timestamp=LATER)
+    assert expire(log) == 0
+    assert read_base_offsets(log) == [0, 1, 2]
 
 
-def test_an_odd_future_timestamp_that_pins_a_segment_is_reported() -> None:
-    ahead = NOW + FUTURE_TOLERANCE_MS
-    assert decide(segments(ahead), retention_ms=1).future_timestamp is None
-    assert decide(segments(0, ahead + 1), retention_ms=1).future_timestamp == ahead + 1
-    assert decide(segments(ahead + 1)).future_timestamp is None
+def test_segments_above_high_watermark_are_retained(open_small):
+    log = open_small()
+    for _ in range(4):
+        log.append(batch(), leader_epoch=0)
+    log.advance_high_watermark(3)
+    assert expire(log) == 1
+    assert (log.log_start_offset, segment_base_offsets(log)) == (2, [2])
 
 
-# --- size ---
+def test_future_timestamp_retains_segment_and_warns_once(open_small, caplog):
+    log = open_small(message_timestamp_after_max_ms=(1 << 63) - 1)
+    fill(log, 2)
+    fill(log, 2, timestamp=1 << 62)
+    fill(log, 2)
+    with caplog.at_level(logging.WARNING):
+        assert expire(log) == 1
+        assert expire(log) == 0
+    assert [record.getMessage().split(" partition")[0] for record in caplog.records] == [
+        "future timestamp blocks retention"
+    ]
+    assert log.log_start_offset == 2
+    log.config = type(log.config)(retention_bytes=0)
+    assert expire(log) == 2
+    assert log.log_start_offset == 6
 
 
 @pytest.mark.parametrize(
-    ("limit", "expected"), [(41, 0), (40, 0), (35, 0), (31, 0), (30, 1), (29, 1), (20, 2), (-5, 0)]
+    ("value", "left"), [(-5, 4), (3 * BATCH_SIZE + 1, 4), (3 * BATCH_SIZE, 3), (BATCH_SIZE, 1), (0, 0)]
 )
-def test_the_log_never_drops_below_the_size_limit(limit: int, expected: int) -> None:
-    decision = decide(segments(NOW, NOW, NOW, NOW), retention_bytes=limit)
-    assert decision.reasons == (Reason.SIZE,) * expected
+def test_size_retention_includes_active_segment(open_small, value, left):
+    log = open_small(segment_bytes=BATCH_SIZE, retention_ms=-1, retention_bytes=value)
+    fill(log, 4)
+    expire(log)
+    assert len(read_base_offsets(log)) == left
 
 
-def test_a_size_limit_of_zero_deletes_all_after_a_roll() -> None:
-    decision = decide(segments(NOW, NOW, NOW, NOW), retention_bytes=0)
-    assert count(decision) == 4 and decision.needs_roll
+def test_segment_containing_log_start_is_retained(open_small):
+    log = open_small(retention_ms=-1)
+    fill(log)
+    log.increment_log_start_offset(3)
+    assert expire(log) == 1
+    assert (log.log_start_offset, log.first_segment_base_offset, segment_base_offsets(log)) == (3, 2, [2, 4])
 
 
-def test_size_looks_at_no_timestamp() -> None:
-    log = segments(NOW, NOW, NOW)
-    decide(log, retention_bytes=10)
-    assert [one.asked for one in log] == [[], [], []]
+def test_log_start_at_log_end_retains_active_segment(open_small):
+    log = open_small(retention_ms=-1)
+    fill(log)
+    log.increment_log_start_offset(6)
+    assert expire(log) == 2
+    assert (log.log_start_offset, segment_base_offsets(log)) == (6, [4])
 
 
-# --- log start ---
+def test_compacted_log_deletes_only_below_log_start(open_small):
+    log = open_small(cleanup_policy=frozenset({"compact"}), retention_bytes=0)
+    fill(log)
+    assert expire(log) == 0
+    log.increment_log_start_offset(2)
+    assert expire(log) == 1
+    assert segment_base_offsets(log) == [2, 4]
 
 
-@pytest.mark.parametrize(("start", "expected"), [(0, 0), (9, 0), (10, 1), (19, 1), (20, 2), (30, 2)])
-def test_segments_wholly_below_the_log_start_go_and_the_active_one_stays(start: int, expected: int) -> None:
-    decision = decide(segments(NOW, NOW, NOW), start=start)
-    assert decision.reasons == (Reason.LOG_START,) * expected and not decision.needs_roll
+def test_snapshots_are_deleted_but_producer_state_is_kept(open_small):
+    log = open_small()
+    for sequence in range(5):
+        append(log, producer_id=7, producer_epoch=0, base_sequence=sequence)
+    assert snapshots(log) == [2, 4]
+    expire(log)
+    assert snapshots(log) == [5]
+    assert [name for name in deleted_files(log) if ".snapshot" in name] == [
+        f"{at:020d}.snapshot.deleted" for at in (2, 4)
+    ]
+    assert append(log, producer_id=7, producer_epoch=0, base_sequence=4).is_duplicate
+    assert append(log, producer_id=7, producer_epoch=0, base_sequence=5, timestamp=LATER).base_offset == 5
 
 
-@pytest.mark.parametrize("policy", [frozenset({"compact"}), frozenset()])
-def test_without_delete_in_the_policy_only_the_log_start_counts(policy: frozenset[str]) -> None:
-    decision = decide(segments(0, 0, 0), start=10, retention_ms=0, retention_bytes=0, cleanup_policy=policy)
-    assert decision.reasons == (Reason.LOG_START,)
+def test_transaction_index_is_deleted_with_segment(open_small):
+    log = open_small(segment_bytes=500)
+    append(log, producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True)
+    append_marker(log, 7, is_abort=True)
+    assert any(name.endswith(".txnindex") for name in file_names(log))
+    assert log.transactions.collect_aborted(0, 2) == [(7, 0)]
+    assert expire(log) == 1
+    assert [name for name in file_names(log) if name.endswith(".txnindex")] == []
+    assert log.transactions.collect_aborted(2, 2) == []
 
 
-def test_compact_and_delete_together_expire_like_delete() -> None:
-    policy = frozenset({"compact", "delete"})
-    assert count(decide(segments(0, 0), retention_ms=0, cleanup_policy=policy)) == 2
+def test_epochs_below_log_start_are_removed_from_checkpoint(open_small):
+    log = open_small()
+    for epoch in (1, 2, 3):
+        log.assign_epoch(epoch)
+        append(log, 1, epoch=epoch)
+        append(log, 1, epoch=epoch, timestamp=NOW if epoch < 3 else LATER)
+    expire(log)
+    assert log.epoch_entries() == [(3, 4)]
+    log.close()
+    assert open_small(clean=True).epoch_entries() == [(3, 4)]
+    with open(log.path + "/leader-epoch-checkpoint") as file:
+        assert file.read() == "0\n1\n3 4\n"
 
 
-def test_the_passes_go_on_where_the_one_before_stopped() -> None:
-    decision = decide(segments(NOW, NOW, 0, NOW), start=10, retention_bytes=20, retention_ms=1000)
-    assert decision.reasons == (Reason.LOG_START, Reason.SIZE, Reason.TIME)
+def test_deleted_files_remain_until_delay_elapses(open_small, clock, fs):
+    log = open_small(file_delete_delay_ms=500)
+    clock.now = LATER
+    fill(log, 2)
+    expire(log)
+    deletions = log._state.deletions
+    assert deleted_files(log) and deletions.pop_due(LATER + 499) == []
+    unlink_files(fs, deletions.pop_due(LATER + 500))
+    assert deleted_files(log) == []
 
 
-def test_one_decision_is_bounded_and_asking_again_continues() -> None:
-    log = segments(*[0] * (MAX_SEGMENTS_PER_DECISION + 3))
-    decision = decide(log, retention_ms=0)
-    assert count(decision) == MAX_SEGMENTS_PER_DECISION and not decision.needs_roll
-    rest = log[MAX_SEGMENTS_PER_DECISION:]
-    assert decide(rest, start=rest[0].base_offset, retention_ms=0).needs_roll
+def test_zero_delay_makes_files_due_immediately(open_small, clock, fs):
+    log = open_small(file_delete_delay_ms=0)
+    fill(log, 2)
+    expire(log)
+    unlink_files(fs, log._state.deletions.pop_due(clock.now))
+    assert deleted_files(log) == []
 
 
-# --- how old the oldest record gets ---
+def test_segments_per_deletion_are_bounded(open_small):
+    log = open_small(segment_bytes=BATCH_SIZE)
+    fill(log, MAX_SEGMENTS_PER_DECISION + 2)
+    first = log.delete_old_segments(LATER)
+    assert first.segment_count == MAX_SEGMENTS_PER_DECISION
+    second = log.delete_old_segments(LATER)
+    assert second.segment_count == 2
+    assert log.delete_old_segments(LATER) is None
+    assert log.first_segment_base_offset == 0
+    for removal in (second, first):
+        removal.rename()
+        log.complete_deletion(removal)
+    assert log.first_segment_base_offset == log.log_start_offset == MAX_SEGMENTS_PER_DECISION + 2
 
 
-@pytest.mark.parametrize(
-    ("retention_hours", "segment_hours", "expected_hours"),
-    [(1, 24, 25), (12, 24, 36), (24, 24, 48), (3 * 24, 24, 4 * 24)],
-)
-def test_the_oldest_record_of_a_slow_topic_gets_as_old_as_retention_and_roll_together(
-    retention_hours: int, segment_hours: int, expected_hours: int
-) -> None:
-    oldest = _oldest_seen(
-        record_every_ms=60_000,
-        rolls_when=lambda first, now, _: now - first > segment_hours * HOUR,
-        retention_ms=retention_hours * HOUR,
-        days=expected_hours // 24 + 4,
-    )
-    assert expected_hours * HOUR - 120_000 <= oldest <= expected_hours * HOUR + CHECK_INTERVAL_MS + 120_000
+def test_deleted_segments_and_bytes_are_counted_by_reason(open_small):
+    log = open_small()
+    fill(log, 4)
+    log.increment_log_start_offset(2)
+    expire(log)
+    assert log._state.stats.deleted_segments == {"log_start": 1, "time": 1}
+    assert log._state.stats.deleted_bytes == {"log_start": 2 * BATCH_SIZE, "time": 2 * BATCH_SIZE}
 
 
-def test_the_oldest_record_of_a_busy_topic_gets_as_old_as_retention_and_the_time_to_fill_a_segment() -> None:
-    oldest = _oldest_seen(
-        record_every_ms=1000, rolls_when=lambda first, now, size: size >= 600, retention_ms=HOUR, days=1
-    )
-    assert HOUR + 600_000 - 2000 <= oldest <= HOUR + 600_000 + CHECK_INTERVAL_MS + 2000
+def test_closed_log_is_skipped(open_small):
+    log = open_small()
+    fill(log, 4)
+    log.close()
+    assert log.delete_old_segments(LATER) is None
 
 
-CHECK_INTERVAL_MS = 300_000
-
-
-def _oldest_seen(
-    *, record_every_ms: int, rolls_when: Callable[[int, int, int], bool], retention_ms: int, days: int
-) -> int:
-    """Run a topic with one record a period on a simulated clock; return the greatest age of a readable record."""
-    log = [Fake(0, 0, 0)]
-    first_of = {0: 0}
-    oldest = 0
-    for offset, now in enumerate(range(0, days * 24 * HOUR, record_every_ms)):
-        active = log[-1]
-        if active.size and rolls_when(first_of[active.base_offset], now, active.size):
-            log.append(Fake(offset, 0, now))
-        active = log[-1]
-        first_of.setdefault(active.base_offset, now)
-        active.size += 1
-        active.newest = now
-        oldest = max(oldest, now - first_of[log[0].base_offset])
-        if now % CHECK_INTERVAL_MS == 0:
-            taken = count(decide(log, start=log[0].base_offset, end=offset + 1, now_ms=now, retention_ms=retention_ms))
-            del log[:taken]
-    return oldest
+def test_loaded_segments_expire_by_time_index(open_small):
+    log = open_small()
+    fill(log, 4)
+    fill(log, 2, timestamp=LATER)
+    log.close()
+    log = open_small(clean=True, high_watermark=6)
+    assert expire(log) == 2

@@ -1,4 +1,4 @@
-"""What a produced batch is refused for, with which error, and how accepted ones are stored."""
+"""Batch validation errors, and the stored form of accepted batches."""
 
 import itertools
 import random
@@ -8,114 +8,114 @@ import lz4.frame
 import pytest
 import xxhash
 
-from config.views import LogConfig
-from protocol.records.batch import BatchHeader, TimestampType, check_crc, parse_header
-from protocol.records.builder import assemble, build_batch, encode_record
-from protocol.records.compression import Codec, compress
-from protocol.records.control import build_marker
-from protocol.records.record import iter_records
-from storage.errors import (
+from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import BatchHeader, TimestampType, has_valid_crc, parse_header
+from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
+from odradek.protocol.records.compression import CompressionType, compress
+from odradek.protocol.records.control import build_marker
+from odradek.protocol.records.record import iter_records
+from odradek.storage.errors import (
     CorruptRecord,
     InvalidRecord,
     InvalidTimestamp,
     RecordTooLarge,
     UnsupportedCompression,
 )
-from storage.log.validator import validate
-from storage.types import AppendOrigin
+from odradek.storage.log.validator import validate
+from odradek.storage.types import AppendOrigin
 
 NOW = 1700000000000
 HOUR = 3_600_000
-PRODUCER = LogConfig()
+DEFAULT_CONFIG = LogConfig()
 CODEC_NAMES = {
-    Codec.NONE: "uncompressed",
-    Codec.GZIP: "gzip",
-    Codec.SNAPPY: "snappy",
-    Codec.LZ4: "lz4",
-    Codec.ZSTD: "zstd",
+    CompressionType.NONE: "uncompressed",
+    CompressionType.GZIP: "gzip",
+    CompressionType.SNAPPY: "snappy",
+    CompressionType.LZ4: "lz4",
+    CompressionType.ZSTD: "zstd",
 }
 
 
-def batch_of(*values, **options):
+def make_batch(*values, **options):
     return build_batch([(b"k", value) for value in values or (b"a", b"b", b"c")], **({"timestamp": NOW} | options))
 
 
-def changed(batch: bytearray, payload: bytes | None = None, **fields) -> bytearray:
+def modify_batch(batch: bytearray, payload: bytes | None = None, **fields) -> bytearray:
     header = parse_header(batch)._replace(**fields)
-    return assemble(header, bytes(batch[61:]) if payload is None else payload)
+    return assemble_batch(header, bytes(batch[61:]) if payload is None else payload)
 
 
-def accept(batch, config=PRODUCER, **options):
+def accept(batch, config=DEFAULT_CONFIG, **options):
     return validate(memoryview(batch), config=config, now_ms=NOW, **options)
 
 
-def refuse(error, batch, config=PRODUCER, **options):
+def assert_rejected(error, batch, config=DEFAULT_CONFIG, **options):
     before = bytes(batch)
-    with pytest.raises(error) as caught:
+    with pytest.raises(error) as exc_info:
         accept(batch, config, **options)
     assert bytes(batch) == before
-    return caught.value
+    return exc_info.value
 
 
-def stored(batch, result) -> bytes:
+def stored_bytes(batch, result) -> bytes:
     return bytes(batch if result.buffer is None else result.buffer)
 
 
-@pytest.mark.parametrize("codec", Codec)
-def test_a_good_batch_is_stored_as_sent(codec):
-    batch = batch_of(codec=codec)
+@pytest.mark.parametrize("codec", CompressionType)
+def test_valid_batch_is_stored_unchanged(codec):
+    batch = make_batch(codec=codec)
     before = bytes(batch)
     result = accept(batch)
     assert result.buffer is None and bytes(batch) == before
     assert result.header == parse_header(before)
 
 
-def test_a_crc_off_by_one_bit_is_corrupt():
-    batch = batch_of()
+def test_crc_mismatch_is_corrupt():
+    batch = make_batch()
     batch[20] ^= 1
-    refuse(CorruptRecord, batch)
+    assert_rejected(CorruptRecord, batch)
 
 
-def test_a_damaged_count_is_corrupt_before_it_is_invalid():
-    batch = batch_of()
+def test_crc_is_checked_before_record_count():
+    batch = make_batch()
     batch[60] ^= 1
-    refuse(CorruptRecord, batch)
+    assert_rejected(CorruptRecord, batch)
 
 
-@pytest.mark.parametrize("config", [PRODUCER, LogConfig(compression_type="gzip")])
+@pytest.mark.parametrize("config", [DEFAULT_CONFIG, LogConfig(compression_type="gzip")])
 @pytest.mark.parametrize(
     ("error", "batch"),
     [
-        (InvalidRecord, batch_of() + batch_of()),
-        (InvalidRecord, changed(batch_of(), record_count=5)),
-        (InvalidRecord, changed(batch_of(), record_count=5, last_offset_delta=4)),
-        (InvalidRecord, changed(batch_of(), record_count=2, last_offset_delta=1)),
-        (InvalidRecord, changed(batch_of(), last_offset_delta=9)),
-        (InvalidRecord, changed(batch_of(), record_count=0)),
-        (InvalidRecord, changed(batch_of(), record_count=0, last_offset_delta=-1)),
-        (InvalidRecord, changed(batch_of(), record_count=-1, last_offset_delta=-2)),
-        (InvalidRecord, changed(batch_of(), record_count=2**31 - 1, last_offset_delta=2**31 - 2)),
-        (InvalidRecord, batch_of(is_control=True)),
-        (InvalidRecord, changed(batch_of(), producer_id=7, producer_epoch=0, base_sequence=-1)),
-        (InvalidRecord, batch_of(base_offset=5)),
-        (InvalidRecord, changed(batch_of(), attributes=5)),
+        (InvalidRecord, make_batch() + make_batch()),
+        (InvalidRecord, modify_batch(make_batch(), record_count=5)),
+        (InvalidRecord, modify_batch(make_batch(), record_count=5, last_offset_delta=4)),
+        (InvalidRecord, modify_batch(make_batch(), record_count=2, last_offset_delta=1)),
+        (InvalidRecord, modify_batch(make_batch(), last_offset_delta=9)),
+        (InvalidRecord, modify_batch(make_batch(), record_count=0)),
+        (InvalidRecord, modify_batch(make_batch(), record_count=0, last_offset_delta=-1)),
+        (InvalidRecord, modify_batch(make_batch(), record_count=-1, last_offset_delta=-2)),
+        (InvalidRecord, modify_batch(make_batch(), record_count=2**31 - 1, last_offset_delta=2**31 - 2)),
+        (InvalidRecord, make_batch(is_control=True)),
+        (InvalidRecord, modify_batch(make_batch(), producer_id=7, producer_epoch=0, base_sequence=-1)),
+        (InvalidRecord, make_batch(base_offset=5)),
+        (InvalidRecord, modify_batch(make_batch(), attributes=5)),
         (InvalidRecord, b""),
         (InvalidRecord, bytes(8) + (22).to_bytes(4, "big") + bytes(4) + b"\x01" + bytes(17)),
         (InvalidRecord, bytes(8) + (92).to_bytes(4, "big") + bytes(4) + b"\x00" + bytes(87)),
-        (InvalidRecord, changed(batch_of(), payload=b"\x7e" + bytes(batch_of()[62:]))),
-        (CorruptRecord, changed(batch_of(), payload=bytes(range(40)), attributes=1)),
-        (CorruptRecord, changed(batch_of(), magic=3)),
+        (InvalidRecord, modify_batch(make_batch(), payload=b"\x7e" + bytes(make_batch()[62:]))),
+        (CorruptRecord, modify_batch(make_batch(), payload=bytes(range(40)), attributes=1)),
+        (CorruptRecord, modify_batch(make_batch(), magic=3)),
         (CorruptRecord, bytes(8) + (10).to_bytes(4, "big") + bytes(4) + b"\x02" + bytes(20)),
-        (InvalidRecord, batch_of()[:-10]),
-        (InvalidRecord, batch_of()[:40]),
-        (InvalidRecord, batch_of()[:9]),
+        (InvalidRecord, make_batch()[:-10]),
+        (InvalidRecord, make_batch()[:40]),
+        (InvalidRecord, make_batch()[:9]),
     ],
 )
-def test_malformed_batches_are_refused(config, error, batch):
-    refuse(error, batch, config)
+def test_malformed_batches_are_rejected(config, error, batch):
+    assert_rejected(error, batch, config)
 
 
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 @pytest.mark.parametrize(
     "payload",
     [
@@ -128,85 +128,88 @@ def test_malformed_batches_are_refused(config, error, batch):
         b"",
     ],
 )
-def test_record_faults_are_found_in_every_codec(codec, payload):
-    batch = changed(batch_of(b"a", b"b"), payload=compress(codec, payload), attributes=int(codec))
-    refuse(InvalidRecord, batch)
+def test_malformed_records_are_detected_with_every_codec(codec, payload):
+    batch = modify_batch(make_batch(b"a", b"b"), payload=compress(codec, payload), attributes=int(codec))
+    assert_rejected(InvalidRecord, batch)
 
 
 @pytest.mark.parametrize("epoch", [0, 7, -1])
 @pytest.mark.parametrize("producer_id", [-1, -5])
-def test_fields_the_broker_overwrites_or_tolerates(epoch, producer_id):
-    batch = batch_of(leader_epoch=epoch, producer_id=producer_id)
+def test_any_leader_epoch_and_negative_producer_id_are_accepted(epoch, producer_id):
+    batch = make_batch(leader_epoch=epoch, producer_id=producer_id)
     assert accept(batch).buffer is None
 
 
 def test_zstd_needs_produce_version_7():
-    batch = batch_of(codec=Codec.ZSTD)
-    refuse(UnsupportedCompression, batch, request_version=6)
+    batch = make_batch(codec=CompressionType.ZSTD)
+    assert_rejected(UnsupportedCompression, batch, request_version=6)
     assert accept(batch, request_version=7).buffer is None
 
 
-def test_the_size_limit_counts_the_whole_batch_as_sent():
-    batch = batch_of(bytes(50_000))
+def test_size_limit_applies_to_batch_as_sent():
+    batch = make_batch(bytes(50_000))
     size = len(batch)
     assert accept(batch, LogConfig(max_message_bytes=size)).buffer is None
-    error = refuse(RecordTooLarge, batch, LogConfig(max_message_bytes=size - 1))
+    error = assert_rejected(RecordTooLarge, batch, LogConfig(max_message_bytes=size - 1))
     assert (error.size_bytes, error.limit_bytes) == (size, size - 1)
-    assert accept(batch_of(bytes(200_000), codec=Codec.GZIP), LogConfig(max_message_bytes=50_000)).buffer is None
-    refuse(RecordTooLarge, batch_of(b""), LogConfig(max_message_bytes=0))
+    assert (
+        accept(make_batch(bytes(200_000), codec=CompressionType.GZIP), LogConfig(max_message_bytes=50_000)).buffer
+        is None
+    )
+    assert_rejected(RecordTooLarge, make_batch(b""), LogConfig(max_message_bytes=0))
 
 
-def test_recoding_may_make_a_batch_too_large():
-    batch = batch_of(bytes(200_000), codec=Codec.GZIP)
-    refuse(RecordTooLarge, batch, LogConfig(max_message_bytes=50_000, compression_type="uncompressed"))
+def test_recompression_can_exceed_size_limit():
+    batch = make_batch(bytes(200_000), codec=CompressionType.GZIP)
+    assert_rejected(RecordTooLarge, batch, LogConfig(max_message_bytes=50_000, compression_type="uncompressed"))
     noise = random.Random(7).randbytes(4000)
-    plain = batch_of(noise)
-    refuse(RecordTooLarge, plain, LogConfig(max_message_bytes=len(plain), compression_type="gzip"))
+    plain = make_batch(noise)
+    assert_rejected(RecordTooLarge, plain, LogConfig(max_message_bytes=len(plain), compression_type="gzip"))
 
 
-def test_replicas_and_the_metadata_log_are_checked_for_damage_only():
+def test_replication_and_raft_are_checked_only_for_corruption():
     marker = build_marker(
         is_abort=True, producer_id=1, producer_epoch=0, coordinator_epoch=0, timestamp=NOW, base_offset=9
     )
     for origin in (AppendOrigin.REPLICATION, AppendOrigin.RAFT):
         assert accept(marker, LogConfig(max_message_bytes=1), origin=origin).header.base_offset == 9
-        damaged = bytearray(marker)
-        damaged[-1] ^= 1
-        refuse(CorruptRecord, damaged, origin=origin)
+        corrupt = bytearray(marker)
+        corrupt[-1] ^= 1
+        assert_rejected(CorruptRecord, corrupt, origin=origin)
 
 
-def test_coordinators_write_markers_and_sequence_less_batches_that_are_never_compressed():
+def test_coordinator_markers_and_batches_without_sequence_are_stored_unchanged():
     config = LogConfig(compression_type="gzip", cleanup_policy=frozenset({"compact"}))
     marker = build_marker(is_abort=True, producer_id=1, producer_epoch=0, coordinator_epoch=0, timestamp=NOW)
     assert accept(marker, config, origin=AppendOrigin.COORDINATOR).buffer is None
-    offsets = batch_of(producer_id=1, producer_epoch=0, is_transactional=True)
+    offsets = make_batch(producer_id=1, producer_epoch=0, is_transactional=True)
     assert accept(offsets, origin=AppendOrigin.COORDINATOR).buffer is None
 
 
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 def test_keys_are_required_on_compacted_topics(codec):
     config = LogConfig(cleanup_policy=frozenset({"compact", "delete"}))
     batch = build_batch([(b"k", b"v"), (None, b"v"), (b"", None), (None, None)], timestamp=NOW, codec=codec)
-    error = refuse(InvalidRecord, batch, config)
+    error = assert_rejected(InvalidRecord, batch, config)
     assert [index for index, _ in error.record_errors] == [1, 3]
     assert error.message.startswith("One or more records have been rejected due to 2 record errors in total")
     assert accept(batch).buffer is None
 
 
-@pytest.mark.parametrize("codec", [Codec.NONE, Codec.LZ4])
+@pytest.mark.parametrize("codec", [CompressionType.NONE, CompressionType.LZ4])
 @pytest.mark.parametrize("second", [NOW - 2 * HOUR, NOW + 2 * HOUR, 1_700_000_000, NOW - HOUR - 1, NOW + HOUR + 1])
-def test_timestamps_outside_the_window_name_their_records(codec, second):
+def test_out_of_range_timestamps_are_reported_per_record(codec, second):
     config = LogConfig(message_timestamp_before_max_ms=HOUR, message_timestamp_after_max_ms=HOUR)
     rows = [(None, b"v", (), NOW), (None, b"v", (), second), (None, b"v", (), NOW + 1)]
     batch = build_batch(rows, codec=codec)
-    error = refuse(InvalidTimestamp, batch, config)
+    error = assert_rejected(InvalidTimestamp, batch, config)
     assert error.message == "One or more records have been rejected due to invalid timestamp"
     assert [index for index, _ in error.record_errors] == [1]
     stamped = accept(bytes(batch), LogConfig(message_timestamp_type="LogAppendTime"))
     assert stamped.header.max_timestamp == NOW
 
 
-def test_the_edges_of_the_window_and_no_timestamp_are_accepted():
+def test_boundary_and_missing_timestamps_are_accepted():
     config = LogConfig(message_timestamp_before_max_ms=HOUR, message_timestamp_after_max_ms=HOUR)
     rows = [(None, b"v", (), NOW - HOUR), (None, b"v", (), NOW + HOUR), (None, b"v", (), -1)]
     assert accept(build_batch(rows), config).header.max_timestamp == NOW + HOUR
@@ -215,51 +218,53 @@ def test_the_edges_of_the_window_and_no_timestamp_are_accepted():
 
 def test_timestamp_errors_win_over_missing_keys():
     config = LogConfig(cleanup_policy=frozenset({"compact"}))
-    error = refuse(InvalidTimestamp, build_batch([(None, b"v", (), NOW), (b"k", b"v", (), NOW + 2 * HOUR)]), config)
+    error = assert_rejected(
+        InvalidTimestamp, build_batch([(None, b"v", (), NOW), (b"k", b"v", (), NOW + 2 * HOUR)]), config
+    )
     assert [index for index, _ in error.record_errors] == [0, 1]
 
 
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 @pytest.mark.parametrize("is_writable", [True, False])
-def test_log_append_time_stamps_the_header_only(codec, is_writable):
+def test_log_append_time_changes_only_header(codec, is_writable):
     rows = [(b"k", b"v", (), 5), (b"k", b"v", (), 6), (b"k", b"v", (), 7)]
     batch = build_batch(rows, codec=codec)
     sent = bytes(batch)
     given = batch if is_writable else sent
     result = accept(given, LogConfig(message_timestamp_type="LogAppendTime"))
     assert (result.buffer is None) is is_writable
-    final = stored(given, result)
+    final = stored_bytes(given, result)
     assert final[61:] == sent[61:] and parse_header(final) == result.header
-    assert check_crc(final, 0, result.header)
+    assert has_valid_crc(final, 0, result.header)
     assert result.header.timestamp_type is TimestampType.LOG_APPEND_TIME
     assert result.header.base_timestamp == 5 and result.header.max_timestamp == NOW
     assert [record.timestamp for record in iter_records(final)] == [NOW] * 3
 
 
-@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("codec", CompressionType)
 @pytest.mark.parametrize("claimed", [-1, 0, NOW + 99 * HOUR])
-def test_a_wrong_maximum_timestamp_is_corrected(codec, claimed):
+def test_wrong_max_timestamp_is_corrected(codec, claimed):
     rows = [(b"k", b"v", (), NOW), (b"k", b"v", (), NOW + 8), (b"k", b"v", (), NOW - 3)]
-    batch = changed(build_batch(rows, codec=codec), max_timestamp=claimed)
+    batch = modify_batch(build_batch(rows, codec=codec), max_timestamp=claimed)
     result = accept(batch)
-    final = stored(batch, result)
+    final = stored_bytes(batch, result)
     assert result.header.max_timestamp == NOW + 8 and result.buffer is None
-    assert check_crc(final, 0, parse_header(final))
+    assert has_valid_crc(final, 0, parse_header(final))
 
 
 def test_producers_must_not_set_the_append_time_bit():
-    batch = batch_of(timestamp_type=TimestampType.LOG_APPEND_TIME)
-    error = refuse(InvalidTimestamp, batch, LogConfig(message_timestamp_type="LogAppendTime"))
+    batch = make_batch(timestamp_type=TimestampType.LOG_APPEND_TIME)
+    error = assert_rejected(InvalidTimestamp, batch, LogConfig(message_timestamp_type="LogAppendTime"))
     assert [index for index, _ in error.record_errors] == [0, 1, 2]
-    refuse(InvalidTimestamp, batch_of(timestamp_type=TimestampType.LOG_APPEND_TIME, timestamp=-1))
-    late = batch_of(timestamp_type=TimestampType.LOG_APPEND_TIME, timestamp=NOW + 2 * HOUR)
-    refuse(InvalidTimestamp, late)
+    assert_rejected(InvalidTimestamp, make_batch(timestamp_type=TimestampType.LOG_APPEND_TIME, timestamp=-1))
+    late = make_batch(timestamp_type=TimestampType.LOG_APPEND_TIME, timestamp=NOW + 2 * HOUR)
+    assert_rejected(InvalidTimestamp, late)
     assert accept(batch).header.timestamp_type is TimestampType.CREATE_TIME
-    assert check_crc(batch, 0, parse_header(batch))
+    assert has_valid_crc(batch, 0, parse_header(batch))
 
 
-@pytest.mark.parametrize(("source", "target"), list(itertools.product(Codec, Codec)))
-def test_recoding_keeps_records_and_every_header_field(source, target):
+@pytest.mark.parametrize(("source", "target"), list(itertools.product(CompressionType, CompressionType)))
+def test_recompression_preserves_records_and_header_fields(source, target):
     rows = [
         (key, value, headers, NOW + index)
         for index, (key, value, headers) in enumerate(
@@ -272,9 +277,9 @@ def test_recoding_keeps_records_and_every_header_field(source, target):
     batch = build_batch(rows, codec=source, producer_id=9, producer_epoch=2, base_sequence=40, is_transactional=True)
     sent = bytes(batch)
     result = accept(batch, LogConfig(compression_type=CODEC_NAMES[target]))
-    final = stored(batch, result)
+    final = stored_bytes(batch, result)
     header = parse_header(final)
-    assert check_crc(final, 0, header) and header == result.header and header.codec == target
+    assert has_valid_crc(final, 0, header) and header == result.header and header.codec == target
     assert list(iter_records(final)) == list(iter_records(sent))
     same = ("producer_id", "producer_epoch", "base_sequence", "last_offset_delta", "record_count", "max_timestamp")
     assert [getattr(header, name) for name in same] == [getattr(parse_header(sent), name) for name in same]
@@ -283,18 +288,18 @@ def test_recoding_keeps_records_and_every_header_field(source, target):
         assert final == sent
 
 
-def test_recoding_under_log_append_time():
+def test_recompression_with_log_append_time():
     config = LogConfig(compression_type="zstd", message_timestamp_type="LogAppendTime")
-    batch = batch_of(timestamp=5)
+    batch = make_batch(timestamp=5)
     result = accept(batch, config)
-    assert result.header.codec == Codec.ZSTD and result.header.max_timestamp == NOW
-    assert [record.timestamp for record in iter_records(stored(batch, result))] == [NOW] * 3
+    assert result.header.codec == CompressionType.ZSTD and result.header.max_timestamp == NOW
+    assert [record.timestamp for record in iter_records(stored_bytes(batch, result))] == [NOW] * 3
 
 
 @pytest.mark.parametrize("chunk", [None, 1, 65536])
 @pytest.mark.parametrize("target", ["producer", "gzip", "snappy"])
 def test_snappy_in_both_framings(chunk, target):
-    plain = batch_of(*(bytes((number,)) * 2000 for number in range(5 if chunk == 1 else 50)))
+    plain = make_batch(*(bytes((number,)) * 2000 for number in range(5 if chunk == 1 else 50)))
     section = bytes(plain[61:])
     if chunk is None:
         payload = bytes(cramjam.snappy.compress_raw(section))
@@ -303,47 +308,47 @@ def test_snappy_in_both_framings(chunk, target):
         for start in range(0, len(section), chunk):
             block = bytes(cramjam.snappy.compress_raw(section[start : start + chunk]))
             payload += len(block).to_bytes(4, "big") + block
-    batch = changed(plain, payload=payload, attributes=int(Codec.SNAPPY))
+    batch = modify_batch(plain, payload=payload, attributes=int(CompressionType.SNAPPY))
     sent = bytes(batch)
-    final = stored(batch, accept(batch, LogConfig(compression_type=target)))
+    final = stored_bytes(batch, accept(batch, LogConfig(compression_type=target)))
     assert list(iter_records(final)) == list(iter_records(plain))
     if target != "gzip":
         assert final == sent
 
 
-def test_lz4_with_the_old_frame_checksum_is_refused():
-    plain = batch_of()
+def test_lz4_with_legacy_frame_checksum_is_rejected():
+    plain = make_batch()
     frame = bytearray(
         lz4.frame.compress(plain[61:], store_size=False, block_size=lz4.frame.BLOCKSIZE_MAX64KB, block_linked=False)
     )
-    assert accept(changed(plain, payload=bytes(frame), attributes=3)).buffer is None
+    assert accept(modify_batch(plain, payload=bytes(frame), attributes=3)).buffer is None
     frame[6] = (xxhash.xxh32(bytes(frame[:6]), seed=0).intdigest() >> 8) & 0xFF
-    refuse(CorruptRecord, changed(plain, payload=bytes(frame), attributes=3))
+    assert_rejected(CorruptRecord, modify_batch(plain, payload=bytes(frame), attributes=3))
 
 
-def test_a_batch_that_inflates_enormously_is_refused_within_bounds(monkeypatch):
-    monkeypatch.setattr("storage.log.validator.MAX_DECOMPRESSED_BYTES", 1 << 20)
+def test_decompression_bomb_is_rejected(monkeypatch):
+    monkeypatch.setattr("odradek.storage.log.validator.MAX_DECOMPRESSED_BYTES", 1 << 20)
     config = LogConfig(max_message_bytes=200_000)
-    for codec in (Codec.GZIP, Codec.ZSTD):
-        batch = batch_of(bytes(3 << 20), codec=codec)
-        refuse(InvalidRecord, batch, config)
-        refuse(RecordTooLarge, batch, LogConfig(max_message_bytes=200_000, compression_type="uncompressed"))
+    for codec in (CompressionType.GZIP, CompressionType.ZSTD):
+        batch = make_batch(bytes(3 << 20), codec=codec)
+        assert_rejected(InvalidRecord, batch, config)
+        assert_rejected(RecordTooLarge, batch, LogConfig(max_message_bytes=200_000, compression_type="uncompressed"))
 
 
-def test_the_limit_on_single_records_counts_the_body_and_only_when_compressed():
+def test_record_size_limit_applies_to_body_of_compressed_records():
     body = len(encode_record(0, 0, b"k", bytes(100))) - 2
     exact, below = (LogConfig(max_decompressed_message_bytes=limit) for limit in (body, body - 1))
-    batch = batch_of(bytes(100), b"small", codec=Codec.GZIP)
+    batch = make_batch(bytes(100), b"small", codec=CompressionType.GZIP)
     assert accept(batch, exact).buffer is None
-    assert not refuse(InvalidRecord, batch, below).record_errors
-    assert accept(batch_of(bytes(100), b"small"), below).buffer is None
+    assert not assert_rejected(InvalidRecord, batch, below).record_errors
+    assert accept(make_batch(bytes(100), b"small"), below).buffer is None
 
 
-def test_a_timestamp_beyond_64_bits_is_invalid():
+def test_timestamp_overflowing_int64_is_invalid():
     config = LogConfig(message_timestamp_after_max_ms=2**63 - 1)
-    batch = changed(build_batch([(None, b"v", (), NOW), (None, b"v", (), NOW + 99)]), base_timestamp=2**63 - 10)
-    refuse(InvalidRecord, batch, config)
+    batch = modify_batch(build_batch([(None, b"v", (), NOW), (None, b"v", (), NOW + 99)]), base_timestamp=2**63 - 10)
+    assert_rejected(InvalidRecord, batch, config)
 
 
-def test_the_result_carries_the_header_type_the_log_expects():
-    assert isinstance(accept(batch_of()).header, BatchHeader)
+def test_result_header_is_batch_header():
+    assert isinstance(accept(make_batch()).header, BatchHeader)

@@ -1,112 +1,114 @@
-"""Windows of appended bytes: when one is full, where the next begins, and that the recovery point is not moved."""
+"""Writeback windows trigger fsyncs without moving the recovery point."""
 
 import pytest
 
-from storage.env.posix import PosixFile
-from storage.errors import StorageFailure
-from tests.sim.logs import append, batch
+from odradek.storage.env.posix import PosixFile
+from odradek.storage.errors import StorageFailure
+from tests.support.sim.logs import append, batch
 
-SIZE = len(batch())
+BATCH_SIZE = len(batch())
 
 
-class Watched:
-    """A log whose full windows are synced at once, as many times as it says that one is full."""
+class WritebackDriver:
+    """Runs a log's writebacks synchronously whenever one is due."""
 
     def __init__(self, log) -> None:
         self.log = log
-        self.told = 0
-        self.ends: list[int] = []
-        log.durability.watch(on_rolled=lambda: None, on_window_full=self._sync)
+        self.callback_count = 0
+        self.synced_positions: list[int] = []
+        log.durability.set_callbacks(on_rolled=lambda: None, on_writeback_due=self._sync)
 
     def _sync(self) -> None:
-        self.told += 1
-        plan = self.log.durability.writeback_plan()
+        self.callback_count += 1
+        plan = self.log.durability.plan_writeback()
         if plan is not None:
-            self.ends.append(plan.end)
+            self.synced_positions.append(plan.end)
             plan.run()
-            self.log.durability.written_back(plan)
+            self.log.durability.on_writeback_completed(plan)
 
 
-def test_a_full_window_is_synced_and_the_next_one_begins_there(open_log, monkeypatch):
+def test_full_window_is_synced_and_starts_next_window(open_log, monkeypatch):
     synced: list[str] = []
     monkeypatch.setattr(PosixFile, "sync", lambda file: synced.append(file.path))
-    watched = Watched(open_log(writeback_window_bytes=3 * SIZE - 1))
-    append(watched.log)
-    append(watched.log)
+    driver = WritebackDriver(open_log(writeback_window_bytes=3 * BATCH_SIZE - 1))
+    append(driver.log)
+    append(driver.log)
     assert synced == []
-    append(watched.log)
+    append(driver.log)
     assert [path[-4:] for path in synced] == [".log"]
-    assert watched.ends == [3 * SIZE]
+    assert driver.synced_positions == [3 * BATCH_SIZE]
     for _ in range(3):
-        append(watched.log)
-    assert watched.ends == [3 * SIZE, 6 * SIZE]
-    assert watched.log.recovery_point == 0
+        append(driver.log)
+    assert driver.synced_positions == [3 * BATCH_SIZE, 6 * BATCH_SIZE]
+    assert driver.log.recovery_point == 0
 
 
-def test_an_append_larger_than_the_window_is_one_sync(open_log):
-    watched = Watched(open_log(writeback_window_bytes=10))
-    append(watched.log, 100)
-    append(watched.log)
-    assert len(watched.ends) == 2
+def test_append_larger_than_window_causes_one_sync(open_log):
+    driver = WritebackDriver(open_log(writeback_window_bytes=10))
+    append(driver.log, 100)
+    append(driver.log)
+    assert len(driver.synced_positions) == 2
 
 
-def test_a_window_that_nobody_takes_is_told_of_with_every_append(open_log):
-    log = open_log(writeback_window_bytes=SIZE)
-    told: list[int] = []
-    log.durability.watch(on_rolled=lambda: None, on_window_full=lambda: told.append(log.log_end_offset))
+def test_callback_repeats_until_writeback_is_planned(open_log):
+    log = open_log(writeback_window_bytes=BATCH_SIZE)
+    notifications: list[int] = []
+    log.durability.set_callbacks(
+        on_rolled=lambda: None, on_writeback_due=lambda: notifications.append(log.log_end_offset)
+    )
     for _ in range(3):
         append(log)
-    assert len(told) == 3
-    plan = log.durability.writeback_plan()
-    assert plan is not None and plan.end == 3 * SIZE
-    assert log.durability.writeback_plan() is None
+    assert len(notifications) == 3
+    plan = log.durability.plan_writeback()
+    assert plan is not None and plan.end == 3 * BATCH_SIZE
+    assert log.durability.plan_writeback() is None
     plan.release()
 
 
 @pytest.mark.parametrize("settings", [{"writeback_window_bytes": 0}, {"flush_on_append": True}])
-def test_without_a_window_or_with_a_sync_for_every_append_there_is_no_write_back(open_log, settings):
-    watched = Watched(open_log(**{"writeback_window_bytes": 1, **settings}))
+def test_zero_window_or_flush_on_append_disables_writeback(open_log, settings):
+    driver = WritebackDriver(open_log(**{"writeback_window_bytes": 1, **settings}))
     for _ in range(5):
-        append(watched.log)
-    assert watched.told == 0
-    assert watched.log.durability.writeback_plan() is None
+        append(driver.log)
+    assert driver.callback_count == 0
+    assert driver.log.durability.plan_writeback() is None
 
 
-def test_a_new_segment_counts_from_its_beginning_and_a_restart_from_the_end(open_log):
-    settings = {"writeback_window_bytes": 2 * SIZE, "segment_bytes": 3 * SIZE}
-    watched = Watched(open_log(**settings))
+def test_window_restarts_on_roll_and_reopen(open_log):
+    settings = {"writeback_window_bytes": 2 * BATCH_SIZE, "segment_bytes": 3 * BATCH_SIZE}
+    driver = WritebackDriver(open_log(**settings))
     for _ in range(5):
-        append(watched.log)
-    assert watched.ends == [2 * SIZE, 2 * SIZE]
-    watched.log.close()
-    watched = Watched(open_log(clean=True, **{**settings, "segment_bytes": 1000 * SIZE}))
-    append(watched.log)
-    assert watched.ends == []
-    append(watched.log)
-    assert watched.ends == [4 * SIZE]
+        append(driver.log)
+    assert driver.synced_positions == [2 * BATCH_SIZE, 2 * BATCH_SIZE]
+    driver.log.close()
+    driver = WritebackDriver(open_log(clean=True, **{**settings, "segment_bytes": 1000 * BATCH_SIZE}))
+    append(driver.log)
+    assert driver.synced_positions == []
+    append(driver.log)
+    assert driver.synced_positions == [4 * BATCH_SIZE]
 
 
-def test_a_cut_begins_the_window_anew(open_log):
-    watched = Watched(open_log(writeback_window_bytes=2 * SIZE))
+def test_truncation_restarts_window(open_log):
+    driver = WritebackDriver(open_log(writeback_window_bytes=2 * BATCH_SIZE))
     for _ in range(3):
-        append(watched.log)
-    watched.log.truncate_to(1)
-    append(watched.log)
-    assert watched.ends == [2 * SIZE]
-    append(watched.log)
-    assert watched.ends == [2 * SIZE, 3 * SIZE]
+        append(driver.log)
+    driver.log.truncate_to(1)
+    append(driver.log)
+    assert driver.synced_positions == [2 * BATCH_SIZE]
+    append(driver.log)
+    assert driver.synced_positions == [2 * BATCH_SIZE, 3 * BATCH_SIZE]
 
 
-def test_a_failed_write_back_says_which_log(open_log, monkeypatch):
+def test_failed_writeback_reports_path(open_log, monkeypatch):
     log = open_log(writeback_window_bytes=1)
     append(log)
-    plan = log.durability.writeback_plan()
+    plan = log.durability.plan_writeback()
 
-    def refuse(file: PosixFile) -> None:
+    def raise_io_error(file: PosixFile) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(PosixFile, "sync", refuse)
-    with pytest.raises(StorageFailure) as caught:
+    monkeypatch.setattr(PosixFile, "sync", raise_io_error)
+    with pytest.raises(StorageFailure) as exc_info:
         plan.run()
-    assert caught.value.path.startswith(log.path)
+    assert exc_info.value.path.startswith(log.path)
     plan.release()

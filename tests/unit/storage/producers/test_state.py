@@ -1,20 +1,24 @@
-"""Idempotence and transactions of one partition, case by case against what Kafka answers."""
+"""Idempotence and transaction state of one partition, matching Kafka's behaviour."""
 
 import pytest
 
-from protocol.records.batch import MAX_SEQUENCE, parse_header
-from protocol.records.builder import build_batch
-from protocol.records.control import build_marker, parse_marker
-from storage.errors import InvalidProducerEpoch, InvalidTxnState, OutOfOrderSequence, TransactionCoordinatorFenced
-from storage.producers.entry import ProducerEntry
-from storage.producers.state import ProducerStateManager
-from storage.types import AppendOrigin, TopicPartition
+from odradek.protocol.records.batch import MAX_SEQUENCE, parse_header
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.control import build_marker, parse_marker
+from odradek.storage.errors import (
+    InvalidProducerEpoch,
+    InvalidTxnState,
+    OutOfOrderSequence,
+    TransactionCoordinatorFenced,
+)
+from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
+from odradek.storage.types import AppendOrigin, TopicPartition
 
 PID = 7
 
 
-class Log:
-    """A producer state manager with a log end offset, appending as the log does: check, then take up."""
+class FakeLog:
+    """Drives a `ProducerStateManager` as the log does: check, then append."""
 
     def __init__(self) -> None:
         self.state = ProducerStateManager(TopicPartition("orders", 0))
@@ -57,10 +61,10 @@ class Log:
 
 @pytest.fixture
 def log():
-    return Log()
+    return FakeLog()
 
 
-def test_sequences_continue_and_the_same_batch_again_is_a_duplicate(log):
+def test_retried_batch_is_duplicate(log):
     assert log.append(0, 10) == 0
     assert log.append(10, 5) == 10
     duplicate = log.append(0, 10, timestamp=5)
@@ -68,7 +72,7 @@ def test_sequences_continue_and_the_same_batch_again_is_a_duplicate(log):
     assert log.end == 15
 
 
-def test_five_batches_are_remembered_and_an_older_one_is_out_of_order(log):
+def test_only_last_five_batches_are_deduplicated(log):
     for sequence in range(6):
         log.append(sequence)
     for sequence in range(1, 6):
@@ -85,26 +89,26 @@ def test_overlaps_and_gaps_are_out_of_order(log, sequence, count):
     assert log.append(5, 1) == 5
 
 
-def test_a_sequence_wraps_after_two_to_the_31_less_one(log):
+def test_sequence_wraps_at_int32_max(log):
     log.append(MAX_SEQUENCE - 1, 2)
     assert log.append(0, 1) == 2
     log.append(1, 1)
     assert log.append(MAX_SEQUENCE - 1, 2).first_offset == 0
 
 
-def test_a_batch_may_itself_cross_the_wrap(log):
+def test_sequence_wraps_within_batch(log):
     log.append(MAX_SEQUENCE, 3)
     assert log.state.producers[PID].last_sequence == 1
     assert log.append(2) == 3
     assert log.append(MAX_SEQUENCE, 3).first_offset == 0
 
 
-def test_an_unknown_producer_starts_anywhere(log):
+def test_unknown_producer_may_start_at_any_sequence(log):
     assert log.append(41, 2) == 0
     assert log.append(43) == 2
 
 
-def test_an_older_epoch_is_fenced_and_a_newer_one_starts_at_zero(log):
+def test_older_epoch_is_fenced_and_newer_epoch_starts_at_zero(log):
     log.append(0, epoch=3)
     with pytest.raises(InvalidProducerEpoch):
         log.append(1, epoch=2)
@@ -115,31 +119,31 @@ def test_an_older_epoch_is_fenced_and_a_newer_one_starts_at_zero(log):
         log.append(0, epoch=3)
 
 
-def test_a_known_producer_without_an_epoch_starts_anywhere(log):
-    log.state.producers[PID] = ProducerEntry(PID)
+def test_producer_without_epoch_may_start_at_any_sequence(log):
+    log.state.producers[PID] = ProducerStateEntry(PID)
     assert log.append(9, epoch=0) == 0
 
 
-def test_coordinators_are_not_asked_for_sequences(log):
+def test_coordinator_appends_skip_sequence_checks(log):
     log.append(-1, origin=AppendOrigin.COORDINATOR, epoch=2)
     log.append(-1, origin=AppendOrigin.COORDINATOR, epoch=2)
     with pytest.raises(InvalidProducerEpoch):
         log.append(-1, origin=AppendOrigin.COORDINATOR, epoch=1)
 
 
-def test_a_replica_only_warns(log, caplog):
+def test_replication_only_warns_on_stale_epoch(log, caplog):
     log.append(0, epoch=2)
     log.append(77, epoch=1, origin=AppendOrigin.REPLICATION)
     assert "old producer epoch" in caplog.text
 
 
-def test_batches_without_producer_only_move_the_end(log):
+def test_batches_without_producer_id_only_advance_map_end_offset(log):
     log.append(-1, 3, pid=-1, epoch=-1)
     log.append(-1, 3, pid=-5, epoch=-1)
     assert log.state.is_empty and log.state.map_end_offset == 6
 
 
-def test_an_open_transaction_refuses_plain_batches_and_holds_the_stable_offset(log):
+def test_ongoing_transaction_is_unstable_and_rejects_non_transactional_batch(log):
     log.append(0, pid=1)
     log.append(0, 2, txn=True)
     log.append(2, txn=True)
@@ -149,28 +153,28 @@ def test_an_open_transaction_refuses_plain_batches_and_holds_the_stable_offset(l
     assert log.state.first_undecided_offset == 1
 
 
-def test_a_commit_frees_the_stable_offset_once_the_high_watermark_passes_the_marker(log):
+def test_commit_becomes_stable_when_high_watermark_passes_marker(log):
     log.append(0, 2, txn=True)
     completed = log.end_transaction()
     assert completed == (PID, 0, 2, False, 3)
-    log.state.on_high_watermark(2)
+    log.state.on_high_watermark_updated(2)
     assert log.state.first_unstable_offset == 0 and log.state.first_undecided_offset is None
-    log.state.on_high_watermark(3)
+    log.state.on_high_watermark_updated(3)
     assert log.state.first_unstable_offset is None
 
 
-def test_an_abort_reports_the_oldest_transaction_that_stays_open(log):
+def test_abort_reports_oldest_ongoing_transaction(log):
     log.append(0, txn=True, pid=1)
     log.append(0, txn=True, pid=2)
     log.append(0, txn=True, pid=3)
     completed = log.end_transaction(abort=True, pid=1)
     assert completed.is_aborted and completed.last_stable_offset == 1
     assert log.end_transaction(abort=True, pid=3).last_stable_offset == 1
-    log.state.on_high_watermark(log.end)
+    log.state.on_high_watermark_updated(log.end)
     assert log.state.first_unstable_offset == 1
 
 
-def test_sequences_go_on_after_a_marker_at_the_same_epoch(log):
+def test_sequences_continue_after_marker_with_same_epoch(log):
     log.append(0, 3, txn=True)
     log.end_transaction()
     with pytest.raises(OutOfOrderSequence):
@@ -178,7 +182,7 @@ def test_sequences_go_on_after_a_marker_at_the_same_epoch(log):
     assert log.append(3, txn=True) == 4
 
 
-def test_a_marker_that_bumps_the_epoch_restarts_sequences_at_zero(log):
+def test_marker_with_epoch_bump_resets_sequence(log):
     log.append(0, 3, txn=True)
     log.end_transaction(epoch=1)
     with pytest.raises(OutOfOrderSequence):
@@ -188,13 +192,13 @@ def test_a_marker_that_bumps_the_epoch_restarts_sequences_at_zero(log):
         log.append(0, epoch=0, txn=True)
 
 
-def test_a_marker_without_records_here_is_no_transaction(log):
+def test_marker_without_records_completes_no_transaction(log):
     assert log.end_transaction(epoch=5) is None
     assert log.state.producers[PID].producer_epoch == 5
     assert log.state.first_unstable_offset is None
 
 
-def test_markers_of_an_old_coordinator_or_epoch_are_refused(log):
+def test_marker_with_stale_coordinator_or_producer_epoch_is_rejected(log):
     log.append(0, txn=True, epoch=2)
     log.end_transaction(epoch=2, coordinator_epoch=4)
     with pytest.raises(TransactionCoordinatorFenced):
@@ -212,16 +216,16 @@ def test_expiry_spares_recent_producers_and_open_transactions(log):
     assert sorted(log.state.producers) == [2, 3]
 
 
-def test_a_time_to_come_keeps_a_producer_no_longer_than_the_first_look_at_it(log):
+def test_future_timestamp_is_clamped_at_first_expiry_check(log):
     log.append(0, timestamp=(1 << 63) - 1)
-    first_look_ms = 5000
-    assert log.state.remove_expired(first_look_ms) == 0
-    assert log.state.remove_expired(first_look_ms + log.state.expiration_ms - 1) == 0
-    assert log.state.remove_expired(first_look_ms + log.state.expiration_ms) == 1
+    first_check_ms = 5000
+    assert log.state.remove_expired(first_check_ms) == 0
+    assert log.state.remove_expired(first_check_ms + log.state.expiration_ms - 1) == 0
+    assert log.state.remove_expired(first_check_ms + log.state.expiration_ms) == 1
 
 
 def test_replay_rebuilds_the_same_state():
-    log = Log()
+    log = FakeLog()
     batches = [
         build_batch([(b"k", b"v")] * 2, producer_id=1, producer_epoch=0, base_sequence=0, is_transactional=True),
         build_batch(
@@ -237,14 +241,14 @@ def test_replay_rebuilds_the_same_state():
     assert log.state.producers[1].coordinator_epoch == 3 and log.state.producers[1].last_sequence == 1
 
 
-def test_log_start_moves_forget_transactions_but_not_producers(log):
+def test_log_start_increment_removes_transactions_but_keeps_producers(log):
     log.append(0, txn=True)
     log.end_transaction()
     log.state.on_log_start_incremented(2)
     assert log.state.first_unstable_offset is None and PID in log.state.producers
 
 
-def test_a_failed_check_changes_nothing(log):
+def test_failed_check_leaves_state_unchanged(log):
     log.append(0, epoch=1)
     before = repr(log.state.producers[PID])
     for attempt in ({"sequence": 5, "epoch": 1}, {"sequence": 0, "epoch": 0}, {"sequence": 4, "epoch": 2}):

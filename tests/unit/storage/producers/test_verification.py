@@ -1,42 +1,46 @@
-"""Who may begin a transaction on a partition: the verification in force, held by the append that runs."""
+"""Transaction verification guards and marker epoch checks."""
 
 from __future__ import annotations
 
 import pytest
 
-from protocol.records.batch import MAX_SEQUENCE, parse_header
-from protocol.records.builder import build_batch
-from protocol.records.control import build_marker, parse_marker
-from storage.errors import InvalidProducerEpoch, InvalidTxnState, OutOfOrderSequence
-from storage.producers.state import LAST_PRODUCER_EPOCH, ProducerStateManager
-from storage.producers.verification import NOT_ASKED, Begun, Verification
-from storage.types import AppendOrigin, TopicPartition
+from odradek.protocol.records.batch import MAX_SEQUENCE, parse_header
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.control import build_marker, parse_marker
+from odradek.storage.errors import InvalidProducerEpoch, InvalidTxnState, OutOfOrderSequence
+from odradek.storage.producers.state import MAX_PRODUCER_EPOCH, ProducerStateManager
+from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
+from odradek.storage.types import AppendOrigin, TopicPartition
 
 PID = 7
 
 
-class Log:
-    """A producer state that asks for verifications, with a log end offset; it appends as the log does."""
+class FakeLog:
+    """Drives a `ProducerStateManager` that requires verification, as the log does."""
 
     def __init__(self) -> None:
         self.state = ProducerStateManager(TopicPartition("orders", 0), expiration_ms=1000)
         self.state.verifications.is_required = True
         self.end = 0
 
-    def begin(self, sequence: int = 0, *, epoch: int = 0, bumps_epoch: bool = False, now_ms: int = 0) -> Verification:
-        return self.state.verifications.begin(Begun(PID, epoch, sequence, bumps_epoch), now_ms)
+    def start_verification(
+        self, sequence: int = 0, *, epoch: int = 0, bumps_epoch: bool = False, now_ms: int = 0
+    ) -> VerificationGuard:
+        return self.state.verifications.get_or_create_guard(
+            VerificationRequest(PID, epoch, sequence, bumps_epoch), now_ms
+        )
 
     def append(
         self,
         sequence: int,
-        held: Verification | None = None,
+        guard: VerificationGuard | None = None,
         *,
         epoch: int = 0,
         count: int = 1,
         is_transactional: bool = True,
         origin: AppendOrigin = AppendOrigin.CLIENT,
     ) -> int:
-        """Append a batch; gives its offset, or that of the first time for a duplicate."""
+        """Append a batch and return its offset, or the original offset of a duplicate."""
         batch = build_batch(
             [(b"k", b"v")] * count,
             base_offset=self.end,
@@ -47,19 +51,19 @@ class Log:
             is_transactional=is_transactional,
         )
         header = parse_header(batch)
-        self.state.verifications.in_hand = held
+        self.state.verifications.current_guard = guard
         try:
-            known = self.state.check(header, origin)
+            duplicate = self.state.check(header, origin)
         finally:
-            self.state.verifications.in_hand = None
-        if known is not None:
-            return known.first_offset
+            self.state.verifications.current_guard = None
+        if duplicate is not None:
+            return duplicate.first_offset
         self.state.append(header)
         self.end = header.next_offset
         return header.base_offset
 
-    def mark(self, *, epoch: int = 0, version: int = 0) -> None:
-        self.state.check_marker(PID, epoch, version)
+    def append_marker(self, *, epoch: int = 0, version: int = 0) -> None:
+        self.state.check_marker_epoch(PID, epoch, version)
         batch = build_marker(
             is_abort=True,
             producer_id=PID,
@@ -75,158 +79,158 @@ class Log:
 
 
 @pytest.fixture
-def log() -> Log:
-    return Log()
+def log() -> FakeLog:
+    return FakeLog()
 
 
-def test_nothing_begins_a_transaction_without_a_verification(log: Log) -> None:
+def test_transaction_cannot_start_without_guard(log: FakeLog) -> None:
     for origin in (AppendOrigin.CLIENT, AppendOrigin.COORDINATOR):
         with pytest.raises(InvalidTxnState):
             log.append(0, origin=origin)
     assert log.end == 0
 
 
-def test_with_it_the_transaction_begins_and_goes_on_without(log: Log) -> None:
-    assert log.append(0, log.begin()) == 0
+def test_only_first_batch_needs_guard(log: FakeLog) -> None:
+    assert log.append(0, log.start_verification()) == 0
     assert log.append(1) == 1
-    assert log.state.is_open(PID, 0)
+    assert log.state.has_ongoing_transaction(PID, 0)
 
 
-def test_a_marker_makes_a_verification_void_for_ever(log: Log) -> None:
-    held = log.begin()
-    log.mark()
+def test_marker_invalidates_guard_permanently(log: FakeLog) -> None:
+    guard = log.start_verification()
+    log.append_marker()
     with pytest.raises(InvalidTxnState):
-        log.append(0, held)
-    log.begin()  # somebody asks for the next transaction, which does not revive the answer for this one
+        log.append(0, guard)
+    log.start_verification()  # verifying the next transaction must not revive the old guard
     with pytest.raises(InvalidTxnState):
-        log.append(0, held)
+        log.append(0, guard)
 
 
-def test_the_first_batch_uses_it_up(log: Log) -> None:
-    held = log.begin()
-    log.append(0, held)
-    log.mark()
+def test_first_batch_consumes_guard(log: FakeLog) -> None:
+    guard = log.start_verification()
+    log.append(0, guard)
+    log.append_marker()
     with pytest.raises(InvalidTxnState):
-        log.append(1, held)
+        log.append(1, guard)
 
 
-def test_batches_that_wait_at_once_share_one(log: Log) -> None:
-    first, second = log.begin(0), log.begin(1)
+def test_concurrent_batches_share_guard(log: FakeLog) -> None:
+    first, second = log.start_verification(0), log.start_verification(1)
     assert first is second
     assert [log.append(0, first), log.append(1, second)] == [0, 1]
 
 
-def test_another_epoch_is_another_transaction(log: Log) -> None:
-    log.append(0, log.begin())
+def test_different_epoch_needs_new_verification(log: FakeLog) -> None:
+    log.append(0, log.start_verification())
     with pytest.raises(InvalidTxnState):
         log.append(0, epoch=1)
     with pytest.raises(InvalidTxnState):
         log.append(1, epoch=-1)
 
 
-def test_a_duplicate_of_an_ended_transaction_is_known_without_asking(log: Log) -> None:
-    log.append(0, log.begin(), count=3)
-    log.mark()
+def test_duplicate_from_completed_transaction_needs_no_guard(log: FakeLog) -> None:
+    log.append(0, log.start_verification(), count=3)
+    log.append_marker()
     assert log.append(0, count=3) == 0
     assert log.end == 4
 
 
-def test_an_old_epoch_is_refused_even_when_verified(log: Log) -> None:
-    log.append(0, log.begin(epoch=4), epoch=4)
-    log.mark(epoch=5)
+def test_stale_epoch_is_rejected_despite_guard(log: FakeLog) -> None:
+    log.append(0, log.start_verification(epoch=4), epoch=4)
+    log.append_marker(epoch=5)
     with pytest.raises(InvalidProducerEpoch):
-        log.append(1, log.begin(1, epoch=4), epoch=4)
+        log.append(1, log.start_verification(1, epoch=4), epoch=4)
 
 
-def test_a_batch_does_not_overtake_an_earlier_one_that_was_announced(log: Log) -> None:
-    log.begin(2)
-    held = log.begin(5)
+def test_batch_cannot_overtake_lower_pending_sequence(log: FakeLog) -> None:
+    log.start_verification(2)
+    guard = log.start_verification(5)
     with pytest.raises(OutOfOrderSequence):
-        log.append(5, held)
-    assert log.append(2, held) == 0
+        log.append(5, guard)
+    assert log.append(2, guard) == 0
     assert log.append(3) == 1
 
 
-def test_a_lower_sequence_is_taken_up_and_a_newer_epoch_begins_anew(log: Log) -> None:
-    held = log.begin(5)
-    log.begin(3)
+def test_guard_tracks_lowest_sequence_per_epoch(log: FakeLog) -> None:
+    guard = log.start_verification(5)
+    log.start_verification(3)
     with pytest.raises(OutOfOrderSequence):
-        log.append(5, held)
-    log.begin(9, epoch=1)
-    assert log.append(9, held, epoch=1) == 0
+        log.append(5, guard)
+    log.start_verification(9, epoch=1)
+    assert log.append(9, guard, epoch=1) == 0
 
 
-def test_a_transaction_with_an_epoch_of_its_own_begins_with_0(log: Log) -> None:
-    held = log.begin(3, bumps_epoch=True)
+def test_epoch_bump_requires_sequence_zero(log: FakeLog) -> None:
+    guard = log.start_verification(3, bumps_epoch=True)
     with pytest.raises(OutOfOrderSequence):
-        log.append(3, held)
-    log.begin(0, bumps_epoch=True)
-    assert log.append(0, held) == 0
+        log.append(3, guard)
+    log.start_verification(0, bumps_epoch=True)
+    assert log.append(0, guard) == 0
 
 
-def test_without_own_epochs_an_unknown_producer_begins_anywhere(log: Log) -> None:
-    assert log.append(MAX_SEQUENCE, log.begin(MAX_SEQUENCE)) == 0
+def test_unknown_producer_without_epoch_bump_may_start_at_any_sequence(log: FakeLog) -> None:
+    assert log.append(MAX_SEQUENCE, log.start_verification(MAX_SEQUENCE)) == 0
     assert log.append(0) == 1
 
 
-def test_a_coordinator_numbers_nothing(log: Log) -> None:
-    held = log.begin(-1)
-    assert log.append(0, held, origin=AppendOrigin.COORDINATOR) == 0
+def test_coordinator_appends_skip_sequence_checks(log: FakeLog) -> None:
+    guard = log.start_verification(-1)
+    assert log.append(0, guard, origin=AppendOrigin.COORDINATOR) == 0
     assert log.append(0, origin=AppendOrigin.COORDINATOR) == 1
 
 
-def test_nobody_is_asked_where_verification_is_off(log: Log) -> None:
-    assert log.append(0, NOT_ASKED) == 0
+def test_disabled_verification_allows_append(log: FakeLog) -> None:
+    assert log.append(0, VERIFICATION_DISABLED) == 0
 
 
-def test_plain_batches_of_a_producer_and_replicated_ones_need_none(log: Log) -> None:
+def test_non_transactional_and_replicated_batches_need_no_guard(log: FakeLog) -> None:
     assert log.append(0, is_transactional=False) == 0
     assert log.append(1, origin=AppendOrigin.REPLICATION) == 1
-    assert log.state.is_open(PID, 0)
+    assert log.state.has_ongoing_transaction(PID, 0)
 
 
-def test_a_plain_batch_within_the_transaction_is_refused(log: Log) -> None:
-    log.append(0, log.begin())
+def test_non_transactional_batch_during_transaction_is_rejected(log: FakeLog) -> None:
+    log.append(0, log.start_verification())
     with pytest.raises(InvalidTxnState):
         log.append(1, is_transactional=False)
 
 
-def test_what_led_to_nothing_is_forgotten_in_time(log: Log) -> None:
-    old = log.begin(now_ms=0)
+def test_abandoned_guard_expires(log: FakeLog) -> None:
+    old = log.start_verification(now_ms=0)
     log.state.remove_expired(999)
-    assert log.begin(now_ms=999) is old
+    assert log.start_verification(now_ms=999) is old
     log.state.remove_expired(1000)
-    assert log.begin(now_ms=1000) is not old
+    assert log.start_verification(now_ms=1000) is not old
 
 
-def test_the_next_log_of_a_partition_goes_on_with_them(log: Log) -> None:
-    held, after = log.begin(), Log()
-    after.state.verifications.is_required = False
-    after.state.verifications.take_over(log.state.verifications)
-    assert after.append(0, held) == 0
+def test_replacement_log_inherits_guards(log: FakeLog) -> None:
+    guard, new_log = log.start_verification(), FakeLog()
+    new_log.state.verifications.is_required = False
+    new_log.state.verifications.inherit_from(log.state.verifications)
+    assert new_log.append(0, guard) == 0
     with pytest.raises(InvalidTxnState):
-        after.append(0, epoch=1)
+        new_log.append(0, epoch=1)
 
 
-def test_from_version_2_on_a_marker_of_the_open_epoch_comes_too_late(log: Log) -> None:
-    log.append(0, log.begin(epoch=3), epoch=3)
+def test_transaction_v2_rejects_marker_with_current_epoch(log: FakeLog) -> None:
+    log.append(0, log.start_verification(epoch=3), epoch=3)
     with pytest.raises(InvalidProducerEpoch):
-        log.mark(epoch=3, version=2)
-    log.mark(epoch=4, version=2)
-    assert not log.state.is_open(PID, 3)
-    log.mark(epoch=4, version=2)  # once more does no harm
+        log.append_marker(epoch=3, version=2)
+    log.append_marker(epoch=4, version=2)
+    assert not log.state.has_ongoing_transaction(PID, 3)
+    log.append_marker(epoch=4, version=2)  # a retry is accepted
     with pytest.raises(InvalidProducerEpoch):
-        log.mark(epoch=3, version=2)
+        log.append_marker(epoch=3, version=2)
 
 
-def test_before_version_2_markers_have_the_epoch_of_the_transaction(log: Log) -> None:
-    log.append(0, log.begin(epoch=3), epoch=3)
-    log.mark(epoch=3, version=1)
-    assert not log.state.is_open(PID, 3)
+def test_transaction_v1_accepts_marker_with_current_epoch(log: FakeLog) -> None:
+    log.append(0, log.start_verification(epoch=3), epoch=3)
+    log.append_marker(epoch=3, version=1)
+    assert not log.state.has_ongoing_transaction(PID, 3)
 
 
-def test_there_is_no_epoch_above_the_last(log: Log) -> None:
-    last = LAST_PRODUCER_EPOCH
-    log.append(0, log.begin(epoch=last), epoch=last)
-    log.mark(epoch=last, version=2)
-    assert not log.state.is_open(PID, last)
+def test_marker_at_max_epoch_is_accepted(log: FakeLog) -> None:
+    last = MAX_PRODUCER_EPOCH
+    log.append(0, log.start_verification(epoch=last), epoch=last)
+    log.append_marker(epoch=last, version=2)
+    assert not log.state.has_ongoing_transaction(PID, last)

@@ -3,12 +3,10 @@ import os
 
 import pytest
 
-from storage.errors import CorruptIndex
-from storage.segment.index_file import MAX_WAITING_ENTRIES
-from storage.segment.offset_index import OffsetIndex
-from storage.segment.time_index import TimeIndex
-from storage.segment.txn_index import AbortedTxn, TxnIndex
-from tests.sim.faulty_fs import FaultyFS
+from odradek.storage.errors import CorruptIndex
+from odradek.storage.segment.indexes import MAX_BUFFERED_ENTRIES, OffsetIndex, TimeIndex
+from odradek.storage.segment.txn_index import AbortedTxn, TransactionIndex
+from tests.support.sim.faulty_fs import FaultyFS
 
 
 def test_index_files_are_rounded_down_to_whole_entries_and_trimmed(fs, tmp_path):
@@ -40,7 +38,7 @@ def test_golden_entries(fs, tmp_path):
     assert (tmp_path / "a.timeindex").read_bytes().hex() == "0000018bcfe568000000002a"
 
 
-def test_lookup_equals_a_linear_scan_on_both_sides_of_the_page_bound(fs, tmp_path):
+def test_lookup_matches_linear_scan_across_pages(fs, tmp_path):
     count = 2000
     index = OffsetIndex(fs, str(tmp_path / "a.index"), 1000, 8 * count)
     index.file.make_writable(8 * count)
@@ -54,7 +52,7 @@ def test_lookup_equals_a_linear_scan_on_both_sides_of_the_page_bound(fs, tmp_pat
         assert index.boundary_at_or_before(limit) == max((p for _, p in entries if p <= limit), default=0)
 
 
-def test_offsets_must_ascend_and_a_full_index_refuses(fs, tmp_path):
+def test_append_rejects_non_increasing_offset_and_full_index(fs, tmp_path):
     index = OffsetIndex(fs, str(tmp_path / "a.index"), 0, 16)
     index.file.make_writable(16)
     index.append(1, 10)
@@ -66,15 +64,15 @@ def test_offsets_must_ascend_and_a_full_index_refuses(fs, tmp_path):
         index.append(3, 30)
 
 
-def test_an_index_that_exists_keeps_room_for_one_entry_whatever_the_settings_say(fs, tmp_path):
+def test_writable_index_has_at_least_one_slot(fs, tmp_path):
     index = OffsetIndex(fs, str(tmp_path / "a.index"), 0, 7)
     index.file.make_writable(7)
     index.append(1, 10)
     assert index.file.is_full()
 
 
-def test_checks_find_zero_tails_foreign_positions_and_torn_lengths(fs, tmp_path):
-    def loaded(content: bytes) -> OffsetIndex:
+def test_sanity_check_detects_zero_tail_bad_position_and_partial_entry(fs, tmp_path):
+    def load_index(content: bytes) -> OffsetIndex:
         path = tmp_path / "b.index"
         path.write_bytes(content)
         index = OffsetIndex(fs, str(path), 10, 800)
@@ -82,39 +80,39 @@ def test_checks_find_zero_tails_foreign_positions_and_torn_lengths(fs, tmp_path)
         return index
 
     good = bytes.fromhex("0000000500000064")
-    loaded(good).check(101)
+    load_index(good).sanity_check(101)
     with pytest.raises(CorruptIndex, match="outside"):
-        loaded(good).check(100)
+        load_index(good).sanity_check(100)
     with pytest.raises(CorruptIndex, match="not above the base"):
-        loaded(good + bytes(8)).check(101)
+        load_index(good + bytes(8)).sanity_check(101)
     with pytest.raises(CorruptIndex, match="multiple"):
-        loaded(good[:5])
+        load_index(good[:5])
 
 
 @pytest.mark.parametrize("is_sound", [True, False])
-def test_zeros_are_no_entries_of_a_time_index(fs, tmp_path, is_sound):
+def test_time_index_with_zero_tail_is_corrupt(fs, tmp_path, is_sound):
     path = tmp_path / "b.timeindex"
     path.write_bytes(bytes(12) + (bytes.fromhex("000000000000000900000001") if is_sound else bytes(24)))
     index = TimeIndex(fs, str(path), 0, 800)
     index.load(path.stat().st_size)
     if is_sound:
-        index.check()  # from 1970, but in order
+        index.sanity_check()  # from 1970, but in order
     else:
         with pytest.raises(CorruptIndex, match="out of order"):
-            index.check()
+            index.sanity_check()
 
 
-def test_a_time_before_1970_is_no_entry_of_a_time_index(fs, tmp_path):
-    """What has none is not indexed; such an entry would tell that all of a segment is due."""
+def test_negative_time_index_timestamp_is_corrupt(fs, tmp_path):
+    """Missing timestamps are never indexed, and such an entry would make the whole segment look due."""
     path = tmp_path / "b.timeindex"
     path.write_bytes(bytes.fromhex("800000000000000000000001"))
     index = TimeIndex(fs, str(path), 0, 800)
     index.load(12)
     with pytest.raises(CorruptIndex, match="out of order"):
-        index.check()
+        index.sanity_check()
 
 
-def test_time_index_ignores_what_is_not_newer_and_keeps_a_slot_for_the_roll(fs, tmp_path):
+def test_time_index_skips_older_timestamps_and_reserves_final_slot(fs, tmp_path):
     index = TimeIndex(fs, str(tmp_path / "a.timeindex"), 0, 36)
     index.file.make_writable(36)
     index.maybe_append(5, 1)
@@ -132,7 +130,7 @@ def test_time_index_ignores_what_is_not_newer_and_keeps_a_slot_for_the_roll(fs, 
     assert (index.last_timestamp, index.last_offset) == (6, 4)
 
 
-def test_truncation_of_a_writable_index_leaves_no_old_bytes_behind(fs, tmp_path):
+def test_truncating_writable_index_zeroes_removed_entries(fs, tmp_path):
     index = OffsetIndex(fs, str(tmp_path / "a.index"), 0, 80)
     index.file.make_writable(80)
     for n in range(1, 6):
@@ -142,22 +140,22 @@ def test_truncation_of_a_writable_index_leaves_no_old_bytes_behind(fs, tmp_path)
     assert (tmp_path / "a.index").read_bytes()[16:] == bytes(64)
 
 
-def test_txn_index_collects_what_touches_the_range_and_says_when_to_stop(fs, tmp_path):
-    index = TxnIndex(fs, str(tmp_path / "a.txnindex"), 0)
+def test_txn_index_collects_overlapping_entries_and_reports_completion(fs, tmp_path):
+    index = TransactionIndex(fs, str(tmp_path / "a.txnindex"), 0)
     assert index.entries() == []
     assert not (tmp_path / "a.txnindex").exists()
     index.append(AbortedTxn(7, 0, 10, 11))
     index.append(AbortedTxn(8, 5, 20, 30))
-    assert index.collect(0, 5) == ([AbortedTxn(7, 0, 10, 11)], True)
-    assert index.collect(11, 40) == ([AbortedTxn(8, 5, 20, 30)], False)
+    assert index.collect_aborted(0, 5) == ([AbortedTxn(7, 0, 10, 11)], True)
+    assert index.collect_aborted(11, 40) == ([AbortedTxn(8, 5, 20, 30)], False)
     index.truncate_to(20)
     assert index.entries() == [AbortedTxn(7, 0, 10, 11)]
     (tmp_path / "a.txnindex").write_bytes(b"\0" * 34)
     with pytest.raises(CorruptIndex):
-        index.check()
+        index.sanity_check()
 
 
-def waiting_index(fs, tmp_path, count: int) -> OffsetIndex:
+def buffered_index(fs, tmp_path, count: int) -> OffsetIndex:
     index = OffsetIndex(fs, str(tmp_path / "w.index"), 0, 8000)
     index.file.make_writable(8000)
     for n in range(1, count + 1):
@@ -165,75 +163,75 @@ def waiting_index(fs, tmp_path, count: int) -> OffsetIndex:
     return index
 
 
-def on_disk(index: OffsetIndex) -> int:
-    """Count the entries that the file holds."""
+def entries_on_disk(index: OffsetIndex) -> int:
+    """Count the entries written to the file."""
     with open(index.file.path, "rb") as file:
         return len(file.read().rstrip(b"\0") + bytes(7)) // 8
 
 
-def test_new_entries_wait_until_there_are_dozens(fs, tmp_path):
-    index = waiting_index(fs, tmp_path, MAX_WAITING_ENTRIES - 1)
-    assert (on_disk(index), index.file.written_bytes) == (0, 0)
-    index.append(MAX_WAITING_ENTRIES, 10_000)
-    assert on_disk(index) == MAX_WAITING_ENTRIES
-    assert index.file.written_bytes == 8 * MAX_WAITING_ENTRIES
+def test_entries_are_buffered_up_to_limit(fs, tmp_path):
+    index = buffered_index(fs, tmp_path, MAX_BUFFERED_ENTRIES - 1)
+    assert (entries_on_disk(index), index.file.written_bytes) == (0, 0)
+    index.append(MAX_BUFFERED_ENTRIES, 10_000)
+    assert entries_on_disk(index) == MAX_BUFFERED_ENTRIES
+    assert index.file.written_bytes == 8 * MAX_BUFFERED_ENTRIES
 
 
 @pytest.mark.parametrize(
     "use",
     [
-        lambda index: index.file.to_sync(),
+        lambda index: index.file.prepare_flush(),
         lambda index: index.file.sync(),
         lambda index: index.file.close(),
     ],
 )
-def test_what_waits_is_written_before_the_file_is_synced_or_trimmed(fs, tmp_path, use):
-    index = waiting_index(fs, tmp_path, 5)
+def test_buffer_is_written_before_sync_or_trim(fs, tmp_path, use):
+    index = buffered_index(fs, tmp_path, 5)
     use(index)
-    assert on_disk(index) == 5
+    assert entries_on_disk(index) == 5
 
 
-def test_what_waits_is_read_where_it_is(fs, tmp_path):
-    index = waiting_index(fs, tmp_path, MAX_WAITING_ENTRIES + 5)
-    last = MAX_WAITING_ENTRIES + 5
+def test_lookup_reads_buffered_entries_without_writing(fs, tmp_path):
+    index = buffered_index(fs, tmp_path, MAX_BUFFERED_ENTRIES + 5)
+    last = MAX_BUFFERED_ENTRIES + 5
     assert [index.lookup(n) for n in (1, last - 6, last - 5, last - 4, last, last + 9)] == [
         100 * n for n in (1, last - 6, last - 5, last - 4, last, last)
     ]
     assert index.boundary_at_or_before(100 * last - 1) == 100 * last - 100
     assert [index.entry(slot) for slot in range(last)] == [(n, 100 * n) for n in range(1, last + 1)]
-    assert on_disk(index) == MAX_WAITING_ENTRIES
+    assert entries_on_disk(index) == MAX_BUFFERED_ENTRIES
 
 
-def test_an_entry_that_cannot_be_written_can_be_dropped(tmp_path):
+def test_entry_can_be_truncated_after_write_failure(tmp_path):
     fs = FaultyFS()
-    index = waiting_index(fs, tmp_path, MAX_WAITING_ENTRIES - 1)
-    fs.break_("write", tmp_path, ".index", code=errno.ENOSPC)
+    index = buffered_index(fs, tmp_path, MAX_BUFFERED_ENTRIES - 1)
+    fs.inject_fault("write", tmp_path, ".index", code=errno.ENOSPC)
     with pytest.raises(OSError, match="No space"):
-        index.append(MAX_WAITING_ENTRIES, 10_000)
-    index.truncate_to(MAX_WAITING_ENTRIES)
-    assert (index.file.count, index.lookup(MAX_WAITING_ENTRIES)) == (MAX_WAITING_ENTRIES - 1, 3100)
+        index.append(MAX_BUFFERED_ENTRIES, 10_000)
+    index.truncate_to(MAX_BUFFERED_ENTRIES)
+    assert (index.file.count, index.lookup(MAX_BUFFERED_ENTRIES)) == (MAX_BUFFERED_ENTRIES - 1, 3100)
     fs.faults.clear()
-    index.append(MAX_WAITING_ENTRIES, 10_000)
-    assert on_disk(index) == MAX_WAITING_ENTRIES
+    index.append(MAX_BUFFERED_ENTRIES, 10_000)
+    assert entries_on_disk(index) == MAX_BUFFERED_ENTRIES
 
 
-def test_what_waits_outlives_the_descriptor_and_a_rename(fs, tmp_path):
-    index = waiting_index(fs, tmp_path, 5)
+def test_buffer_survives_release_and_rename(fs, tmp_path):
+    index = buffered_index(fs, tmp_path, 5)
     index.file.release()
     os.rename(index.file.path, tmp_path / "renamed.index")
-    index.file.rename(str(tmp_path / "renamed.index"))
+    index.file.set_path(str(tmp_path / "renamed.index"))
     index.append(6, 600)
     assert [index.entry(slot) for slot in range(6)] == [(n, 100 * n) for n in range(1, 7)]
 
 
-def test_what_waits_is_cut_with_the_rest(fs, tmp_path):
-    index = waiting_index(fs, tmp_path, MAX_WAITING_ENTRIES + 5)
-    index.truncate_to(MAX_WAITING_ENTRIES + 3)
+def test_truncation_includes_buffered_entries(fs, tmp_path):
+    index = buffered_index(fs, tmp_path, MAX_BUFFERED_ENTRIES + 5)
+    index.truncate_to(MAX_BUFFERED_ENTRIES + 3)
     index.truncate_to(4)
     assert (index.file.count, index.last_offset) == (3, 3)
     index.append(9, 900)
     index.file.close()
-    assert on_disk(index) == 4
+    assert entries_on_disk(index) == 4
     index.append(10, 1000)
     index.file.replace(b"\0\0\0\1\0\0\0\2")
     assert index.entry(0) == (1, 2)

@@ -1,155 +1,160 @@
 import os
 import random
 
-from config.views import LogConfig
-from storage.dirs.manager import LogManager
-from storage.log.partition_log import PartitionLog
-from storage.segment.open_files import FILES_PER_SEGMENT, OpenFiles
-from storage.types import TopicPartition
-from tests.sim.logs import append, batch, batches_of, read_all
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.open_files import FILES_PER_SEGMENT, OpenSegmentCache
+from odradek.storage.types import TopicPartition
+from tests.support.sim.logs import append, batch, batch_headers, read_all
 
-SIZE = len(batch())
+BATCH_SIZE = len(batch())
 
 
-class Fake:
-    """A segment as far as OpenFiles sees it."""
+class FakeSegment:
+    """A minimal implementation of `OpenSegment`."""
 
-    def __init__(self, files: OpenFiles, name: str) -> None:
-        self.files = files
+    def __init__(self, cache: OpenSegmentCache, name: str) -> None:
+        self.cache = cache
         self.name = name
         self.size = 0
-        self.is_waiting = False
+        self.has_pending_writes = False
         self.is_open = False
 
     def open(self) -> None:
         self.is_open = True
-        self.files.note_open(self)
+        self.cache.add(self)
 
     def release_files(self) -> None:
         self.is_open = False
-        self.files.note_closed(self)
+        self.cache.remove(self)
 
 
-def fakes(files: OpenFiles, names: str) -> dict[str, Fake]:
-    made = {name: Fake(files, name) for name in names}
-    for one in made.values():
-        one.open()
-    return made
+def open_fakes(cache: OpenSegmentCache, names: str) -> dict[str, FakeSegment]:
+    segments = {name: FakeSegment(cache, name) for name in names}
+    for segment in segments.values():
+        segment.open()
+    return segments
 
 
-def open_ones(made: dict[str, Fake]) -> str:
-    return "".join(name for name, one in made.items() if one.is_open)
+def open_names(segments: dict[str, FakeSegment]) -> str:
+    return "".join(name for name, segment in segments.items() if segment.is_open)
 
 
-def test_the_one_opened_first_is_closed_when_there_are_too_many():
-    made = fakes(OpenFiles(3), "abcde")
-    assert open_ones(made) == "cde"
+def test_oldest_segment_is_evicted_over_limit():
+    segments = open_fakes(OpenSegmentCache(3), "abcde")
+    assert open_names(segments) == "cde"
 
 
-def test_one_that_has_grown_since_stays_and_one_that_waits_for_a_write_too():
-    files = OpenFiles(3)
-    made = fakes(files, "abc")
-    made["a"].size += 1
-    made["b"].is_waiting = True
-    made.update(fakes(files, "d"))
-    assert open_ones(made) == "abd"
-    made.update(fakes(files, "e"))
-    assert open_ones(made) == "abe"
-    assert len(files) == 3
+def test_growing_segment_and_segment_with_pending_writes_are_kept():
+    cache = OpenSegmentCache(3)
+    segments = open_fakes(cache, "abc")
+    segments["a"].size += 1
+    segments["b"].has_pending_writes = True
+    segments.update(open_fakes(cache, "d"))
+    assert open_names(segments) == "abd"
+    segments.update(open_fakes(cache, "e"))
+    assert open_names(segments) == "abe"
+    assert len(cache) == 3
 
 
-def test_where_all_are_in_use_the_bound_holds_all_the_same_but_for_what_waits():
-    files = OpenFiles(3)
-    made = fakes(files, "abc")
-    for one in made.values():
-        one.size += 1
-    made.update(fakes(files, "d"))
-    assert open_ones(made) == "bcd"
-    for one in made.values():
-        one.is_waiting = True
-    made.update(fakes(files, "ef"))
-    assert open_ones(made) == "bcdf"
+def test_only_pending_writes_can_exceed_limit():
+    cache = OpenSegmentCache(3)
+    segments = open_fakes(cache, "abc")
+    for segment in segments.values():
+        segment.size += 1
+    segments.update(open_fakes(cache, "d"))
+    assert open_names(segments) == "bcd"
+    for segment in segments.values():
+        segment.has_pending_writes = True
+    segments.update(open_fakes(cache, "ef"))
+    assert open_names(segments) == "bcdf"
 
 
-def test_the_one_being_opened_is_never_closed():
-    files = OpenFiles(1)
-    made = fakes(files, "a")
-    made["a"].open()
-    made.update(fakes(files, "b"))
-    assert open_ones(made) == "b"
+def test_segment_being_opened_is_never_evicted():
+    cache = OpenSegmentCache(1)
+    segments = open_fakes(cache, "a")
+    segments["a"].open()
+    segments.update(open_fakes(cache, "b"))
+    assert open_names(segments) == "b"
 
 
-def test_other_threads_than_the_owners_close_nothing():
+def test_only_owner_thread_evicts():
     is_owner = False
-    files = OpenFiles(2, lambda: is_owner)
-    made = fakes(files, "abcd")
-    assert open_ones(made) == "abcd"
+    cache = OpenSegmentCache(2, lambda: is_owner)
+    segments = open_fakes(cache, "abcd")
+    assert open_names(segments) == "abcd"
     is_owner = True
-    made.update(fakes(files, "e"))
-    assert open_ones(made) == "de"
+    segments.update(open_fakes(cache, "e"))
+    assert open_names(segments) == "de"
 
 
-def test_logs_work_alike_with_hardly_any_files(fs, clock, rng, tmp_path):
-    chance = random.Random(5)
-    config = LogConfig(segment_bytes=7 * SIZE, index_interval_bytes=SIZE)
-    files, logs, counts = OpenFiles(3), [], [0] * 12
-    for number in range(12):
-        tp = TopicPartition("t", number)
+def test_logs_work_with_small_open_segment_limit(fs, clock, rng, tmp_path):
+    rand = random.Random(5)
+    config = LogConfig(segment_bytes=7 * BATCH_SIZE, index_interval_bytes=BATCH_SIZE)
+    cache, logs, counts = OpenSegmentCache(3), [], [0] * 12
+    for partition in range(12):
+        tp = TopicPartition("t", partition)
         logs.append(
-            PartitionLog.open(fs, clock, rng, str(tmp_path / f"t-{number}"), tp, config, clean=True, open_files=files)
+            PartitionLog.open(
+                fs, clock, rng, str(tmp_path / f"t-{partition}"), tp, config, clean=True, open_files=cache
+            )
         )
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(1_500):
-        number = chance.randrange(12)
-        log = logs[number]
-        what = chance.random()
-        if what < 0.5:
+        partition = rand.randrange(12)
+        log = logs[partition]
+        action = rand.random()
+        if action < 0.5:
             append(log)
-            counts[number] += 1
-        elif what < 0.8 and counts[number]:
-            start = chance.randrange(counts[number])
-            assert batches_of(read_all(log, start, max_bytes=3 * SIZE))[0].base_offset == start
-        elif what < 0.9:
+            counts[partition] += 1
+        elif action < 0.8 and counts[partition]:
+            start = rand.randrange(counts[partition])
+            assert batch_headers(read_all(log, start, max_bytes=3 * BATCH_SIZE))[0].base_offset == start
+        elif action < 0.9:
             log.flush()
-        assert len(files) <= 3
+        assert len(cache) <= 3
         assert len(os.listdir("/proc/self/fd")) <= before + 3 * FILES_PER_SEGMENT
     for log, count in zip(logs, counts, strict=True):
-        assert [header.base_offset for header in batches_of(read_all(log))] == list(range(count))
+        assert [header.base_offset for header in batch_headers(read_all(log))] == list(range(count))
         log.close()
-    assert len(files) == 0
+    assert len(cache) == 0
 
 
-def test_an_index_that_alone_is_looked_at_counts_as_well(fs, clock, rng, tmp_path):
-    config = LogConfig(index_interval_bytes=SIZE)
-    files = OpenFiles(3)
+def test_segment_with_only_index_open_is_tracked(fs, clock, rng, tmp_path):
+    config = LogConfig(index_interval_bytes=BATCH_SIZE)
+    cache = OpenSegmentCache(3)
 
-    def opened(number):
-        tp = TopicPartition("t", number)
+    def open_partition(partition):
+        tp = TopicPartition("t", partition)
         return PartitionLog.open(
-            fs, clock, rng, str(tmp_path / f"t-{number}"), tp, config, clean=True, open_files=files
+            fs, clock, rng, str(tmp_path / f"t-{partition}"), tp, config, clean=True, open_files=cache
         )
 
-    for number in range(12):
-        log = opened(number)
+    for partition in range(12):
+        log = open_partition(partition)
         for _ in range(12):
             append(log)
         log.close()
-    logs = [opened(number) for number in range(12)]
+    logs = [open_partition(partition) for partition in range(12)]
     before = len(os.listdir("/proc/self/fd"))
     for log in logs:
-        assert log.append_times([5]).run().keys() == {5}
-        assert 0 < len(files) <= 3
+        assert log.plan_append_time_lookup([5]).run().keys() == {5}
+        assert 0 < len(cache) <= 3
     assert len(os.listdir("/proc/self/fd")) <= before + 3 * FILES_PER_SEGMENT
     for log in logs:
         log.close()
-    assert len(files) == 0
+    assert len(cache) == 0
 
 
-def test_once_other_threads_close_the_logs_opening_one_takes_no_files_from_another(fs, clock, rng, tmp_path):
-    manager = LogManager(fs, clock, rng, [str(tmp_path)], open_files=OpenFiles(1))
+def test_eviction_is_disabled_during_shutdown(fs, clock, rng, tmp_path):
+    manager = LogManager(fs, clock, rng, [str(tmp_path)], open_files=OpenSegmentCache(1))
     manager.open_dirs(1)
     manager.load_all(lambda tp: LogConfig())
-    logs = [manager.create(TopicPartition("t", number), bytes([number + 1] * 16), LogConfig()) for number in range(3)]
+    logs = [
+        manager.create(TopicPartition("t", partition), bytes([partition + 1] * 16), LogConfig())
+        for partition in range(3)
+    ]
     for log in logs:
         append(log)
     assert len(manager.open_files) == 1
@@ -157,7 +162,7 @@ def test_once_other_threads_close_the_logs_opening_one_takes_no_files_from_anoth
     for log in logs:
         append(log)
     assert len(manager.open_files) == 3
-    for one in closing:
-        one.work()
+    for task in closing:
+        task.run_worker()
     manager.finish_closing(closing)
     assert (len(manager.open_files), (tmp_path / ".kafka_cleanshutdown").exists()) == (0, True)

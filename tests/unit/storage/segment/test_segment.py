@@ -3,13 +3,12 @@ import os
 
 import pytest
 
-from config.views import LogConfig
-from protocol.records.builder import build_batch
-from storage.segment import recovery
-from storage.segment.recovery import recover
-from storage.segment.segment import Segment
-from storage.segment.segments import MAX_OPEN_SEALED, Segments
-from storage.stats import LoadProgress
+from odradek.config.views import LogConfig
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.segment import recovery
+from odradek.storage.segment.recovery import recover_segment
+from odradek.storage.segment.segment import MAX_OPEN_SEALED, LogSegment, LogSegments
+from odradek.storage.stats import LoadProgress
 
 
 def batch_at(offset: int, count: int = 1, timestamp: int = 1000, value: bytes = b"v" * 20) -> bytes:
@@ -17,15 +16,15 @@ def batch_at(offset: int, count: int = 1, timestamp: int = 1000, value: bytes = 
     return bytes(build_batch(records, base_offset=offset, leader_epoch=0))
 
 
-def append(segment: Segment, batch: bytes, last_offset: int, timestamp: int) -> None:
+def append(segment: LogSegment, batch: bytes, last_offset: int, timestamp: int) -> None:
     segment.append(batch, len(batch), last_offset, timestamp)
 
 
-def new_segment(fs, directory, base=0, **config) -> Segment:
-    return Segment(fs, str(directory), base, LogConfig(**config), created_ms=0, jitter_ms=0)
+def new_segment(fs, directory, base=0, **config) -> LogSegment:
+    return LogSegment(fs, str(directory), base, LogConfig(**config), created_ms=0, jitter_ms=0)
 
 
-def filled(fs, directory, count=100, base=0, **config) -> Segment:
+def build_segment(fs, directory, count=100, base=0, **config) -> LogSegment:
     segment = new_segment(fs, directory, base, **config)
     segment.create_files()
     for offset in range(base, base + count):
@@ -33,35 +32,37 @@ def filled(fs, directory, count=100, base=0, **config) -> Segment:
     return segment
 
 
-def test_first_batch_has_no_entry_and_interval_zero_indexes_every_other(fs, tmp_path):
-    segment = filled(fs, tmp_path, 10, index_interval_bytes=0)
+def test_zero_interval_indexes_every_batch_except_first(fs, tmp_path):
+    segment = build_segment(fs, tmp_path, 10, index_interval_bytes=0)
     assert segment.offset_index.file.count == 9
     assert segment.offset_index.entry(0)[0] == 1
 
 
-def test_entries_come_when_more_than_the_interval_was_written_before_the_batch(fs, tmp_path):
+def test_batch_is_indexed_after_interval_is_exceeded(fs, tmp_path):
     size = len(batch_at(0))
-    segment = filled(fs, tmp_path, 10, index_interval_bytes=3 * size)
+    segment = build_segment(fs, tmp_path, 10, index_interval_bytes=3 * size)
     assert [segment.offset_index.entry(n) for n in range(2)] == [(4, 4 * size), (8, 8 * size)]
     assert [segment.time_index.entry(n) for n in range(2)] == [(1004, 4), (1008, 8)]
 
 
-def test_every_offset_is_located_also_in_a_sealed_segment_and_after_reload(fs, tmp_path):
-    segment = filled(fs, tmp_path, 200, index_interval_bytes=500)
+def test_locate_finds_every_offset_before_and_after_reload(fs, tmp_path):
+    segment = build_segment(fs, tmp_path, 200, index_interval_bytes=500)
     size = len(batch_at(0))
     assert [segment.locate(offset) for offset in range(200)] == [n * size for n in range(200)]
     assert segment.locate(200) is None
     segment.seal()
     segment.release_files()
-    again = Segment(fs, str(tmp_path), 0, LogConfig(), created_ms=0, jitter_ms=0, log_size=segment.size)
-    again.set_index_sizes(os.path.getsize(again.offset_index.file.path), os.path.getsize(again.time_index.file.path), 0)
-    assert [again.locate(offset) for offset in range(200)] == [n * size for n in range(200)]
-    assert again.largest_timestamp == 1199
-    assert again.next_offset() == 200
+    reloaded = LogSegment(fs, str(tmp_path), 0, LogConfig(), created_ms=0, jitter_ms=0, log_size=segment.size)
+    reloaded.set_index_sizes(
+        os.path.getsize(reloaded.offset_index.file.path), os.path.getsize(reloaded.time_index.file.path), 0
+    )
+    assert [reloaded.locate(offset) for offset in range(200)] == [n * size for n in range(200)]
+    assert reloaded.largest_timestamp == 1199
+    assert reloaded.next_offset() == 200
 
 
-def test_the_end_of_a_window_is_a_batch_boundary_within_it(fs, tmp_path):
-    segment = filled(fs, tmp_path, 100, index_interval_bytes=700)
+def test_locate_end_returns_batch_boundary_within_limit(fs, tmp_path):
+    segment = build_segment(fs, tmp_path, 100, index_interval_bytes=700)
     size = len(batch_at(0))
     for position in (0, 7 * size, 90 * size):
         for max_bytes in (0, size - 1, size, size + 1, 5 * size, 50 * size, 1000 * size):
@@ -73,22 +74,22 @@ def test_the_end_of_a_window_is_a_batch_boundary_within_it(fs, tmp_path):
     assert segment.log.end_of_batches(0, 0) == (size, 0)
 
 
-def test_batches_larger_than_any_window_are_walked(fs, tmp_path):
+def test_iterates_batches_larger_than_window(fs, tmp_path):
     segment = new_segment(fs, tmp_path)
     segment.create_files()
     for offset, length in enumerate((10, 50_000, 1_500_000, 10)):
         append(segment, batch_at(offset, value=bytes(length)), offset, 1)
     assert [header.base_offset for _, header in segment.log.headers()] == [0, 1, 2, 3]
     assert [header.base_offset for _, header, _ in segment.log.batches()] == [0, 1, 2, 3]
-    walked = [(position, len(data)) for position, _, data in segment.log.batches(window_bytes=64)]
-    assert walked[0][0] == 0
-    assert sum(size for _, size in walked) == segment.size
-    assert segment.log.find_batch(3, 0) == walked[3][0]
+    batches = [(position, len(data)) for position, _, data in segment.log.batches(window_bytes=64)]
+    assert batches[0][0] == 0
+    assert sum(size for _, size in batches) == segment.size
+    assert segment.log.find_batch(3, 0) == batches[3][0]
 
 
 @pytest.mark.parametrize("damage", ["torn", "zeros", "flip", "huge", "zero-length", "negative"])
-def test_recovery_cuts_at_the_first_bad_byte(fs, tmp_path, damage):
-    segment = filled(fs, tmp_path, 50, index_interval_bytes=300)
+def test_recovery_truncates_at_first_invalid_batch(fs, tmp_path, damage):
+    segment = build_segment(fs, tmp_path, 50, index_interval_bytes=300)
     size = len(batch_at(0))
     segment.release_files()
     path = tmp_path / "00000000000000000000.log"
@@ -108,49 +109,47 @@ def test_recovery_cuts_at_the_first_bad_byte(fs, tmp_path, damage):
             damage
         ]
     path.write_bytes(data)
-    again = Segment(
+    reloaded = LogSegment(
         fs, str(tmp_path), 0, LogConfig(index_interval_bytes=300), created_ms=0, jitter_ms=0, log_size=len(data)
     )
     seen = []
     progress = LoadProgress()
-    found = recover(again, lambda header, batch: seen.append(header.base_offset), progress)
-    assert found.valid_bytes == expected * size
-    assert found.next_offset == expected
-    assert found.cut_bytes == len(data) - expected * size
-    assert progress.cut_bytes == (0 if damage == "zeros" else found.cut_bytes)
-    assert seen == [0], "only the first batch tells of a new epoch"
+    result = recover_segment(reloaded, lambda header, batch: seen.append(header.base_offset), progress)
+    assert result.valid_bytes == expected * size
+    assert result.next_offset == expected
+    assert result.truncated_bytes == len(data) - expected * size
+    assert progress.truncated_bytes == (0 if damage == "zeros" else result.truncated_bytes)
+    assert seen == [0], "only the first batch starts a new epoch"
     assert path.stat().st_size == expected * size
-    index_size = os.path.getsize(again.offset_index.file.path)
-    assert index_size == again.offset_index.file.count * 8 > 0
-    assert again.largest_timestamp == 1000 + expected - 1
-    assert again.time_index.last_offset == expected - 1
+    index_size = os.path.getsize(reloaded.offset_index.file.path)
+    assert index_size == reloaded.offset_index.file.count * 8 > 0
+    assert reloaded.largest_timestamp == 1000 + expected - 1
+    assert reloaded.time_index.last_offset == expected - 1
 
 
 @pytest.mark.parametrize("stray", [None, 0, 5000, 9999])
-def test_a_tail_of_nothing_but_zeros_is_unused_space_and_anything_else_is_damage(
-    fs, tmp_path, monkeypatch, caplog, stray
-):
+def test_zero_tail_is_padding_and_other_tail_is_corruption(fs, tmp_path, monkeypatch, caplog, stray):
     monkeypatch.setattr(recovery, "WINDOW_BYTES", 4096)
-    filled(fs, tmp_path, 50).release_files()
+    build_segment(fs, tmp_path, 50).release_files()
     path = tmp_path / "00000000000000000000.log"
     size, tail = path.stat().st_size, bytearray(10_000)
     if stray is not None:
         tail[stray] = 1
     path.write_bytes(path.read_bytes() + tail)
-    again = Segment(fs, str(tmp_path), 0, LogConfig(), created_ms=0, jitter_ms=0, log_size=size + len(tail))
+    reloaded = LogSegment(fs, str(tmp_path), 0, LogConfig(), created_ms=0, jitter_ms=0, log_size=size + len(tail))
     progress = LoadProgress()
     with caplog.at_level(logging.INFO):
-        found = recover(again, lambda header, batch: None, progress)
-    assert (found.valid_bytes, found.cut_bytes, path.stat().st_size) == (size, len(tail), size)
-    told = [(line.levelno, line.getMessage().endswith("reason=unused space")) for line in caplog.records]
+        result = recover_segment(reloaded, lambda header, batch: None, progress)
+    assert (result.valid_bytes, result.truncated_bytes, path.stat().st_size) == (size, len(tail), size)
+    log_entries = [(line.levelno, line.getMessage().endswith("reason=unused space")) for line in caplog.records]
     if stray is None:
-        assert (told, progress.cut_bytes) == ([(logging.INFO, True)], 0)
+        assert (log_entries, progress.truncated_bytes) == ([(logging.INFO, True)], 0)
     else:
-        assert (told, progress.cut_bytes) == ([(logging.WARNING, False)], len(tail))
+        assert (log_entries, progress.truncated_bytes) == ([(logging.WARNING, False)], len(tail))
 
 
-def test_damaged_index_of_a_sealed_segment_is_rebuilt_when_first_used(fs, tmp_path):
-    segment = filled(fs, tmp_path, 100, index_interval_bytes=300)
+def test_corrupt_index_is_rebuilt_on_first_use(fs, tmp_path):
+    segment = build_segment(fs, tmp_path, 100, index_interval_bytes=300)
     segment.seal()
     segment.release_files()
     index_path = tmp_path / "00000000000000000000.index"
@@ -158,16 +157,16 @@ def test_damaged_index_of_a_sealed_segment_is_rebuilt_when_first_used(fs, tmp_pa
     size = len(batch_at(0))
     for content in (b"", good[:5], good + bytes(4096), os.urandom(800), good.replace(good[-4:], b"\x7f\0\0\0")):
         index_path.write_bytes(content)
-        again = new_segment(fs, tmp_path, index_interval_bytes=300)
-        again.log.size = segment.size
-        again.set_index_sizes(len(content), os.path.getsize(tmp_path / "00000000000000000000.timeindex"), 0)
-        assert again.locate(77) == 77 * size
-        again.release_files()
+        reloaded = new_segment(fs, tmp_path, index_interval_bytes=300)
+        reloaded.log.size = segment.size
+        reloaded.set_index_sizes(len(content), os.path.getsize(tmp_path / "00000000000000000000.timeindex"), 0)
+        assert reloaded.locate(77) == 77 * size
+        reloaded.release_files()
         if content:
             assert index_path.stat().st_size % 8 == 0
 
 
-def test_truncation_removes_a_spanning_batch_whole(fs, tmp_path):
+def test_truncation_removes_spanning_batch_entirely(fs, tmp_path):
     segment = new_segment(fs, tmp_path, index_interval_bytes=0)
     segment.create_files()
     for offset in range(0, 30, 3):
@@ -178,8 +177,8 @@ def test_truncation_removes_a_spanning_batch_whole(fs, tmp_path):
     assert segment.offset_index.last_offset == 8
 
 
-def test_a_pinned_region_outlives_unlink_and_release(fs, tmp_path):
-    segment = filled(fs, tmp_path, 3)
+def test_pinned_region_stays_readable_after_unlink(fs, tmp_path):
+    segment = build_segment(fs, tmp_path, 3)
     region = segment.log.region(0, segment.size)
     segment.unlink()
     assert not list(tmp_path.iterdir())
@@ -191,16 +190,16 @@ def test_a_pinned_region_outlives_unlink_and_release(fs, tmp_path):
         os.fstat(fd)
 
 
-def test_sealed_segments_beyond_the_bound_give_their_files_back(fs, tmp_path):
-    segments = Segments(lambda segment: None)
+def test_open_sealed_segments_are_limited(fs, tmp_path):
+    segments = LogSegments(lambda segment: None)
     for base in range(0, 100, 10):
-        segment = filled(fs, tmp_path, 10, base)
+        segment = build_segment(fs, tmp_path, 10, base)
         segment.seal()
         segment.release_files()
         segments.add(segment)
     for segment in segments:
         segment.locate(segment.base_offset + 5)
-        segments.note_use(segment)
+        segments.mark_used(segment)
     assert sum(segment.log.file is not None for segment in segments) == MAX_OPEN_SEALED
     assert segments.floor(35).base_offset == 30
     assert segments.floor(-1) is None

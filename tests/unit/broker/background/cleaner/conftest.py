@@ -1,4 +1,4 @@
-"""A bed of the cleaner over two directories."""
+"""Log cleaner test harness with two log directories."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cleaning import CleanerBed
-from tests.harness.hosted import Hosted
+from tests.support.log_cleaner import CleanerHarness
+from tests.support.partition_host import PartitionHost
 
 
 @pytest.fixture
-async def bed(tmp_path: Path) -> AsyncIterator[CleanerBed]:
-    hosted = Hosted(tmp_path / "a", tmp_path / "b")
-    bed = CleanerBed(hosted)
-    yield bed
-    bed.is_held = False
-    await bed.cleaner.close()
+async def harness(tmp_path: Path) -> AsyncIterator[CleanerHarness]:
+    hosted = PartitionHost(tmp_path / "a", tmp_path / "b")
+    harness = CleanerHarness(hosted)
+    yield harness
+    harness.blocks_tasks = False
+    await harness.cleaner.close()
     hosted.logs.close(clean=False)

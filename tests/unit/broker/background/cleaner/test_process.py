@@ -1,4 +1,4 @@
-"""Real cleaner processes with jobs of the test's own: what they give back, how they end, and when."""
+"""Tests for results, failures and termination of real cleaner processes running custom jobs."""
 
 from __future__ import annotations
 
@@ -20,34 +20,34 @@ from typing import Any
 import pytest
 import uvloop
 
-from broker.background.cleaner.child import ChildDied, CleanerChild, CleaningFailed
-from broker.background.cleaner.pipe import Clean, Fault
-from broker.background.cleaner.process import NICENESS
-from storage.compaction.task import Progress
-from tests.harness.cleaning import COMPACT, CleanerBed
-from tests.harness.hosted import Hosted
+from odradek.broker.background.cleaner.child import CleanerProcess, CleanerProcessDied, CleaningFailed
+from odradek.broker.background.cleaner.ipc import CleanFailureKind, CleanRequest
+from odradek.broker.background.cleaner.process import NICENESS
+from odradek.storage.compaction.task import CleaningProgress
+from tests.support.log_cleaner import COMPACT, CleanerHarness
+from tests.support.partition_host import PartitionHost
 
 DEADLINE_S = 20
 
 PREAMBLE = """
 import errno, os, signal, sys, time
-from broker.background.cleaner.process import main
-from storage.compaction.task import Progress
+from odradek.broker.background.cleaner.process import main
+from odradek.storage.compaction.task import CleaningProgress
 """
 PARENT = """
 import asyncio, sys
-from broker.background.cleaner.child import CleanerChild
-from broker.background.cleaner.pipe import Clean
+from odradek.broker.background.cleaner.child import CleanerProcess
+from odradek.broker.background.cleaner.ipc import CleanRequest
 
 async def run():
-    child = await CleanerChild.start(asyncio.to_thread, (sys.executable, sys.argv[1]))
+    child = await CleanerProcess.start(asyncio.to_thread, (sys.executable, sys.argv[1]))
     print(child.pid, flush=True)
-    await child.clean(Clean(sys.argv[2], float("inf")), lambda progress: print("works", flush=True))
+    await child.clean(CleanRequest(sys.argv[2], float("inf")), lambda progress: print("works", flush=True))
 
 asyncio.run(run())
 """
 
-Start = Callable[[str], Awaitable[CleanerChild]]
+StartProcess = Callable[[str], Awaitable[CleanerProcess]]
 
 
 def write_job(directory: Path, body: str) -> Path:
@@ -59,28 +59,30 @@ def write_job(directory: Path, body: str) -> Path:
 
 
 @pytest.fixture
-async def start(tmp_path: Path) -> AsyncIterator[Start]:
-    """Start a process whose job is the given text."""
-    children: list[CleanerChild] = []
+async def start(tmp_path: Path) -> AsyncIterator[StartProcess]:
+    """Return a function that starts a cleaner process with the given source as its job."""
+    children: list[CleanerProcess] = []
 
-    async def start(body: str) -> CleanerChild:
-        child = await CleanerChild.start(asyncio.to_thread, (sys.executable, str(write_job(tmp_path, body))))
+    async def start(body: str) -> CleanerProcess:
+        child = await CleanerProcess.start(asyncio.to_thread, (sys.executable, str(write_job(tmp_path, body))))
         children.append(child)
         return child
 
     yield start
     for child in children:
         child.kill()
-        await child.ended()
+        await child.wait_closed()
 
 
-async def clean(child: CleanerChild, task: Any = "task", report: Callable[[Any], None] = lambda progress: None) -> Any:
+async def clean(
+    child: CleanerProcess, task: Any = "task", report: Callable[[Any], None] = lambda progress: None
+) -> Any:
     async with asyncio.timeout(DEADLINE_S):
-        return await child.clean(Clean(task, float("inf")), report)
+        return await child.clean(CleanRequest(task, float("inf")), report)
 
 
-def has_ended(pid: int) -> bool:
-    """Wait until a process that is not our child has ended; False at the deadline."""
+def wait_for_exit(pid: int) -> bool:
+    """Wait for a non-child process to exit; return False on timeout."""
     try:
         descriptor = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -91,89 +93,92 @@ def has_ended(pid: int) -> bool:
         os.close(descriptor)
 
 
-async def test_tasks_go_there_and_results_come_back_one_after_the_other(start: Start) -> None:
+async def test_process_runs_tasks_sequentially_and_returns_results(start: StartProcess) -> None:
     child = await start("print('said by the job'); return task * 2")
     assert [await clean(child, task) for task in (2, "ab", b"x" * 1_000_000)] == [4, "abab", b"x" * 2_000_000]
     assert child.is_alive
 
 
-async def test_a_real_process_cleans_a_log_group_by_group(tmp_path: Path) -> None:
-    hosted = Hosted(tmp_path)
-    bed = CleanerBed(hosted, partial(CleanerChild.start, asyncio.to_thread))
-    partition = bed.create("t", segments=6, keys=20, config=replace(COMPACT, segment_bytes=8_000))
+async def test_real_process_cleans_log(tmp_path: Path) -> None:
+    hosted = PartitionHost(tmp_path)
+    harness = CleanerHarness(hosted, partial(CleanerProcess.start, asyncio.to_thread))
+    partition = harness.create("t", segments=6, keys=20, config=replace(COMPACT, segment_bytes=8_000))
     before = partition.log.segment_count
-    await bed.cleaner.look()
+    await harness.cleaner.scan()
     async with asyncio.timeout(DEADLINE_S):
-        while bed.cleaner.is_busy(partition.tp):
-            await bed.turns()
-    assert [record.offset for record in bed.records("t")] == list(range(1_180, 1_200))
-    assert bed.leftovers("t") == []
+        while harness.cleaner.is_cleaning(partition.tp):
+            await harness.run_loop()
+    assert [record.offset for record in harness.records("t")] == list(range(1_180, 1_200))
+    assert harness.leftovers("t") == []
     assert 1 < partition.log.segment_count < before
     assert hosted.logs.cleaner_checkpoint(partition.tp) == 1_200
-    await bed.cleaner.close()
+    await harness.cleaner.close()
     hosted.logs.close(clean=False)
 
 
-async def test_progress_is_told_and_what_is_finished_always(start: Start) -> None:
+async def test_progress_is_rate_limited_except_for_finished_groups(start: StartProcess) -> None:
     child = await start("""
         for number in range(1, 4):
-            report(Progress(number, 10, 0))
-        report(Progress(4, 10, 0, "a group"))
-        report(Progress(5, 10, 0))
+            report(CleaningProgress(number, 10, 0))
+        report(CleaningProgress(4, 10, 0, "a group"))
+        report(CleaningProgress(5, 10, 0))
     """)
-    told: list[Progress] = []
-    await clean(child, report=told.append)
-    assert told == [Progress(1, 10, 0), Progress(4, 10, 0, "a group")]
+    reports: list[CleaningProgress] = []
+    await clean(child, report=reports.append)
+    assert reports == [CleaningProgress(1, 10, 0), CleaningProgress(4, 10, 0, "a group")]
 
 
 @pytest.mark.parametrize(
     ("failure", "fault"),
     [
-        ("ValueError('bad batch')", Fault.DATA),
-        ("AssertionError('bad batch')", Fault.DATA),
-        ("MemoryError('bad batch')", Fault.OTHER),
-        ("OSError(errno.ENOSPC, 'bad batch')", Fault.OTHER),
-        ("FileNotFoundError('bad batch')", Fault.OTHER),
-        ("OSError(errno.EIO, 'bad batch')", Fault.DISK),
-        ("OSError(errno.EROFS, 'bad batch')", Fault.DISK),
+        ("ValueError('bad batch')", CleanFailureKind.DATA),
+        ("AssertionError('bad batch')", CleanFailureKind.DATA),
+        ("MemoryError('bad batch')", CleanFailureKind.TRANSIENT),
+        ("OSError(errno.ENOSPC, 'bad batch')", CleanFailureKind.TRANSIENT),
+        ("FileNotFoundError('bad batch')", CleanFailureKind.TRANSIENT),
+        ("OSError(errno.EIO, 'bad batch')", CleanFailureKind.DISK),
+        ("OSError(errno.EROFS, 'bad batch')", CleanFailureKind.DISK),
     ],
 )
-async def test_a_failure_says_whose_it_was_and_the_process_goes_on(start: Start, failure: str, fault: Fault) -> None:
+async def test_failure_is_classified_and_process_survives(
+    start: StartProcess, failure: str, fault: CleanFailureKind
+) -> None:
     child = await start(f"if task: raise {failure}\nreturn 1")
     with pytest.raises(CleaningFailed, match="bad batch") as caught:
         await clean(child)
-    assert caught.value.fault is fault
+    assert caught.value.kind is fault
     assert "in job" in caught.value.details
     assert await clean(child, "") == 1
 
 
 @pytest.mark.parametrize(
-    ("end", "said"), [("os._exit(3)", "status 3"), ("os.kill(os.getpid(), signal.SIGKILL)", "memory runs out")]
+    ("job_source", "expected_message"),
+    [("os._exit(3)", "status 3"), ("os.kill(os.getpid(), signal.SIGKILL)", "out of memory")],
 )
-async def test_a_process_that_dies_says_how(start: Start, end: str, said: str) -> None:
-    child = await start(end)
-    with pytest.raises(ChildDied, match=said):
+async def test_process_death_reports_exit_cause(start: StartProcess, job_source: str, expected_message: str) -> None:
+    child = await start(job_source)
+    with pytest.raises(CleanerProcessDied, match=expected_message):
         await clean(child)
     assert not child.is_alive
-    with pytest.raises(ChildDied):
+    with pytest.raises(CleanerProcessDied):
         await clean(child)
 
 
-async def test_a_process_that_is_killed_in_the_middle_is_gone_when_it_is_said_to_be(start: Start) -> None:
-    child = await start("while True: report(Progress(0, 0, 0, 'works'))")
+async def test_killed_process_has_exited_after_wait_closed(start: StartProcess) -> None:
+    child = await start("while True: report(CleaningProgress(0, 0, 0, 'works'))")
     working = asyncio.Event()
     task = asyncio.create_task(clean(child, report=lambda progress: working.set()))
     await working.wait()
     child.kill()
     assert not child.is_alive
-    with pytest.raises(ChildDied):
+    with pytest.raises(CleanerProcessDied):
         await task
-    await child.ended()
+    await child.wait_closed()
     with pytest.raises(ProcessLookupError):
         os.kill(child.pid, 0)
 
 
-async def test_the_process_steps_behind_the_broker_and_ignores_a_terminals_signals(start: Start) -> None:
+async def test_process_lowers_priority_and_ignores_sigint_and_sigterm(start: StartProcess) -> None:
     child = await start("""
         os.kill(os.getpid(), signal.SIGINT)
         os.kill(os.getpid(), signal.SIGTERM)
@@ -183,7 +188,7 @@ async def test_the_process_steps_behind_the_broker_and_ignores_a_terminals_signa
     assert os.getpriority(os.PRIO_PROCESS, child.pid) == min(os.getpriority(os.PRIO_PROCESS, 0) + NICENESS, 19)
 
 
-def test_the_process_ends_when_its_pipe_closes(tmp_path: Path) -> None:
+def test_process_exits_on_eof(tmp_path: Path) -> None:
     script = write_job(tmp_path, "while True: pass")
     with subprocess.Popen(
         [sys.executable, str(script), str(os.getpid())],
@@ -196,7 +201,7 @@ def test_the_process_ends_when_its_pipe_closes(tmp_path: Path) -> None:
         assert process.wait(DEADLINE_S) == 0
 
 
-def test_a_killed_broker_takes_the_process_with_it_and_nothing_is_written_after(tmp_path: Path) -> None:
+def test_process_exits_and_stops_writing_when_broker_is_killed(tmp_path: Path) -> None:
     written = tmp_path / "written"
     script = write_job(
         tmp_path,
@@ -204,7 +209,7 @@ def test_a_killed_broker_takes_the_process_with_it_and_nothing_is_written_after(
         with open(task, "ab", buffering=0) as file:
             while True:
                 file.write(b"x")
-                report(Progress(0, 0, 0, "works"))
+                report(CleaningProgress(0, 0, 0, "works"))
         """,
     )
     with subprocess.Popen(
@@ -217,13 +222,13 @@ def test_a_killed_broker_takes_the_process_with_it_and_nothing_is_written_after(
         assert parent.stdout.readline() == b"works\n"
         parent.send_signal(signal.SIGKILL)
         parent.wait(DEADLINE_S)
-        assert has_ended(pid)
+        assert wait_for_exit(pid)
         size = written.stat().st_size
         assert size > 0
         assert written.stat().st_size == size
 
 
-def test_a_process_whose_parent_is_gone_before_it_looks_does_nothing(tmp_path: Path) -> None:
+def test_process_exits_if_parent_died_before_startup(tmp_path: Path) -> None:
     script = write_job(tmp_path, "return 1")
     done = subprocess.run(
         [sys.executable, str(script), "1"],
@@ -236,40 +241,40 @@ def test_a_process_whose_parent_is_gone_before_it_looks_does_nothing(tmp_path: P
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
 
 
-async def test_a_process_is_not_started_by_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_process_is_not_spawned_on_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     threads = []
     popen = subprocess.Popen
 
-    def watched(*arguments: Any, **options: Any) -> Any:
+    def recording_popen(*arguments: Any, **options: Any) -> Any:
         threads.append(threading.get_ident())
         return popen(*arguments, **options)
 
-    monkeypatch.setattr(subprocess, "Popen", watched)
-    child = await CleanerChild.start(asyncio.to_thread, ("sleep",))
+    monkeypatch.setattr(subprocess, "Popen", recording_popen)
+    child = await CleanerProcess.start(asyncio.to_thread, ("sleep",))
     child.kill()
-    await child.ended()
+    await child.wait_closed()
     assert len(threads) == 1
     assert threads[0] != threading.get_ident()
 
 
-def test_ending_processes_leaves_the_files_of_threads_alone(tmp_path: Path) -> None:
-    """Two threads open, ask and close as the I/O pool does; no number may be closed under them."""
+def test_stopping_processes_does_not_close_unrelated_descriptors(tmp_path: Path) -> None:
+    """Two threads open and close files like an I/O executor; a double close would hit one of their descriptors."""
     path = tmp_path / "file"
     path.touch()
-    is_over = threading.Event()
+    stop = threading.Event()
 
     def use_files() -> None:
-        while not is_over.is_set():
-            numbers = [os.open(path, os.O_RDONLY) for _ in range(8)]
-            for number in numbers:
-                os.close(number)
+        while not stop.is_set():
+            fds = [os.open(path, os.O_RDONLY) for _ in range(8)]
+            for fd in fds:
+                os.close(fd)
 
-    async def end_many() -> None:
+    async def start_and_stop_processes() -> None:
         for _ in range(100):
-            child = await CleanerChild.start(asyncio.to_thread, ("sleep",))
+            child = await CleanerProcess.start(asyncio.to_thread, ("sleep",))
             child.kill()
-            await child.ended()
-            starting = asyncio.create_task(CleanerChild.start(asyncio.to_thread, ("sleep",)))
+            await child.wait_closed()
+            starting = asyncio.create_task(CleanerProcess.start(asyncio.to_thread, ("sleep",)))
             await asyncio.sleep(0)
             starting.cancel()
             await asyncio.gather(starting, return_exceptions=True)
@@ -277,8 +282,8 @@ def test_ending_processes_leaves_the_files_of_threads_alone(tmp_path: Path) -> N
     with ThreadPoolExecutor(2) as pool:
         users = [pool.submit(use_files) for _ in range(2)]
         try:
-            uvloop.run(end_many())
+            uvloop.run(start_and_stop_processes())
         finally:
-            is_over.set()
+            stop.set()
         for user in users:
             user.result(DEADLINE_S)

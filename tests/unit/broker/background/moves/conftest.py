@@ -1,4 +1,4 @@
-"""A bed of moves over three directories."""
+"""Log directory move test harness with three log directories."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.moving import MoveBed
+from tests.support.log_dir_moves import LogDirMoveHarness
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def paths(tmp_path: Path) -> list[Path]:
 
 
 @pytest.fixture
-async def bed(paths: list[Path]) -> AsyncIterator[MoveBed]:
-    bed = MoveBed(*paths)
-    yield bed
-    await bed.close()
+async def harness(paths: list[Path]) -> AsyncIterator[LogDirMoveHarness]:
+    harness = LogDirMoveHarness(*paths)
+    yield harness
+    await harness.close()

@@ -1,4 +1,4 @@
-"""What is asked of moves: repeated, cancelled, redirected, refused."""
+"""Tests for repeated, cancelled, redirected and rejected move requests."""
 
 from __future__ import annotations
 
@@ -8,212 +8,216 @@ from pathlib import Path
 
 import pytest
 
-from broker.metadata.image import Delta
-from broker.partition.errors import (
-    FutureNameTooLong,
+from odradek.broker.metadata.image import MetadataDelta
+from odradek.broker.partition.errors import (
+    FutureLogNameTooLong,
     LogDirCordoned,
     LogDirNotFound,
     LogDirOffline,
-    NoReplicaHere,
     PartitionOffline,
+    ReplicaNotAvailable,
     UnknownPartition,
 )
-from storage.env.posix import PosixFileSystem
-from storage.errors import StorageFailure
-from storage.types import TopicPartition
-from tests.harness.moving import CONFIG, MoveBed, folders, paused
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
+from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, normalized_dir_names
 
 
-async def test_a_request_that_is_repeated_changes_nothing(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    move = bed.move_of(partition)
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    assert bed.move_of(partition) is move
-    await bed.moves.alter(TopicPartition("t", 0), str(paths[1]))
-    assert paused(bed, "t") == 1
+async def test_repeated_request_is_idempotent(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    move = harness.get_move(partition)
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    assert harness.get_move(partition) is move
+    await harness.moves.alter(TopicPartition("t", 0), str(paths[1]))
+    assert cleaner_pause_count(harness, "t") == 1
 
 
-async def test_a_move_back_cancels(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    await bed.moves.alter(partition.tp, str(paths[0]))
-    assert not bed.moves.running() and not bed.logs.futures
-    assert (bed.dir_of(partition), folders(paths[1])) == ("a", ["t-0-delete"])
-    assert paused(bed, "t") == 0
-    await bed.moves.alter(partition.tp, str(paths[0]))
-    assert not bed.moves.running()
+async def test_move_to_source_directory_cancels_move(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.moves.alter(partition.tp, str(paths[0]))
+    assert not harness.moves.active_moves() and not harness.logs.future_logs
+    assert (harness.log_dir_name(partition), normalized_dir_names(paths[1])) == ("a", ["t-0-delete"])
+    assert cleaner_pause_count(harness, "t") == 0
+    await harness.moves.alter(partition.tp, str(paths[0]))
+    assert not harness.moves.active_moves()
 
 
-async def test_nothing_that_was_written_of_a_copy_vouches_for_the_next_one(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0], batches=50)
-    bed.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    bed.pools.held = lambda pool: pool == f"{paths[1]} moves"
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    await bed.until(lambda: bed.pools.waiting)
-    bed.logs.futures[partition.tp].log.flush()
-    bed.pools.let_through()
-    await bed.until(lambda: bed.pools.waiting)
-    bed.logs.futures[partition.tp].log.flush()
-    await bed.checkpoints.rewrite()
+async def test_new_future_log_does_not_inherit_stale_recovery_point(
+    harness: LogDirMoveHarness, paths: list[Path]
+) -> None:
+    partition = harness.create("t", paths[0], batches=50)
+    harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
+    harness.pools.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: harness.pools.waiting)
+    harness.logs.future_logs[partition.tp].log.flush()
+    harness.pools.release()
+    await harness.run_until(lambda: harness.pools.waiting)
+    harness.logs.future_logs[partition.tp].log.flush()
+    await harness.checkpoints.checkpoint_all()
     recovery_points = paths[1] / "recovery-point-offset-checkpoint"
     assert "t 0 0\n" not in recovery_points.read_text() and "t 0 " in recovery_points.read_text()
-    redirected = asyncio.ensure_future(bed.moves.alter(partition.tp, str(paths[0])))
-    bed.pools.let_through()
+    redirected = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[0])))
+    harness.pools.release()
     await redirected
-    await bed.moves.alter(partition.tp, str(paths[1]))
+    await harness.moves.alter(partition.tp, str(paths[1]))
     assert "t 0 " not in recovery_points.read_text()
 
 
-async def test_how_far_a_copy_is_durable_is_noted_soon(
-    bed: MoveBed, paths: list[Path], monkeypatch: pytest.MonkeyPatch
+async def test_future_log_recovery_point_is_checkpointed_after_flush(
+    harness: LogDirMoveHarness, paths: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("storage.log.copying.FLUSH_EVERY_BYTES", 1)
-    partition = bed.create("t", paths[0], batches=50)
-    bed.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    bed.pools.held = lambda pool: pool == f"{paths[1]} moves"
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
+    monkeypatch.setattr("odradek.storage.log.copier.FLUSH_INTERVAL_BYTES", 1)
+    partition = harness.create("t", paths[0], batches=50)
+    harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
+    harness.pools.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(3):
-        await bed.until(lambda: bed.pools.waiting)
-        bed.pools.let_through()
-        await bed.turns()
-    await bed.checkpoints.catch_up()
-    durable = bed.logs.futures[partition.tp].log.recovery_point
+        await harness.run_until(lambda: harness.pools.waiting)
+        harness.pools.release()
+        await harness.run_loop()
+    await harness.checkpoints.checkpoint_pending()
+    durable = harness.logs.future_logs[partition.tp].log.recovery_point
     assert durable > 0
     assert f"t 0 {durable}\n" in (paths[1] / "recovery-point-offset-checkpoint").read_text()
 
 
-async def test_a_move_is_redirected_while_a_step_runs(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
-    bed.pools.held = lambda pool: pool == f"{paths[1]} moves"
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    await bed.until(lambda: bed.pools.waiting)
-    redirected = asyncio.ensure_future(bed.moves.alter(partition.tp, str(paths[2])))
-    await bed.turns()
-    assert not redirected.done(), "the copy belongs to the step"
-    bed.pools.let_through()
+async def test_redirect_waits_for_running_step(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    harness.pools.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: harness.pools.waiting)
+    redirected = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[2])))
+    await harness.run_loop()
+    assert not redirected.done(), "the running step still owns the future log"
+    harness.pools.release()
     await redirected
-    assert folders(paths[1]) == ["t-0-delete"]
-    await bed.until(lambda: not bed.moves.running())
-    assert bed.dir_of(partition) == "c"
+    assert normalized_dir_names(paths[1]) == ["t-0-delete"]
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.log_dir_name(partition) == "c"
 
 
-async def test_a_cancellation_comes_too_late_once_the_metadata_are_told(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
+async def test_cancellation_after_assignment_starts_reverse_move(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
     requests = []
-    bed.before_assigned = lambda: (
-        requests or requests.append(asyncio.ensure_future(bed.moves.alter(partition.tp, str(paths[0]))))
+    harness.before_assigned = lambda: (
+        requests or requests.append(asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[0]))))
     )
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    await bed.until(lambda: requests and requests[0].done())
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: requests and requests[0].done())
     await requests[0]
-    await bed.until(lambda: not bed.moves.running())
-    assert bed.moves.completed_count == 2
-    assert bed.dir_of(partition) == "a"
-    assert [directory for _, directory in bed.assigned] == [
-        bed.logs.dirs[1].directory_id,
-        bed.logs.dirs[0].directory_id,
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.moves.completed_count == 2
+    assert harness.log_dir_name(partition) == "a"
+    assert [directory for _, directory in harness.assigned] == [
+        harness.logs.dirs[1].directory_id,
+        harness.logs.dirs[0].directory_id,
     ]
 
 
-async def test_a_move_back_while_the_end_of_the_last_one_is_written_waits_for_it(
-    bed: MoveBed, paths: list[Path]
+async def test_reverse_move_waits_for_previous_move_to_finish(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    harness.logs.set_cleaner_checkpoint(partition.tp, 1)
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: harness.logs.dir_for_partition(partition.tp) is harness.logs.dirs[1])
+    assert harness.moves.active_moves(), "the cleaner checkpoint is not written yet"
+    await harness.moves.alter(partition.tp, str(paths[0]))
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.log_dir_name(partition) == "a"
+    assert cleaner_pause_count(harness, "t") == 0, "it may be cleaned again"
+
+
+async def test_cancellation_before_assignment_leaves_partition_unchanged(
+    harness: LogDirMoveHarness, paths: list[Path]
 ) -> None:
-    partition = bed.create("t", paths[0])
-    bed.logs.set_cleaner_checkpoint(partition.tp, 1)
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    await bed.until(lambda: bed.logs.dir_of(partition.tp) is bed.logs.dirs[1])
-    assert bed.moves.running(), "how far it is clean is still to be written"
-    await bed.moves.alter(partition.tp, str(paths[0]))
-    await bed.until(lambda: not bed.moves.running())
-    assert bed.dir_of(partition) == "a"
-    assert paused(bed, "t") == 0, "it may be cleaned again"
-
-
-async def test_a_cancellation_before_that_leaves_everything_as_it_was(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
-    bed.pools.held = lambda pool: pool.endswith(" moves")
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    while not partition.is_on_hold:
-        await bed.until(lambda: bed.pools.waiting or partition.is_on_hold)
-        if not partition.is_on_hold:
-            bed.append(partition)  # so that there is something left to be copied
-            bed.pools.let_through()
+    partition = harness.create("t", paths[0])
+    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    while not partition.is_replacing_log:
+        await harness.run_until(lambda: harness.pools.waiting or partition.is_replacing_log)
+        if not partition.is_replacing_log:
+            harness.append(partition)  # so that there is something left to be copied
+            harness.pools.release()
     end = partition.log.log_end_offset
-    request = asyncio.ensure_future(bed.moves.alter(partition.tp, str(paths[0])))
-    await bed.turns()
-    bed.pools.held = lambda pool: False
-    bed.pools.let_through(len(bed.pools.waiting))
+    request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[0])))
+    await harness.run_loop()
+    harness.pools.is_blocked = lambda pool: False
+    harness.pools.release(len(harness.pools.waiting))
     await request
-    assert bed.assigned == [] and partition.has_room and not bed.logs.futures
-    assert bed.append(partition) == end
+    assert harness.assigned == [] and partition.has_append_capacity and not harness.logs.future_logs
+    assert harness.append(partition) == end
 
 
-async def test_a_copy_whose_name_cannot_be_made_durable_is_refused(
-    bed: MoveBed, paths: list[Path], monkeypatch: pytest.MonkeyPatch
+async def test_request_fails_if_destination_fsync_fails(
+    harness: LogDirMoveHarness, paths: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    partition = bed.create("t", paths[0])
-    await bed.checkpoints.rewrite()
+    partition = harness.create("t", paths[0])
+    await harness.checkpoints.checkpoint_all()
 
     def sync_dir(path: str) -> None:
         if path == str(paths[1]):
-            raise OSError(errno.EIO, "as if the disk were broken", path)
+            raise OSError(errno.EIO, "injected I/O error", path)
 
     monkeypatch.setattr(PosixFileSystem, "sync_dir", staticmethod(sync_dir))
     with pytest.raises(StorageFailure):
-        await bed.moves.alter(partition.tp, str(paths[1]))
-    assert (bed.logs.futures, bed.hosted.lost_dirs) == ({}, [str(paths[1])])
-    assert not bed.moves.running() and paused(bed, "t") == 0
+        await harness.moves.alter(partition.tp, str(paths[1]))
+    assert (harness.logs.future_logs, harness.host.failed_dirs) == ({}, [str(paths[1])])
+    assert not harness.moves.active_moves() and cleaner_pause_count(harness, "t") == 0
 
 
-async def test_each_refusal_has_its_reason_and_keeps_an_earlier_preference(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
+async def test_invalid_requests_raise_specific_errors_and_keep_preferred_dir(
+    harness: LogDirMoveHarness, paths: list[Path]
+) -> None:
+    partition = harness.create("t", paths[0])
     unknown = TopicPartition("u", 0)
     with pytest.raises(UnknownPartition):
-        await bed.moves.alter(unknown, str(paths[2]))
-    bed.hosted.create("elsewhere", replicas=(2,), leader=2)
-    bed.moves.publish(Delta(), bed.hosted.image())
-    with pytest.raises(NoReplicaHere):
-        await bed.moves.alter(TopicPartition("elsewhere", 0), str(paths[2]))
-    with pytest.raises(FutureNameTooLong):
-        await bed.moves.alter(TopicPartition("n" * 249, 0), str(paths[1]))
+        await harness.moves.alter(unknown, str(paths[2]))
+    harness.host.create("elsewhere", replicas=(2,), leader=2)
+    harness.moves.publish(MetadataDelta(), harness.host.image())
+    with pytest.raises(ReplicaNotAvailable):
+        await harness.moves.alter(TopicPartition("elsewhere", 0), str(paths[2]))
+    with pytest.raises(FutureLogNameTooLong):
+        await harness.moves.alter(TopicPartition("n" * 249, 0), str(paths[1]))
     for path in (f"{paths[1]}/", "b", str(paths[1].parent)):
         with pytest.raises(LogDirNotFound):
-            await bed.moves.alter(unknown, path)
-    bed.logs.cordoned = frozenset({str(paths[0])})
+            await harness.moves.alter(unknown, path)
+    harness.logs.cordoned = frozenset({str(paths[0])})
     for tp in (unknown, partition.tp):
         with pytest.raises(LogDirCordoned):
-            await bed.moves.alter(tp, str(paths[0]))
-    bed.fail(paths[1])
+            await harness.moves.alter(tp, str(paths[0]))
+    harness.fail(paths[1])
     with pytest.raises(LogDirOffline):
-        await bed.moves.alter(unknown, str(paths[1]))
+        await harness.moves.alter(unknown, str(paths[1]))
     with pytest.raises(LogDirOffline):
-        await bed.moves.alter(partition.tp, str(paths[2]))  # the offline one may have a copy
-    assert bed.logs.preferred[unknown] == str(paths[2])
-    assert bed.dir_of(bed.hosted.create("u")) == "c"
-    bed.logs.cordoned = frozenset()
-    bed.fail(paths[0])
+        await harness.moves.alter(partition.tp, str(paths[2]))  # the offline directory may hold a future log
+    assert harness.logs.preferred_dirs[unknown] == str(paths[2])
+    assert harness.log_dir_name(harness.host.create("u")) == "c"
+    harness.logs.cordoned = frozenset()
+    harness.fail(paths[0])
     with pytest.raises(PartitionOffline):
-        await bed.moves.alter(partition.tp, str(paths[2]))
+        await harness.moves.alter(partition.tp, str(paths[2]))
 
 
-async def test_the_longest_name_that_fits_is_moved(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("n" * (255 - len("-0.-future") - 32), paths[0])
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    await bed.until(lambda: not bed.moves.running())
-    assert bed.dir_of(partition) == "b"
-    with pytest.raises(FutureNameTooLong):
-        await bed.moves.alter(TopicPartition(partition.tp.topic + "n", 0), str(paths[1]))
+async def test_future_directory_name_length_limit(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("n" * (255 - len("-0.-future") - 32), paths[0])
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.log_dir_name(partition) == "b"
+    with pytest.raises(FutureLogNameTooLong):
+        await harness.moves.alter(TopicPartition(partition.tp.topic + "n", 0), str(paths[1]))
 
 
-async def test_a_copy_satisfies_the_preference(bed: MoveBed, paths: list[Path]) -> None:
-    partition = bed.create("t", paths[0])
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    assert not bed.logs.preferred
+async def test_creating_future_log_clears_preferred_dir(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    assert not harness.logs.preferred_dirs

@@ -1,4 +1,4 @@
-"""A stop and a start in the middle of a move."""
+"""Tests for broker restarts during a move."""
 
 from __future__ import annotations
 
@@ -7,67 +7,67 @@ from pathlib import Path
 
 import pytest
 
-from config.views import LogConfig
-from tests.harness.moving import CONFIG, MoveBed, content, paused
+from odradek.config.views import LogConfig
+from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, read_log_bytes
 
 
-async def test_a_stop_leaves_a_copy_that_the_next_start_goes_on_with(paths: list[Path]) -> None:
-    bed = MoveBed(*paths)
-    partition = bed.create("t", paths[0], batches=60)
-    before = content(partition)
-    bed.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    bed.pools.held = lambda pool: pool.endswith(" moves")
-    await bed.moves.start()
-    await bed.moves.alter(partition.tp, str(paths[1]))
+async def test_move_resumes_after_restart(paths: list[Path]) -> None:
+    harness = LogDirMoveHarness(*paths)
+    partition = harness.create("t", paths[0], batches=60)
+    before = read_log_bytes(partition)
+    harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
+    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(5):
-        await bed.until(lambda: bed.pools.waiting)
-        bed.pools.let_through()
-    await bed.until(lambda: bed.pools.waiting)
-    stopping = asyncio.ensure_future(bed.moves.close())
-    await bed.turns()
+        await harness.run_until(lambda: harness.pools.waiting)
+        harness.pools.release()
+    await harness.run_until(lambda: harness.pools.waiting)
+    stopping = asyncio.ensure_future(harness.moves.close())
+    await harness.run_loop()
     assert not stopping.done()
-    bed.pools.let_through()
+    harness.pools.release()
     await stopping
-    await bed.disk.close()
-    bed.logs.close()
+    await harness.disk.close()
+    harness.logs.close()
 
-    again = MoveBed(*paths)
-    again.hosted.start_with({"t": 1}, directory_id=again.logs.dirs[0].directory_id)
-    partition = again.hosted.manager.get("t", 0)
-    copied = again.logs.futures[partition.tp].log.size_bytes
+    restarted = LogDirMoveHarness(*paths)
+    restarted.host.publish_initial_image({"t": 1}, directory_id=restarted.logs.dirs[0].directory_id)
+    partition = restarted.host.manager.get("t", 0)
+    copied = restarted.logs.future_logs[partition.tp].log.size_bytes
     assert 0 < copied < len(before)
-    await again.moves.start()
-    assert paused(again, "t") == 1
-    await again.until(lambda: not again.moves.running())
-    assert again.dir_of(partition) == "b"
-    assert content(partition) == before
-    assert again.moves.copied_bytes == len(before) - copied
-    await again.close()
+    await restarted.moves.start()
+    assert cleaner_pause_count(restarted, "t") == 1
+    await restarted.run_until(lambda: not restarted.moves.active_moves())
+    assert restarted.log_dir_name(partition) == "b"
+    assert read_log_bytes(partition) == before
+    assert restarted.moves.copied_bytes == len(before) - copied
+    await restarted.close()
 
 
-@pytest.mark.parametrize("is_begun", [False, True])
-async def test_of_a_copy_from_an_earlier_run_nothing_passes_for_clean(paths: list[Path], is_begun: bool) -> None:
-    bed = MoveBed(*paths)
-    partition = bed.create("t", paths[0], config=LogConfig(cleanup_policy=frozenset({"compact"})))
-    bed.logs.set_cleaner_checkpoint(partition.tp, 8)
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    if is_begun:
-        await bed.moves._steps.run(bed.move_of(partition), 500)
-        bed.moves._end(bed.move_of(partition), "as at a stop")
-        await bed.moves._begin(partition, bed.logs.futures[partition.tp])
-    await bed.moves.start()
-    await bed.until(lambda: not bed.moves.running())
-    assert bed.dir_of(partition) == "b"
-    assert bed.logs.cleaner_checkpoint(partition.tp) == (0 if is_begun else 8)
-    await bed.close()
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_resumed_move_resets_cleaner_checkpoint(paths: list[Path], is_resumed: bool) -> None:
+    harness = LogDirMoveHarness(*paths)
+    partition = harness.create("t", paths[0], config=LogConfig(cleanup_policy=frozenset({"compact"})))
+    harness.logs.set_cleaner_checkpoint(partition.tp, 8)
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    if is_resumed:
+        await harness.moves._step_runner.run(harness.get_move(partition), 500)
+        harness.moves._finish(harness.get_move(partition), "simulated shutdown")
+        await harness.moves._start_move(partition, harness.logs.future_logs[partition.tp])
+    await harness.moves.start()
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.log_dir_name(partition) == "b"
+    assert harness.logs.cleaner_checkpoint(partition.tp) == (0 if is_resumed else 8)
+    await harness.close()
 
 
-async def test_a_copy_without_a_log_waits(paths: list[Path]) -> None:
-    bed = MoveBed(*paths)
-    partition = bed.create("t", paths[0])
-    await bed.moves.alter(partition.tp, str(paths[1]))
-    bed.fail(paths[0])
-    assert not bed.moves.running() and bed.logs.futures
-    await bed.moves.start()
-    assert not bed.moves.running()
-    await bed.close()
+async def test_future_log_without_source_is_not_resumed(paths: list[Path]) -> None:
+    harness = LogDirMoveHarness(*paths)
+    partition = harness.create("t", paths[0])
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    harness.fail(paths[0])
+    assert not harness.moves.active_moves() and harness.logs.future_logs
+    await harness.moves.start()
+    assert not harness.moves.active_moves()
+    await harness.close()

@@ -1,0 +1,1 @@
+"""Admin APIs: topics, partitions, configs, log directories, security, quotas and the cluster."""

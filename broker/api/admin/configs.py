@@ -1,0 +1,351 @@
+"""Handlers for describing, listing and altering configs.
+
+DescribeConfigs (key 32), versions 1 to 4:
+
+- v1 adds the config source and synonyms, v3 adds the type and documentation, and v4 is flexible.
+- An empty broker name selects the cluster-wide dynamic defaults. Groups and client metrics subscriptions need not
+  exist, in which case the inherited values are returned.
+
+ListConfigResources (key 74), versions 0 to 1:
+
+- v0 lists only client metrics subscriptions. v1 filters by resource type, and an empty filter selects all types.
+- Groups and subscriptions are listed only while they have config overrides.
+
+AlterConfigs (key 33), versions 0 to 2, and IncrementalAlterConfigs (key 44), versions 0 to 1:
+
+- The last version of each is flexible. The versions are otherwise identical.
+- AlterConfigs replaces all overrides of a resource, so omitted keys revert to their inherited values.
+- A change is durable, in effect and visible in DescribeConfigs before the response is sent.
+- Log levels are local to this process. They are not persisted and revert on restart.
+- An unknown operation is always an invalid request, whereas Kafka fails on topic resources.
+
+See Kafka's ConfigHelper, ConfigAdminManager and RuntimeLoggerManager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.metadata.controller.configs import AlterConfigResult, ConfigChange, ResourceChange
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest, MetadataError, UnknownTopicOrPartition
+from odradek.broker.metadata.image import (
+    BROKER_RESOURCE,
+    CLIENT_METRICS_RESOURCE,
+    GROUP_RESOURCE,
+    TOPIC_RESOURCE,
+    MetadataImage,
+)
+from odradek.broker.metadata.topic_names import check_topic_name
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime import loggers
+from odradek.config.definition import AlterConfigOpType
+from odradek.config.describe import (
+    TYPE_UNKNOWN,
+    ConfigEntry,
+    describe_broker,
+    describe_broker_defaults,
+    describe_client_metrics,
+    describe_group,
+    describe_topic,
+)
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages import alter_configs, incremental_alter_configs
+from odradek.protocol.messages.alter_configs import AlterConfigsRequest, AlterConfigsResponse
+from odradek.protocol.messages.describe_configs import (
+    DescribeConfigsRequest,
+    DescribeConfigsResource,
+    DescribeConfigsResourceResult,
+    DescribeConfigsResponse,
+    DescribeConfigsResult,
+    DescribeConfigsSynonym,
+)
+from odradek.protocol.messages.incremental_alter_configs import (
+    IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResponse,
+)
+from odradek.protocol.messages.list_config_resources import (
+    ConfigResource,
+    ListConfigResourcesRequest,
+    ListConfigResourcesResponse,
+)
+
+BROKER_LOGGER_RESOURCE = 8
+
+RESOURCE_TYPES = (TOPIC_RESOURCE, BROKER_RESOURCE, BROKER_LOGGER_RESOURCE, CLIENT_METRICS_RESOURCE, GROUP_RESOURCE)
+FIRST_VERSION_WITH_RESOURCE_TYPES = 1
+
+logger = logging.getLogger(__name__)
+
+
+class DescribeConfigsApi:
+    """Handles DescribeConfigs and ListConfigResources."""
+
+    def __init__(
+        self, image: Callable[[], MetadataImage], resolver: Callable[[MetadataImage], ConfigResolver], node_id: int
+    ) -> None:
+        self._image = image
+        self._resolver = resolver
+        self._node_id = node_id
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.DESCRIBE_CONFIGS, 1, 4, self.describe_configs),
+            Route(ApiKey.LIST_CONFIG_RESOURCES, 0, 1, self.list_config_resources),
+        )
+
+    async def describe_configs(
+        self, request: DescribeConfigsRequest, context: RequestContext
+    ) -> DescribeConfigsResponse:
+        """Describe each requested resource, yielding to the event loop between resources."""
+        results: list[DescribeConfigsResult] = []
+        for resource in request.resources:
+            if results:  # each resource blocks the event loop for a millisecond or more
+                await asyncio.sleep(0)
+            results.append(self._describe(resource, request, context))
+        return DescribeConfigsResponse(results=results)
+
+    async def list_config_resources(
+        self, request: ListConfigResourcesRequest, context: RequestContext
+    ) -> ListConfigResourcesResponse:
+        """List the config resources of the requested types."""
+        if context.api_version < FIRST_VERSION_WITH_RESOURCE_TYPES:
+            requested_types: Collection[int] = (CLIENT_METRICS_RESOURCE,)
+        else:
+            requested_types = dict.fromkeys(request.resource_types) or RESOURCE_TYPES
+        if not set(requested_types) <= set(RESOURCE_TYPES):
+            return ListConfigResourcesResponse(error_code=ErrorCode.UNSUPPORTED_VERSION)
+        return ListConfigResourcesResponse(
+            config_resources=[
+                ConfigResource(resource_name=name, resource_type=requested_type)
+                for requested_type in requested_types
+                for name in self._list_resource_names(requested_type)
+            ]
+        )
+
+    def _list_resource_names(self, requested_type: int) -> Iterable[str]:
+        image = self._image()
+        if requested_type == TOPIC_RESOURCE:
+            return image.topics_by_name
+        if requested_type in (BROKER_RESOURCE, BROKER_LOGGER_RESOURCE):
+            return [str(broker.broker_id) for broker in image.active_brokers()]
+        return [name for resource_type, name in image.configs if resource_type == requested_type]
+
+    def _describe(
+        self, resource: DescribeConfigsResource, request: DescribeConfigsRequest, context: RequestContext
+    ) -> DescribeConfigsResult:
+        result = DescribeConfigsResult(
+            resource_type=resource.resource_type, resource_name=resource.resource_name, error_message=None
+        )
+        try:
+            entries = self._get_config_entries(
+                resource.resource_type, resource.resource_name, resource.configuration_keys
+            )
+        except MetadataError as exc:
+            result.error_code = to_error_code(exc, context)
+            result.error_message = str(exc)
+            return result
+        result.configs = [
+            _build_config_result(
+                entry, include_synonyms=request.include_synonyms, include_documentation=request.include_documentation
+            )
+            for entry in entries
+        ]
+        return result
+
+    def _get_config_entries(self, resource_type: int, name: str, keys: Collection[str] | None) -> Iterable[ConfigEntry]:
+        image = self._image()
+        resolver = self._resolver(image)
+        if resource_type == TOPIC_RESOURCE:
+            check_topic_name(name)
+            if name not in image.topics_by_name:
+                raise UnknownTopicOrPartition(f"Topic '{name}' does not exist.")
+            return describe_topic(resolver, image.topic_config(name), keys)
+        if resource_type == BROKER_RESOURCE:
+            if not name:
+                return describe_broker_defaults(resolver, keys)
+            self._validate_broker_id(name, "expected {} or empty string, but received {}")
+            return describe_broker(resolver, keys)
+        if resource_type == BROKER_LOGGER_RESOURCE:
+            if not name:
+                raise InvalidRequest("Broker id must not be empty")
+            self._validate_broker_id(name, "expected {} but received {}")
+            return [
+                _build_logger_entry(logger_name, level)
+                for logger_name, level in loggers.get_levels().items()
+                if not keys or logger_name in keys
+            ]
+        overrides = image.configs.get((resource_type, name), {})
+        if resource_type == GROUP_RESOURCE:
+            if not name:
+                raise InvalidRequest("Group name must not be empty")
+            return describe_group(resolver, overrides, keys)
+        if resource_type == CLIENT_METRICS_RESOURCE:
+            if not name:
+                raise InvalidRequest("Client metrics subscription name must not be empty")
+            return describe_client_metrics(resolver, overrides, keys)
+        raise InvalidRequest(f"Unsupported resource type: {resource_type}")
+
+    def _validate_broker_id(self, name: str, message_template: str) -> None:
+        try:
+            broker_id = int(name)
+        except ValueError:
+            raise InvalidRequest(f"Broker id must be an integer, but it is: {name}") from None
+        if broker_id != self._node_id:
+            raise InvalidRequest("Unexpected broker id, " + message_template.format(self._node_id, name))
+
+
+def _build_logger_entry(name: str, level: str) -> ConfigEntry:
+    return ConfigEntry(name, level, False, ConfigSource.DYNAMIC_BROKER_LOGGER, False, (), TYPE_UNKNOWN, "")
+
+
+def _build_config_result(
+    entry: ConfigEntry, *, include_synonyms: bool, include_documentation: bool
+) -> DescribeConfigsResourceResult:
+    return DescribeConfigsResourceResult(
+        name=entry.name,
+        value=entry.value,
+        read_only=entry.read_only,
+        config_source=entry.source,
+        is_sensitive=entry.is_sensitive,
+        synonyms=[
+            DescribeConfigsSynonym(name=synonym.name, value=synonym.text, source=synonym.source)
+            for synonym in entry.synonyms
+        ]
+        if include_synonyms
+        else [],
+        config_type=entry.type_code,
+        # Empty documentation (as for loggers) is returned even if it was not requested.
+        documentation=entry.documentation if include_documentation or not entry.documentation else None,
+    )
+
+
+class AlterConfigsApi:
+    """Handles AlterConfigs and IncrementalAlterConfigs."""
+
+    def __init__(self, controller: Controller, node_id: int) -> None:
+        self._controller = controller
+        self._node_id = node_id
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.ALTER_CONFIGS, 0, 2, self.alter_configs),
+            Route(ApiKey.INCREMENTAL_ALTER_CONFIGS, 0, 1, self.incremental_alter_configs),
+        )
+
+    async def alter_configs(self, request: AlterConfigsRequest, context: RequestContext) -> AlterConfigsResponse:
+        """Replace all config overrides of each resource."""
+        entries = [
+            ResourceChange(
+                (resource.resource_type, resource.resource_name),
+                tuple(ConfigChange(config.name, config.value) for config in resource.configs),
+                replaces_all=True,
+            )
+            for resource in request.resources
+        ]
+        responses = []
+        for result in await self._alter(entries, validate_only=request.validate_only):
+            code, message = _to_code_and_message(result.error, context)
+            resource_type, name = result.resource
+            responses.append(
+                alter_configs.AlterConfigsResourceResponse(
+                    error_code=code, error_message=message, resource_type=resource_type, resource_name=name
+                )
+            )
+        return AlterConfigsResponse(responses=responses)
+
+    async def incremental_alter_configs(
+        self, request: IncrementalAlterConfigsRequest, context: RequestContext
+    ) -> IncrementalAlterConfigsResponse:
+        """Alter individual config keys of each resource."""
+        entries = [
+            ResourceChange(
+                (resource.resource_type, resource.resource_name),
+                tuple(ConfigChange(config.name, config.value, config.config_operation) for config in resource.configs),
+            )
+            for resource in request.resources
+        ]
+        responses = []
+        for result in await self._alter(entries, validate_only=request.validate_only):
+            code, message = _to_code_and_message(result.error, context)
+            resource_type, name = result.resource
+            responses.append(
+                incremental_alter_configs.AlterConfigsResourceResponse(
+                    error_code=code, error_message=message, resource_type=resource_type, resource_name=name
+                )
+            )
+        return IncrementalAlterConfigsResponse(responses=responses)
+
+    async def _alter(self, entries: Sequence[ResourceChange], *, validate_only: bool) -> list[AlterConfigResult]:
+        """Apply persistent changes through the controller and log levels locally. Results are in request order."""
+        persistent_changes = [entry for entry in entries if not _is_logger_change(entry)]
+        try:
+            results = iter(await self._controller.alter_configs(persistent_changes, validate_only=validate_only))
+        except MetadataError as exc:
+            return [AlterConfigResult(entry.resource, exc) for entry in entries]
+        return [
+            AlterConfigResult(entry.resource, self._alter_loggers(entry, validate_only=validate_only))
+            if _is_logger_change(entry)
+            else next(results)
+            for entry in entries
+        ]
+
+    def _alter_loggers(self, entry: ResourceChange, *, validate_only: bool) -> MetadataError | None:
+        """Apply log level changes atomically. Return the validation error, or None on success."""
+        try:
+            self._validate_logger_changes(entry)
+        except MetadataError as exc:
+            return exc
+        for change in () if validate_only else entry.changes:
+            if change.operation == AlterConfigOpType.SET and change.value is not None:
+                loggers.set_level(change.name, change.value)
+            else:
+                loggers.unset_level(change.name)
+            logger.warning("log level changed logger=%s level=%s", change.name, loggers.get_levels()[change.name])
+        return None
+
+    def _validate_logger_changes(self, entry: ResourceChange) -> None:
+        _, name = entry.resource
+        try:
+            node_id = int(name)
+        except ValueError:
+            raise InvalidRequest(f"Node id must be an integer, but it is: {name}") from None
+        if node_id != self._node_id:
+            raise InvalidRequest(f"Unexpected node id. Expected {self._node_id}, but received {name}")
+        for change in entry.changes:
+            _validate_logger_change(change)
+
+
+def _is_logger_change(entry: ResourceChange) -> bool:
+    """Return True for an incremental logger change. The controller rejects non-incremental ones."""
+    return entry.resource[0] == BROKER_LOGGER_RESOURCE and not entry.replaces_all
+
+
+def _validate_logger_change(change: ConfigChange) -> None:
+    if change.operation in (AlterConfigOpType.APPEND, AlterConfigOpType.SUBTRACT):
+        operation = AlterConfigOpType(change.operation).name
+        raise InvalidRequest(f"{operation} operation is not allowed for the BROKER_LOGGER resource")
+    if change.operation not in (AlterConfigOpType.SET, AlterConfigOpType.DELETE):
+        raise InvalidRequest(f"Unknown operation type {change.operation} is not allowed for the BROKER_LOGGER resource")
+    if not loggers.exists(change.name):
+        raise InvalidConfiguration(f"Logger {change.name} does not exist!")
+    if change.operation == AlterConfigOpType.SET and change.value not in loggers.LEVELS:
+        raise InvalidConfiguration(
+            f"Cannot set the log level of {change.name} to {change.value} as it is not a supported log level. "
+            f"Valid log levels are {', '.join(loggers.LEVELS)}"
+        )
+    if change.operation == AlterConfigOpType.DELETE and change.name == loggers.ROOT:
+        raise InvalidRequest("Removing the log level of the root logger is not allowed")
+
+
+def _to_code_and_message(error: MetadataError | None, context: RequestContext) -> tuple[ErrorCode, str | None]:
+    if error is None:
+        return ErrorCode.NONE, None
+    return to_error_code(error, context), str(error)

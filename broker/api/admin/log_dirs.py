@@ -1,0 +1,222 @@
+"""Handlers for describing log directories and moving partitions between them.
+
+DescribeLogDirs (key 35), versions 1 to 5:
+
+- v2 is flexible. v3 adds a top-level error, v4 total and usable bytes, and v5 the cordoned flag. Unlike in Kafka, that
+  flag is reported at every metadata.version.
+- Every configured directory has a result, even if it is empty. An offline or inaccessible directory reports only
+  KAFKA_STORAGE_ERROR. Unknown partitions are ignored.
+- A partition that is being moved is listed twice. The future log reports its lag behind the current log, or -1 if the
+  current log is offline. A current log has a lag of 0.
+
+AlterReplicaLogDirs (key 34), versions 1 to 2:
+
+- v2 is flexible.
+- Success means that the move was accepted. DescribeLogDirs shows its progress.
+- A partition listed under several paths moves to the last one and gets one result.
+- Each partition succeeds or fails independently.
+
+See KIP-113, KIP-827, KIP-1066 and Kafka's KafkaApis, ReplicaManager.describeLogDirs and alterReplicaLogDirs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import LONG_MAX
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.alter_replica_log_dirs import (
+    AlterReplicaLogDir,
+    AlterReplicaLogDirPartitionResult,
+    AlterReplicaLogDirsRequest,
+    AlterReplicaLogDirsResponse,
+    AlterReplicaLogDirTopicResult,
+)
+from odradek.protocol.messages.describe_log_dirs import (
+    DescribableLogDirTopic,
+    DescribeLogDirsPartition,
+    DescribeLogDirsRequest,
+    DescribeLogDirsResponse,
+    DescribeLogDirsResult,
+    DescribeLogDirsTopic,
+)
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.fs import DiskSpace
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+
+MOVE_BATCH_SIZE = 64
+"""Moves started concurrently. A batch shares its directory fsyncs, and other tasks run between batches."""
+
+AlterLogDir = Callable[[TopicPartition, str], Awaitable[None]]
+"""Starts, redirects or cancels a partition's move to a log directory. Raises if the move is rejected."""
+
+UNKNOWN_LAG = -1
+ITEMS_PER_YIELD = 300
+"""Partition lookups or segments to process before yielding to the event loop (about 0.5 ms)."""
+
+
+RunInExecutor = Callable[[str, Callable[[], DiskSpace]], Awaitable[DiskSpace]]
+"""Runs a function in a log directory's I/O executor."""
+
+
+class AlterLogDirsApi:
+    """Handles AlterReplicaLogDirs."""
+
+    def __init__(self, alter: AlterLogDir) -> None:
+        self._alter = alter
+        self._tasks = TaskOwner("alter log dirs")
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.ALTER_REPLICA_LOG_DIRS, 1, 2, self.alter_replica_log_dirs),)
+
+    async def alter_replica_log_dirs(
+        self, request: AlterReplicaLogDirsRequest, context: RequestContext
+    ) -> AlterReplicaLogDirsResponse:
+        """Start moving each partition to its requested log directory, in batches."""
+        context.survives_disconnect = True
+        topics: dict[str, AlterReplicaLogDirTopicResult] = {}
+        destinations = iter(_collect_destinations(request.dirs).items())
+        while batch := list(islice(destinations, MOVE_BATCH_SIZE)):
+            results = [AlterReplicaLogDirPartitionResult(partition_index=tp.partition) for tp, _ in batch]
+            tasks = [
+                self._tasks.spawn(str(tp), self._alter_partition(tp, path, result, context))
+                for (tp, path), result in zip(batch, results, strict=True)
+            ]
+            await asyncio.wait(tasks)
+            for (tp, _), result in zip(batch, results, strict=True):
+                topic = topics.setdefault(tp.topic, AlterReplicaLogDirTopicResult(topic_name=tp.topic))
+                topic.partitions.append(result)
+        return AlterReplicaLogDirsResponse(results=list(topics.values()))
+
+    async def _alter_partition(
+        self, tp: TopicPartition, path: str, result: AlterReplicaLogDirPartitionResult, context: RequestContext
+    ) -> None:
+        try:
+            await self._alter(tp, path)
+        except Exception as failure:
+            result.error_code = to_error_code(failure, context)
+
+
+def _collect_destinations(dirs: Iterable[AlterReplicaLogDir]) -> dict[TopicPartition, str]:
+    return {
+        TopicPartition(topic.name, partition_index): entry.path
+        for entry in dirs
+        for topic in entry.topics
+        for partition_index in topic.partitions
+    }
+
+
+class _ReplicaLog(NamedTuple):
+    """A current or future log in a log directory."""
+
+    tp: TopicPartition
+    log: PartitionLog
+    is_future: bool
+
+
+class DescribeLogDirsApi:
+    """Handles DescribeLogDirs."""
+
+    def __init__(self, logs: LogManager, run_in_executor: RunInExecutor) -> None:
+        self._logs = logs
+        self._run_in_executor = run_in_executor
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.DESCRIBE_LOG_DIRS, 1, 5, self.describe_log_dirs),)
+
+    async def describe_log_dirs(
+        self, request: DescribeLogDirsRequest, context: RequestContext
+    ) -> DescribeLogDirsResponse:
+        """Describe every log directory and the requested partitions in it."""
+        requested = None if request.topics is None else await self._filter_existing(request.topics)
+        spaces = await asyncio.gather(*map(self._get_disk_space, self._logs.dirs), return_exceptions=True)
+        # There is no await between these two steps, so directory states and log lists are consistent.
+        results = [
+            self._describe_dir(log_dir, space, context) for log_dir, space in zip(self._logs.dirs, spaces, strict=True)
+        ]
+        logs_by_dir = self._group_logs_by_dir(requested)
+        for result in results:
+            if result.error_code == ErrorCode.NONE:
+                result.topics = await self._describe_topics(logs_by_dir[result.log_dir])
+        return DescribeLogDirsResponse(results=results)
+
+    async def _filter_existing(self, topics: Iterable[DescribableLogDirTopic]) -> Iterable[TopicPartition]:
+        """Return the distinct requested partitions that have a local log, without storing the others."""
+        logs, item_count = self._logs, 0
+        existing: dict[TopicPartition, None] = {}
+        for topic in topics:
+            for partition_index in topic.partitions:
+                tp = TopicPartition(topic.topic, partition_index)
+                if tp in logs.logs or tp in logs.future_logs:
+                    existing[tp] = None
+                item_count += 1
+                if item_count % ITEMS_PER_YIELD == 0:
+                    await asyncio.sleep(0)
+        return existing
+
+    async def _get_disk_space(self, log_dir: LogDir) -> DiskSpace:
+        if log_dir.failure is not None:
+            raise log_dir.failure
+        return await self._run_in_executor(log_dir.path, log_dir.disk_space)
+
+    def _describe_dir(
+        self, log_dir: LogDir, space: DiskSpace | BaseException, context: RequestContext
+    ) -> DescribeLogDirsResult:
+        """Build a directory's result without its topics."""
+        result = DescribeLogDirsResult(log_dir=log_dir.path, is_cordoned=log_dir.path in self._logs.cordoned)
+        if log_dir.failure is not None:
+            space = log_dir.failure
+        if isinstance(space, BaseException):
+            result.error_code = to_error_code(space, context)
+            result.is_cordoned = False
+        else:
+            result.total_bytes, result.usable_bytes = (min(size, LONG_MAX) for size in space)
+        return result
+
+    def _group_logs_by_dir(self, requested: Iterable[TopicPartition] | None) -> Mapping[str, Sequence[_ReplicaLog]]:
+        """Return the requested logs (all if None) by log directory path."""
+        logs = self._logs
+        logs_by_dir: dict[str, list[_ReplicaLog]] = {log_dir.path: [] for log_dir in logs.dirs}
+        for tp in logs.logs if requested is None else requested:
+            log, log_dir = logs.logs.get(tp), logs.dir_for_partition(tp)
+            if log is not None and log_dir is not None:
+                logs_by_dir[log_dir.path].append(_ReplicaLog(tp, log, is_future=False))
+        for tp in logs.future_logs if requested is None else requested:
+            future = logs.future_logs.get(tp)
+            if future is not None:
+                logs_by_dir[future.log_dir.path].append(_ReplicaLog(tp, future.log, is_future=True))
+        return logs_by_dir
+
+    async def _describe_topics(self, logs: Sequence[_ReplicaLog]) -> list[DescribeLogDirsTopic]:
+        topics: dict[str, DescribeLogDirsTopic] = {}
+        item_count = 0
+        for tp, log, is_future in logs:
+            topic = topics.setdefault(tp.topic, DescribeLogDirsTopic(name=tp.topic))
+            topic.partitions.append(
+                DescribeLogDirsPartition(
+                    partition_index=tp.partition,
+                    partition_size=log.size_bytes,
+                    offset_lag=self._compute_offset_lag(tp, log) if is_future else 0,
+                    is_future_key=is_future,
+                )
+            )
+            item_count += 1 + log.segment_count
+            if item_count >= ITEMS_PER_YIELD:
+                item_count = 0
+                await asyncio.sleep(0)
+        return list(topics.values())
+
+    def _compute_offset_lag(self, tp: TopicPartition, future_log: PartitionLog) -> int:
+        current = self._logs.logs.get(tp)
+        return UNKNOWN_LAG if current is None else max(current.log_end_offset - future_log.log_end_offset, 0)

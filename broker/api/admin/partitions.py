@@ -1,0 +1,289 @@
+"""Handlers for partition reassignment, leader election and record deletion.
+
+AlterPartitionReassignments (key 45), versions 0 to 1, and ListPartitionReassignments (key 46), version 0:
+
+- v1 can forbid changes to the replication factor.
+- An accepted reassignment completes before the response is sent, so `timeout_ms` is ignored.
+
+ElectLeaders (key 43), versions 0 to 2:
+
+- v1 adds the election type and a top-level error, and v2 is flexible.
+- A request for all partitions omits those that need no election, but still lists their topics.
+- Results are durable before the response is sent, so `timeout_ms` is ignored.
+
+DeleteRecords (key 21), versions 0 to 2 (v2 is flexible):
+
+- Offset -1 deletes up to the high watermark. An offset at or below the log start offset is a successful no-op.
+- The response is sent once the new log start offset is durable. Concurrent requests share one checkpoint write.
+- Segments entirely below the log start offset are removed by the next retention run.
+- With scheduled delivery, deletion stops at the first record that is not yet due, and the response reports the offset
+  reached. If scanning for that record exceeds `timeout_ms`, the partition gets REQUEST_TIMED_OUT and nothing is
+  deleted. A retry reuses the result of the scan.
+- Each partition succeeds or fails independently.
+
+See KIP-107, KIP-455, KIP-460, KIP-860 and Kafka's ControllerApis, QuorumController,
+ReplicationControlManager.electLeaders and ReplicaManager.deleteRecordsOnLocalLog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.metadata.controller.elections import (
+    ElectionResult,
+    all_partitions,
+    parse_election_type,
+    plan_elections,
+)
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.controller.reassignments import OngoingReassignment, Reassignment, list_reassignments
+from odradek.broker.metadata.errors import ElectionNotNeeded, InvalidTopic, MetadataError
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.messages.alter_partition_reassignments import (
+    AlterPartitionReassignmentsRequest,
+    AlterPartitionReassignmentsResponse,
+    ReassignablePartitionResponse,
+    ReassignableTopicResponse,
+)
+from odradek.protocol.messages.delete_records import (
+    DeleteRecordsPartition,
+    DeleteRecordsPartitionResult,
+    DeleteRecordsRequest,
+    DeleteRecordsResponse,
+    DeleteRecordsTopicResult,
+)
+from odradek.protocol.messages.elect_leaders import (
+    ElectLeadersRequest,
+    ElectLeadersResponse,
+    PartitionResult,
+    ReplicaElectionResult,
+)
+from odradek.protocol.messages.list_partition_reassignments import (
+    ListPartitionReassignmentsRequest,
+    ListPartitionReassignmentsResponse,
+    OngoingPartitionReassignment,
+    OngoingTopicReassignment,
+)
+from odradek.storage.errors import LogClosed
+from odradek.storage.types import TopicPartition
+
+NO_LOW_WATERMARK = -1
+
+
+class DeleteRecordsApi:
+    """Handles DeleteRecords by advancing log start offsets.
+
+    Args:
+        partitions: The partitions hosted by this broker.
+        checkpoint_log_start_offsets: Completes once all previously set log start offsets are durable.
+    """
+
+    def __init__(
+        self, partitions: PartitionManager, checkpoint_log_start_offsets: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._partitions = partitions
+        self._checkpoint_log_start_offsets = checkpoint_log_start_offsets
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.DELETE_RECORDS, 0, 2, self.delete_records),)
+
+    async def delete_records(self, request: DeleteRecordsRequest, context: RequestContext) -> DeleteRecordsResponse:
+        """Delete each partition's records before the requested offset."""
+        deadline = asyncio.get_running_loop().time() + max(0, request.timeout_ms) / 1000
+        accepted: list[tuple[Partition, DeleteRecordsPartitionResult]] = []
+        topics = []
+        for topic in request.topics:
+            results = []
+            for requested in topic.partitions:
+                result = DeleteRecordsPartitionResult(
+                    partition_index=requested.partition_index, low_watermark=NO_LOW_WATERMARK
+                )
+                results.append(result)
+                try:
+                    accepted.append((await self._delete(topic.name, requested, deadline), result))
+                except Exception as failure:
+                    result.error_code = to_error_code(failure, context)
+            topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
+        if accepted:
+            context.survives_disconnect = True
+            await self._checkpoint_log_start_offsets()
+        for partition, result in accepted:
+            if partition.log.is_closed:  # deleted concurrently, or the checkpoint failed in its log directory
+                result.error_code = to_error_code(LogClosed(str(partition.tp)), context)
+            else:
+                result.low_watermark = partition.log.log_start_offset
+        return DeleteRecordsResponse(topics=topics)
+
+    async def _delete(self, topic: str, requested: DeleteRecordsPartition, deadline: float) -> Partition:
+        partition = self._partitions.get(topic, requested.partition_index)
+        if topic in INTERNAL_TOPICS:
+            raise InvalidTopic(f"Cannot delete records of internal topic {topic}.")
+        await partition.wait_for_delivery_watermark(deadline)
+        partition = self._partitions.get(topic, requested.partition_index)
+        while partition.is_replacing_log:  # otherwise the future log could still contain the deleted records
+            await partition.wait_for_append_capacity()
+            partition = self._partitions.get(topic, requested.partition_index)
+        partition.delete_records(requested.offset)
+        return partition
+
+
+class ElectLeadersApi:
+    """Handles ElectLeaders."""
+
+    def __init__(self, controller: Controller) -> None:
+        self._controller = controller
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.ELECT_LEADERS, 0, 2, self.elect_leaders),)
+
+    async def elect_leaders(self, request: ElectLeadersRequest, context: RequestContext) -> ElectLeadersResponse:
+        """Elect leaders for the requested partitions, or for all partitions if the list is null."""
+        requested = request.topic_partitions
+        if requested is None:
+            return await self._elect_all_partitions(request, context)
+        if not requested:
+            return ElectLeadersResponse()
+        partitions = [
+            TopicPartition(topic.topic, partition_index) for topic in requested for partition_index in topic.partitions
+        ]
+        try:
+            requested_type = parse_election_type(request.election_type)
+            results = await self._controller.execute(lambda image: plan_elections(image, requested_type, partitions))
+        except MetadataError as exc:
+            results = [ElectionResult(tp, exc) for tp in partitions]
+            response = ElectLeadersResponse(error_code=to_error_code(exc, context))
+        else:
+            response = ElectLeadersResponse()
+        rows = iter(results)
+        response.replica_election_results = [
+            ReplicaElectionResult(
+                topic=topic.topic,
+                partition_result=[_build_election_result(next(rows), context) for _ in topic.partitions],
+            )
+            for topic in requested
+        ]
+        return response
+
+    async def _elect_all_partitions(
+        self, request: ElectLeadersRequest, context: RequestContext
+    ) -> ElectLeadersResponse:
+        try:
+            requested_type = parse_election_type(request.election_type)
+            results = await self._controller.execute(
+                lambda image: plan_elections(image, requested_type, list(all_partitions(image)))
+            )
+        except MetadataError as exc:
+            return ElectLeadersResponse(error_code=to_error_code(exc, context))
+        topics: dict[str, ReplicaElectionResult] = {}
+        for result in results:
+            name = result.partition.topic
+            topic = topics.setdefault(name, ReplicaElectionResult(topic=name))
+            if not isinstance(result.error, ElectionNotNeeded):
+                topic.partition_result.append(_build_election_result(result, context))
+        return ElectLeadersResponse(replica_election_results=list(topics.values()))
+
+
+def _build_election_result(result: ElectionResult, context: RequestContext) -> PartitionResult:
+    response_entry = PartitionResult(partition_id=result.partition.partition, error_message=None)
+    if result.error is not None:
+        response_entry.error_code, response_entry.error_message = (
+            to_error_code(result.error, context),
+            str(result.error),
+        )
+    return response_entry
+
+
+class ReassignmentsApi:
+    """Handles AlterPartitionReassignments and ListPartitionReassignments."""
+
+    def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
+        self._controller = controller
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 0, 1, self.alter_partition_reassignments),
+            Route(ApiKey.LIST_PARTITION_REASSIGNMENTS, 0, 0, self.list_partition_reassignments),
+        )
+
+    async def alter_partition_reassignments(
+        self, request: AlterPartitionReassignmentsRequest, context: RequestContext
+    ) -> AlterPartitionReassignmentsResponse:
+        """Start or cancel partition reassignments."""
+        if not request.topics:
+            return AlterPartitionReassignmentsResponse(error_message="")
+        targets = [
+            Reassignment(
+                topic.name, requested.partition_index, None if requested.replicas is None else tuple(requested.replicas)
+            )
+            for topic in request.topics
+            for requested in topic.partitions
+        ]
+        allow_replication_factor_change = request.allow_replication_factor_change
+        response = AlterPartitionReassignmentsResponse(
+            allow_replication_factor_change=allow_replication_factor_change, error_message=None
+        )
+        try:
+            results = iter(
+                await self._controller.alter_partition_reassignments(
+                    targets, allow_replication_factor_change=allow_replication_factor_change
+                )
+            )
+        except MetadataError as exc:
+            response.error_code, response.error_message = to_error_code(exc, context), str(exc)
+            return response
+        response.responses = [
+            ReassignableTopicResponse(
+                name=topic.name,
+                partitions=[
+                    _build_reassignment_result(requested.partition_index, next(results), context)
+                    for requested in topic.partitions
+                ],
+            )
+            for topic in request.topics
+        ]
+        return response
+
+    async def list_partition_reassignments(
+        self, request: ListPartitionReassignmentsRequest, context: RequestContext
+    ) -> ListPartitionReassignmentsResponse:
+        """List ongoing reassignments for the requested partitions, or for all if the list is null."""
+        requested = (
+            None if request.topics is None else [(topic.name, topic.partition_indexes) for topic in request.topics]
+        )
+        ongoing = list_reassignments(self._image(), requested)
+        return ListPartitionReassignmentsResponse(error_message=None, topics=_group_reassignments_by_topic(ongoing))
+
+
+def _build_reassignment_result(
+    partition_index: int, error: MetadataError | None, context: RequestContext
+) -> ReassignablePartitionResponse:
+    result = ReassignablePartitionResponse(partition_index=partition_index, error_message=None)
+    if error is not None:
+        result.error_code, result.error_message = to_error_code(error, context), str(error) or None
+    return result
+
+
+def _group_reassignments_by_topic(ongoing: Iterable[OngoingReassignment]) -> list[OngoingTopicReassignment]:
+    topics: dict[str, OngoingTopicReassignment] = {}
+    for reassignment in ongoing:
+        topic = topics.setdefault(reassignment.topic, OngoingTopicReassignment(name=reassignment.topic))
+        topic.partitions.append(
+            OngoingPartitionReassignment(
+                partition_index=reassignment.partition,
+                replicas=list(reassignment.image.replicas),
+                adding_replicas=list(reassignment.image.adding_replicas),
+                removing_replicas=list(reassignment.image.removing_replicas),
+            )
+        )
+    return list(topics.values())

@@ -1,0 +1,271 @@
+"""Handlers for the ACL and SCRAM credential APIs.
+
+DescribeAcls (key 29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3:
+
+- v1 adds pattern types, v2 is flexible, and v3 adds the user resource type.
+- Without `authorizer.class.name`, every request fails with SECURITY_DISABLED. With it, ACLs are stored and listed but
+  not yet enforced, and the broker logs a warning at startup.
+- An unknown enum value, including 0, is an invalid request. Kafka closes the connection or fails instead.
+
+DescribeUserScramCredentials (key 50) and AlterUserScramCredentials (51), version 0:
+
+- Responses contain only mechanisms and iteration counts, never salts or keys.
+
+See KIP-140, KIP-290, KIP-554 and Kafka's AclApis, ScramControlManager and ScramImage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.metadata.access import Acl
+from odradek.broker.metadata.controller.acls import (
+    AclDeleteResult,
+    AclFilter,
+    find_acls,
+    plan_create_acls,
+    plan_delete_acls,
+)
+from odradek.broker.metadata.controller.credentials import (
+    AlterCredentialResult,
+    DescribeCredentialResult,
+    Upsertion,
+    describe_credentials,
+    plan_alter_credentials,
+)
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.network.route import RequestContext, Route
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.messages.alter_user_scram_credentials import (
+    AlterUserScramCredentialsRequest,
+    AlterUserScramCredentialsResponse,
+    AlterUserScramCredentialsResult,
+)
+from odradek.protocol.messages.create_acls import AclCreationResult, CreateAclsRequest, CreateAclsResponse
+from odradek.protocol.messages.delete_acls import (
+    DeleteAclsFilterResult,
+    DeleteAclsMatchingAcl,
+    DeleteAclsRequest,
+    DeleteAclsResponse,
+)
+from odradek.protocol.messages.describe_acls import (
+    AclDescription,
+    DescribeAclsRequest,
+    DescribeAclsResource,
+    DescribeAclsResponse,
+)
+from odradek.protocol.messages.describe_user_scram_credentials import (
+    CredentialInfo,
+    DescribeUserScramCredentialsRequest,
+    DescribeUserScramCredentialsResponse,
+    DescribeUserScramCredentialsResult,
+)
+
+
+class ScramCredentialsApi:
+    """Handles DescribeUserScramCredentials and AlterUserScramCredentials."""
+
+    def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
+        self._controller = controller
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, 0, 0, self.describe_user_scram_credentials),
+            Route(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, 0, 0, self.alter_user_scram_credentials),
+        )
+
+    async def describe_user_scram_credentials(
+        self, request: DescribeUserScramCredentialsRequest, context: RequestContext
+    ) -> DescribeUserScramCredentialsResponse:
+        """Return each user's SCRAM mechanisms and iteration counts."""
+        users = None if request.users is None else [user.name for user in request.users]
+        return DescribeUserScramCredentialsResponse(
+            error_message=None,
+            results=[
+                _build_describe_credentials_result(result, context)
+                for result in describe_credentials(self._image(), users)
+            ],
+        )
+
+    async def alter_user_scram_credentials(
+        self, request: AlterUserScramCredentialsRequest, context: RequestContext
+    ) -> AlterUserScramCredentialsResponse:
+        """Set and delete credentials."""
+        deletions = [(entry.name, entry.mechanism) for entry in request.deletions]
+        upsertions = [
+            Upsertion(entry.name, entry.mechanism, entry.iterations, bytes(entry.salt), bytes(entry.salted_password))
+            for entry in request.upsertions
+        ]
+        try:
+            results = await self._controller.execute(lambda image: plan_alter_credentials(image, deletions, upsertions))
+        except MetadataError as exc:
+            users = dict.fromkeys([user for user, _ in deletions] + [entry.user for entry in upsertions])
+            results = [AlterCredentialResult(user, exc) for user in users]
+        return AlterUserScramCredentialsResponse(
+            results=[_build_alter_credentials_result(result, context) for result in results]
+        )
+
+
+def _build_describe_credentials_result(
+    result: DescribeCredentialResult, context: RequestContext
+) -> DescribeUserScramCredentialsResult:
+    response_entry = DescribeUserScramCredentialsResult(
+        user=result.user,
+        error_message=None,
+        credential_infos=[
+            CredentialInfo(mechanism=mechanism, iterations=iterations) for mechanism, iterations in result.credentials
+        ],
+    )
+    if result.error is not None:
+        response_entry.error_code, response_entry.error_message = (
+            to_error_code(result.error, context),
+            str(result.error),
+        )
+    return response_entry
+
+
+def _build_alter_credentials_result(
+    result: AlterCredentialResult, context: RequestContext
+) -> AlterUserScramCredentialsResult:
+    response_entry = AlterUserScramCredentialsResult(user=result.user, error_message=None)
+    if result.error is not None:
+        response_entry.error_code, response_entry.error_message = (
+            to_error_code(result.error, context),
+            str(result.error),
+        )
+    return response_entry
+
+
+class AclsApi:
+    """Handles DescribeAcls, CreateAcls and DeleteAcls."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        image: Callable[[], MetadataImage],
+        new_id: Callable[[], bytes],
+        *,
+        has_authorizer: bool,
+    ) -> None:
+        self._controller = controller
+        self._image = image
+        self._new_id = new_id
+        self._has_authorizer = has_authorizer
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.DESCRIBE_ACLS, 1, 3, self.describe_acls),
+            Route(ApiKey.CREATE_ACLS, 1, 3, self.create_acls),
+            Route(ApiKey.DELETE_ACLS, 1, 3, self.delete_acls),
+        )
+
+    async def describe_acls(self, request: DescribeAclsRequest, context: RequestContext) -> DescribeAclsResponse:
+        """Return the ACLs that match the filter, grouped by resource."""
+        if not self._has_authorizer:
+            disabled = SecurityDisabled("No Authorizer is configured on the broker")
+            return DescribeAclsResponse(error_code=to_error_code(disabled, context), error_message=str(disabled))
+        acl_filter = AclFilter(
+            request.resource_type_filter,
+            request.resource_name_filter,
+            request.pattern_type_filter,
+            request.principal_filter,
+            request.host_filter,
+            request.operation,
+            request.permission_type,
+        )
+        resources: dict[tuple[int, str, int], DescribeAclsResource] = {}
+        for acl in find_acls(self._image(), acl_filter):
+            resource_type, name, pattern = acl[:3]
+            resource = resources.setdefault(
+                (resource_type, name, pattern),
+                DescribeAclsResource(resource_type=resource_type, resource_name=name, pattern_type=pattern),
+            )
+            resource.acls.append(
+                AclDescription(
+                    principal=acl.principal,
+                    host=acl.host,
+                    operation=acl.operation,
+                    permission_type=acl.permission_type,
+                )
+            )
+        return DescribeAclsResponse(error_message=None, resources=list(resources.values()))
+
+    async def create_acls(self, request: CreateAclsRequest, context: RequestContext) -> CreateAclsResponse:
+        """Create ACLs. Each creation succeeds or fails independently."""
+        acls = [
+            Acl(
+                creation.resource_type,
+                creation.resource_name,
+                creation.resource_pattern_type,
+                creation.principal,
+                creation.host,
+                creation.operation,
+                creation.permission_type,
+            )
+            for creation in request.creations
+        ]
+        results: list[MetadataError | None]
+        try:
+            self._ensure_authorizer()
+            results = await self._controller.execute(lambda image: plan_create_acls(image, acls, self._new_id))
+        except MetadataError as exc:
+            results = [exc] * len(acls)
+        return CreateAclsResponse(results=[_build_creation_result(error, context) for error in results])
+
+    async def delete_acls(self, request: DeleteAclsRequest, context: RequestContext) -> DeleteAclsResponse:
+        """Delete the ACLs that match the filters."""
+        filters = [
+            AclFilter(
+                acl_filter.resource_type_filter,
+                acl_filter.resource_name_filter,
+                acl_filter.pattern_type_filter,
+                acl_filter.principal_filter,
+                acl_filter.host_filter,
+                acl_filter.operation,
+                acl_filter.permission_type,
+            )
+            for acl_filter in request.filters
+        ]
+        try:
+            self._ensure_authorizer()
+            results = await self._controller.execute(lambda image: plan_delete_acls(image, filters))
+        except MetadataError as exc:
+            results = [AclDeleteResult(error=exc)] * len(filters)
+        return DeleteAclsResponse(filter_results=[_build_filter_result(result, context) for result in results])
+
+    def _ensure_authorizer(self) -> None:
+        if not self._has_authorizer:
+            raise SecurityDisabled("No Authorizer is configured.")
+
+
+def _build_creation_result(error: MetadataError | None, context: RequestContext) -> AclCreationResult:
+    if error is None:
+        return AclCreationResult(error_message=None)
+    return AclCreationResult(error_code=to_error_code(error, context), error_message=str(error))
+
+
+def _build_filter_result(result: AclDeleteResult, context: RequestContext) -> DeleteAclsFilterResult:
+    if result.error is not None:
+        return DeleteAclsFilterResult(error_code=to_error_code(result.error, context), error_message=str(result.error))
+    return DeleteAclsFilterResult(
+        error_message=None,
+        matching_acls=[
+            DeleteAclsMatchingAcl(
+                error_message=None,
+                resource_type=acl.resource_type,
+                resource_name=acl.resource_name,
+                pattern_type=acl.pattern_type,
+                principal=acl.principal,
+                host=acl.host,
+                operation=acl.operation,
+                permission_type=acl.permission_type,
+            )
+            for acl in result.deleted
+        ],
+    )

@@ -1,0 +1,190 @@
+"""Handlers for creating and deleting topics and adding partitions.
+
+- CreateTopics (key 19), versions 2 to 7: v4 accepts -1 for defaults. v5 is flexible and returns the partition count,
+  replication factor and effective configs. v7 returns the topic id.
+- DeleteTopics (key 20), versions 1 to 6: v4 is flexible, v5 adds an error message and v6 deletion by id.
+- CreatePartitions (key 37), versions 0 to 3: v2 is flexible.
+
+From CreateTopics v6, DeleteTopics v5 and CreatePartitions v3 on, operations that exceed the controller mutation quota
+are rejected. Earlier versions are only throttled.
+
+Each topic succeeds or fails independently. A change is durable and visible in Metadata before the response is sent, so
+`timeout_ms` is ignored.
+
+See Kafka's ControllerApis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.metadata.controller.partitions import NewPartitions
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.controller.result import ChargeMutationQuota, unlimited_quota
+from odradek.broker.metadata.controller.topics import CreateTopicResult, NewTopic, TopicToDelete
+from odradek.broker.metadata.errors import MetadataError, TopicDeletionDisabled
+from odradek.broker.network.route import RequestContext, Route
+from odradek.config.describe import ConfigEntry
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.create_partitions import (
+    CreatePartitionsRequest,
+    CreatePartitionsResponse,
+    CreatePartitionsTopicResult,
+)
+from odradek.protocol.messages.create_topics import (
+    CreatableTopic,
+    CreatableTopicConfigs,
+    CreatableTopicResult,
+    CreateTopicsRequest,
+    CreateTopicsResponse,
+)
+from odradek.protocol.messages.delete_topics import DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse
+
+FIRST_DELETE_VERSION_WITH_IDS = 6
+FIRST_DELETE_VERSION_WITH_DISABLED = 3
+
+FIRST_STRICT_CREATE_VERSION = 6
+FIRST_STRICT_DELETE_VERSION = 5
+FIRST_STRICT_CREATE_PARTITIONS_VERSION = 3
+"""The FIRST_STRICT versions are the first to support THROTTLING_QUOTA_EXCEEDED."""
+
+DescribeTopic = Callable[[Mapping[str, str]], Iterable[ConfigEntry]]
+"""Returns a topic's full effective config, given its overrides."""
+
+
+class TopicsApi:
+    """Handles CreateTopics, DeleteTopics and CreatePartitions."""
+
+    def __init__(self, controller: Controller, describe_topic: DescribeTopic) -> None:
+        self._controller = controller
+        self._describe_topic = describe_topic
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.CREATE_TOPICS, 2, 7, self.create_topics),
+            Route(ApiKey.DELETE_TOPICS, 1, 6, self.delete_topics),
+            Route(ApiKey.CREATE_PARTITIONS, 0, 3, self.create_partitions),
+        )
+
+    async def create_topics(self, request: CreateTopicsRequest, context: RequestContext) -> CreateTopicsResponse:
+        """Create topics, or only validate the request if validate_only is set."""
+        try:
+            results = await self._controller.create_topics(
+                [_to_new_topic(topic) for topic in request.topics],
+                validate_only=request.validate_only,
+                charge_quota=_get_mutation_recorder(context, FIRST_STRICT_CREATE_VERSION),
+            )
+        except MetadataError as exc:
+            names = dict.fromkeys(topic.name for topic in request.topics)
+            results = [CreateTopicResult(name, error=exc) for name in names]
+        return CreateTopicsResponse(topics=[self._build_create_result(result, context) for result in results])
+
+    async def delete_topics(self, request: DeleteTopicsRequest, context: RequestContext) -> DeleteTopicsResponse:
+        """Delete topics by name or, from v6 on, by id."""
+        if context.api_version >= FIRST_DELETE_VERSION_WITH_IDS:
+            entries = [TopicToDelete(topic.name, topic.topic_id) for topic in request.topics]
+        else:
+            entries = [TopicToDelete(name) for name in request.topic_names]
+        try:
+            results = await self._controller.delete_topics(
+                entries, charge_quota=_get_mutation_recorder(context, FIRST_STRICT_DELETE_VERSION)
+            )
+        except MetadataError as exc:
+            code, message = _to_code_and_message(exc, context)
+            if isinstance(exc, TopicDeletionDisabled) and context.api_version < FIRST_DELETE_VERSION_WITH_DISABLED:
+                code = ErrorCode.INVALID_REQUEST
+            return DeleteTopicsResponse(
+                responses=[
+                    DeletableTopicResult(
+                        name=entry.name, topic_id=entry.topic_id, error_code=code, error_message=message
+                    )
+                    for entry in entries
+                ]
+            )
+        responses = []
+        for result in results:
+            code, message = _to_code_and_message(result.error, context)
+            responses.append(
+                DeletableTopicResult(name=result.name, topic_id=result.topic_id, error_code=code, error_message=message)
+            )
+        return DeleteTopicsResponse(responses=responses)
+
+    async def create_partitions(
+        self, request: CreatePartitionsRequest, context: RequestContext
+    ) -> CreatePartitionsResponse:
+        """Add partitions to topics, or only validate the request if validate_only is set."""
+        requested = [
+            NewPartitions(
+                topic.name,
+                topic.count,
+                None
+                if topic.assignments is None
+                else tuple(tuple(assignment.broker_ids) for assignment in topic.assignments),
+            )
+            for topic in request.topics
+        ]
+        try:
+            results = await self._controller.create_partitions(
+                requested,
+                validate_only=request.validate_only,
+                charge_quota=_get_mutation_recorder(context, FIRST_STRICT_CREATE_PARTITIONS_VERSION),
+            )
+            errors = {result.name: result.error for result in results}
+        except MetadataError as exc:
+            errors = {topic.name: exc for topic in request.topics}
+        responses = []
+        for name, error in errors.items():
+            code, message = _to_code_and_message(error, context)
+            responses.append(CreatePartitionsTopicResult(name=name, error_code=code, error_message=message))
+        return CreatePartitionsResponse(results=responses)
+
+    def _build_create_result(self, result: CreateTopicResult, context: RequestContext) -> CreatableTopicResult:
+        topic = result.topic
+        code, message = _to_code_and_message(result.error, context)
+        if topic is None:
+            return CreatableTopicResult(name=result.name, error_code=code, error_message=message, configs=[])
+        return CreatableTopicResult(
+            name=topic.name,
+            topic_id=topic.topic_id,
+            error_code=code,
+            num_partitions=len(topic.partitions),
+            replication_factor=len(topic.partitions[0].replicas),
+            error_message=None,
+            configs=[
+                CreatableTopicConfigs(
+                    name=entry.name,
+                    value=entry.value,
+                    read_only=entry.read_only,
+                    config_source=entry.source,
+                    is_sensitive=entry.is_sensitive,
+                )
+                for entry in sorted(self._describe_topic(result.configs or {}))
+            ],
+        )
+
+
+def _get_mutation_recorder(context: RequestContext, strict_since_version: int) -> ChargeMutationQuota:
+    """Return the callback that records partition mutations against the client's quota."""
+    if context.meter is None:
+        return unlimited_quota
+    quota = context.meter.new_mutation_quota(strict=context.api_version >= strict_since_version)
+    return unlimited_quota if quota is None else quota.try_record
+
+
+def _to_new_topic(topic: CreatableTopic) -> NewTopic:
+    return NewTopic(
+        topic.name,
+        topic.num_partitions,
+        topic.replication_factor,
+        tuple((assignment.partition_index, tuple(assignment.broker_ids)) for assignment in topic.assignments),
+        tuple((config.name, config.value) for config in topic.configs),
+    )
+
+
+def _to_code_and_message(error: MetadataError | None, context: RequestContext) -> tuple[ErrorCode, str | None]:
+    if error is None:
+        return ErrorCode.NONE, None
+    return to_error_code(error, context), str(error) or None

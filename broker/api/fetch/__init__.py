@@ -1,0 +1,1 @@
+"""Read APIs: Fetch, fetch sessions, ListOffsets and OffsetForLeaderEpoch."""

@@ -1,0 +1,368 @@
+"""The Fetch fast path, which avoids message objects and tasks and reads each partition once.
+
+It handles steady-state consumer traffic: incremental or sessionless requests whose partitions are all readable. Errors,
+diverging epochs, new sessions and clients with quotas fall back to the general path in `FetchApi`, which processes the
+request from the start. A delayed fetch can also fall back when it is woken. Both paths return the same response for the
+same log state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from odradek.broker.api.fetch.sessions import (
+    FINAL_EPOCH,
+    NO_SESSION_ID,
+    CachedPartition,
+    FetchContext,
+    FetchPartitionKey,
+    FetchSession,
+    FetchSessionCache,
+    build_cached_partitions,
+)
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.network.route import FALLBACK, RequestContext
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import READ_COMMITTED, Partition
+from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.fast.fetch import (
+    FastFetchRequest,
+    FastFetchResult,
+    decode_fetch_request,
+    encode_fetch_response,
+)
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.headers import decode_request_header
+from odradek.protocol.messages.fetch import FetchRequest, FetchResponse
+from odradek.storage.delivery.watermark import ScanBudget
+from odradek.storage.segment.region import Region
+
+MIN_FETCH_VERSION = 4
+MAX_FETCH_VERSION = 18
+
+ParsedFetch = tuple[int, int, str, FastFetchRequest, bytes]
+"""(version, correlation id, client id, parsed request, raw body)"""
+FetchImmediately = Callable[[FetchRequest, FetchContext, RequestContext], FetchResponse]
+
+
+class _FallbackRequired(Exception):
+    """A partition must be handled by the general path."""
+
+
+def parse_fast_fetch(frame: memoryview) -> ParsedFetch | None:
+    """Parse a Fetch frame, or return None if it needs the general codec."""
+    data = bytes(frame)
+    try:
+        api_key, version, correlation_id, client_id, position = decode_request_header(data)
+    except ProtocolError:
+        return None
+    if api_key != ApiKey.FETCH or not MIN_FETCH_VERSION <= version <= MAX_FETCH_VERSION:
+        return None
+    body = data[position:]
+    fetch_frame = decode_fetch_request(body, 0, version)
+    return (version, correlation_id, client_id or "", fetch_frame, body) if fetch_frame is not None else None
+
+
+class FetchFastPath:
+    """Serves Fetch requests that qualify for the fast path."""
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        image: Callable[[], MetadataImage],
+        sessions: FetchSessionCache,
+        max_bytes: int,
+        purgatory: Purgatory,
+        fetch_immediately: FetchImmediately,
+    ) -> None:
+        self._partitions = partitions
+        self._image = image
+        self._sessions = sessions
+        self._max_bytes = max_bytes
+        self.fetch_immediately = fetch_immediately
+        self._purgatory = purgatory
+        self._is_stopping = False
+
+    def stop(self) -> None:
+        """Stop delaying new fetches."""
+        self._is_stopping = True
+
+    def serve(self, request: ParsedFetch, context: RequestContext) -> list[Any] | DelayedFetch | object:
+        """Serve a Fetch on the fast path.
+
+        Returns:
+            Response buffers, a DelayedFetch, or FALLBACK. Side effects before FALLBACK are idempotent.
+        """
+        fetch_frame = request[3]
+        if context.meter is not None:
+            return FALLBACK
+        session: FetchSession | None = None
+        if fetch_frame.session_epoch > 0:
+            session = self._sessions.find(fetch_frame.session_id, fetch_frame.session_epoch, context.api_version)
+            if session is None or (fetch_frame.forgotten and _requests_forgotten_partition(fetch_frame)):
+                return FALLBACK
+            session.update(fetch_frame.topics, fetch_frame.forgotten)
+            requested = session.partitions
+        elif fetch_frame.session_epoch == FINAL_EPOCH and fetch_frame.session_id == NO_SESSION_ID:
+            requested = build_cached_partitions(fetch_frame.topics)
+        else:
+            return FALLBACK
+        if not requested:
+            return FALLBACK
+        reader = _FastFetchReader(fetch_frame, requested.values(), min(fetch_frame.max_bytes, self._max_bytes))
+        try:
+            for index, cached_partition in enumerate(reader.requested):
+                reader.partitions.append(self.get_partition(cached_partition))
+                reader.read(index)
+        except Exception:
+            reader.release()
+            return FALLBACK
+        if session is not None:
+            self._sessions.advance(session)
+        if reader.bytes_read >= reader.min_bytes or fetch_frame.max_wait_ms <= 0 or self._is_stopping:
+            return reader.build_response(session, context)
+        fetch_context = FetchContext(
+            ErrorCode.NONE, requested, session, False, session.epoch if session is not None else 0
+        )
+        delayed_fetch = DelayedFetch(self, self._purgatory, reader, fetch_context, context, request[4])
+        self._purgatory.add(delayed_fetch, fetch_frame.max_wait_ms)
+        return delayed_fetch
+
+    def get_partition(self, requested: CachedPartition) -> Partition:
+        """Return a locally hosted partition, or raise _FallbackRequired."""
+        topic, index = requested.key
+        if isinstance(topic, str):
+            partition = self._partitions.find((topic, index))
+        else:
+            topic_image = self._image().topics_by_id.get(topic)
+            if topic_image is None:
+                raise _FallbackRequired
+            partition = self._partitions.find((topic_image.name, index))
+            if partition is not None and partition.topic_id != topic:
+                raise _FallbackRequired
+        if partition is None:
+            raise _FallbackRequired
+        return partition
+
+
+def _requests_forgotten_partition(fetch_frame: FastFetchRequest) -> bool:
+    """Return True if a request both forgets and fetches a partition, which real clients never do."""
+    requested_keys = {(topic, row[0]) for topic, rows in fetch_frame.topics for row in rows}
+    return not requested_keys.isdisjoint(fetch_frame.forgotten)
+
+
+class _FastFetchReader:
+    """Reads one request's partitions. `requested`, `partitions` and `regions` are parallel lists."""
+
+    __slots__ = (
+        "aborted",
+        "budget",
+        "bytes_read",
+        "is_read_committed",
+        "max_bytes",
+        "min_bytes",
+        "partitions",
+        "regions",
+        "requested",
+    )
+
+    def __init__(self, fetch_frame: FastFetchRequest, requested: Iterable[CachedPartition], max_bytes: int) -> None:
+        self.requested = list(requested)
+        self.partitions: list[Partition] = []
+        self.regions: list[Region | None] = [None] * len(self.requested)
+        self.aborted: dict[int, list[tuple[int, int]]] = {}  # only for partitions with aborted transactions
+        self.is_read_committed = fetch_frame.isolation_level == READ_COMMITTED
+        self.max_bytes = max_bytes
+        self.min_bytes = min(fetch_frame.min_bytes, max_bytes)
+        self.bytes_read = 0
+        self.budget: ScanBudget | None = None  # limits scans for due batches; created on first use
+
+    def read(self, index: int) -> None:
+        """Read or reread a partition. Any exception means that the request must use the general path."""
+        region = self.regions[index]
+        if region is not None:
+            self.regions[index] = None
+            self.aborted.pop(index, None)
+            self.bytes_read -= len(region)
+            region.release()
+        requested = self.requested[index]
+        partition = self.partitions[index]
+        if partition.is_deleted or requested.last_fetched_epoch >= 0:
+            raise _FallbackRequired
+        partition.ensure_leader(requested.leader_epoch)
+        log = partition.log
+        offsets = log.offsets
+        max_offset = offsets.last_stable_offset if self.is_read_committed else offsets.high_watermark
+        if log.delivery is not None:
+            budget = self.budget
+            if budget is None:
+                budget = self.budget = ScanBudget()
+            max_offset = partition.visible_end_offset(max_offset, budget)
+        bytes_read = self.bytes_read
+        read_result = log.read(
+            requested.fetch_offset,
+            max_bytes=max(0, min(requested.max_bytes, self.max_bytes - bytes_read)),
+            max_offset=max_offset,
+            min_one_batch=not bytes_read,
+        )
+        region = read_result.region
+        if region is None:
+            return
+        self.regions[index] = region
+        self.bytes_read = bytes_read + len(region)
+        if self.is_read_committed:
+            aborted = log.transactions.collect_aborted_for_fetch(requested.fetch_offset, read_result)
+            if aborted:
+                self.aborted[index] = aborted
+
+    def build_response(self, session: FetchSession | None, context: RequestContext) -> list[Any]:
+        """Encode the response. An incremental response includes only changed partitions."""
+        results: list[FastFetchResult] = []
+        keys_with_records: list[FetchPartitionKey] = []
+        is_read_committed = self.is_read_committed
+        regions = self.regions
+        for index, requested in enumerate(self.requested):
+            region = regions[index]
+            partition = self.partitions[index]
+            stats = partition.stats
+            stats.fetch_requests += 1
+            if region is not None:
+                stats.bytes_out += len(region)
+            offsets = partition.log.offsets
+            high_watermark = offsets.high_watermark
+            log_start_offset = offsets.log_start_offset
+            if session is not None:
+                if region is not None:
+                    keys_with_records.append(requested.key)
+                elif (
+                    high_watermark == requested.high_watermark
+                    and log_start_offset == requested.log_start_offset
+                    and not requested.had_error
+                ):
+                    continue
+                requested.high_watermark = high_watermark
+                requested.log_start_offset = log_start_offset
+                requested.had_error = False
+            topic, partition_index = requested.key
+            aborted = self.aborted.get(index, []) if is_read_committed else None
+            results.append(
+                (topic, partition_index, high_watermark, offsets.last_stable_offset, log_start_offset, aborted, region)
+            )
+        if session is not None and len(keys_with_records) < len(session.partitions):
+            session.move_to_end(keys_with_records)  # skipped if all returned data, as the order would not change
+        session_id = session.id if session is not None else NO_SESSION_ID
+        return encode_fetch_response(context.api_version, context.correlation_id, session_id, results)
+
+    def release(self) -> None:
+        """Release all regions of a response that will not be sent."""
+        for region in self.regions:
+            if region is not None:
+                region.release()
+
+
+class DelayedFetch(DelayedOperation):
+    """A fetch that waits for min_bytes to become available or for max_wait_ms to expire."""
+
+    __slots__ = (
+        "_body",
+        "_context",
+        "_fast_path",
+        "_fetch_context",
+        "_index_by_partition",
+        "_on_error",
+        "_on_response",
+        "_reader",
+    )
+
+    def __init__(
+        self,
+        fast_path: FetchFastPath,
+        purgatory: Purgatory,
+        reader: _FastFetchReader,
+        fetch_context: FetchContext,
+        context: RequestContext,
+        body: bytes,
+    ) -> None:
+        super().__init__(purgatory)
+        self._fast_path = fast_path
+        self._reader = reader
+        self._fetch_context = fetch_context
+        self._context = context
+        self._body = body  # decoded only on fallback
+        self._index_by_partition = {partition: index for index, partition in enumerate(reader.partitions)}
+        for partition in reader.partitions:
+            partition.waiters.add(self)
+        self._on_response: Callable[[Any], None]
+        self._on_error: Callable[[Exception], None]
+
+    def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
+        """Set the callbacks that receive the response or the error."""
+        self._on_response = on_response
+        self._on_error = on_error
+
+    def try_complete(self, changed: set[Any]) -> None:
+        """Reread the changed partitions, and complete if min_bytes is reached or a fallback is required."""
+        if self._fetch_context.is_stale():
+            self._complete_on_general_path()
+            return
+        reader = self._reader
+        try:
+            for index in sorted([self._index_by_partition[partition] for partition in changed]):
+                if self._fast_path.get_partition(reader.requested[index]) is not reader.partitions[index]:
+                    raise _FallbackRequired
+                reader.read(index)
+        except Exception:
+            self._complete_on_general_path()
+            return
+        if reader.bytes_read >= reader.min_bytes:
+            self._complete_on_fast_path()
+
+    def expire(self) -> None:
+        """Complete with the available data, including appends in this loop iteration and newly due batches."""
+        budget = self._reader.budget
+        if budget is not None:
+            for partition in self._reader.partitions:
+                partition.release_due_records(budget)  # adds to `changed` if any batch is due
+        if self.changed:
+            self.try_complete(self.changed)
+            if self.deadline_tick < 0:
+                return
+        if self._fetch_context.is_stale():
+            self._complete_on_general_path()
+        else:
+            self._complete_on_fast_path()
+
+    def cancel(self) -> None:
+        """Abandon the fetch without responding."""
+        self._unregister()
+        self._reader.release()
+
+    def _unregister(self) -> None:
+        self._purgatory.remove(self)
+        for partition in self._reader.partitions:
+            partition.waiters.discard(self)
+
+    def _complete_on_fast_path(self) -> None:
+        self._unregister()
+        try:
+            buffers = self._reader.build_response(self._fetch_context.session, self._context)
+        except Exception as failure:
+            self._reader.release()
+            self._on_error(failure)
+            return
+        self._on_response(buffers)
+
+    def _complete_on_general_path(self) -> None:
+        """Decode the request and build its response on the general path."""
+        self._unregister()
+        self._reader.release()
+        try:
+            request = decode(FetchRequest, self._context.api_version, self._body)
+            response = self._fast_path.fetch_immediately(request, self._fetch_context, self._context)
+        except Exception as failure:
+            self._on_error(failure)
+            return
+        self._on_response(response)

@@ -1,0 +1,202 @@
+"""Handlers for ListOffsets (key 2, versions 1 to 11) and OffsetForLeaderEpoch (key 23, versions 2 to 4).
+
+- ListOffsets v2 adds the isolation level and v4 leader epochs. v6 is flexible. v7 adds MAX_TIMESTAMP, v8
+  EARLIEST_LOCAL, v9 LATEST_TIERED, v10 a timeout and v11 EARLIEST_PENDING_UPLOAD. Without tiered storage,
+  EARLIEST_LOCAL is the log start offset and the two tiered lookups find nothing.
+- Timestamp and MAX_TIMESTAMP lookups return only offsets below the limit for the isolation level. If nothing matches,
+  the result is offset -1 with no error.
+- With scheduled delivery, LATEST is the delivery watermark, but timestamp lookups can return later offsets. Finding the
+  watermark may require a log scan. If that times out, only that partition gets REQUEST_TIMED_OUT.
+- Only each segment's largest timestamp is held in memory. Lookups that need more search the files in the log
+  directory's I/O executor, one partition at a time.
+
+See KIP-320, KIP-734, KIP-1005, KIP-1023, KafkaApis.handleListOffsetRequest and UnifiedLog.fetchOffsetByTimestamp.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os.path
+from collections import Counter
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Executors
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.list_offsets import (
+    ListOffsetsPartition,
+    ListOffsetsPartitionResponse,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+    ListOffsetsTopicResponse,
+)
+from odradek.protocol.messages.offset_for_leader_epoch import (
+    EpochEndOffset,
+    OffsetForLeaderEpochRequest,
+    OffsetForLeaderEpochResponse,
+    OffsetForLeaderPartition,
+    OffsetForLeaderTopicResult,
+)
+from odradek.storage.errors import LogClosed, StorageError, StorageFailure
+from odradek.storage.log.timestamp_search import TimestampSearch
+
+LATEST = -1
+EARLIEST = -2
+MAX_TIMESTAMP = -3
+EARLIEST_LOCAL = -4
+LATEST_TIERED = -5
+EARLIEST_PENDING_UPLOAD = -6
+
+MIN_VERSION_BY_TIMESTAMP = {
+    LATEST: 1,
+    EARLIEST: 1,
+    MAX_TIMESTAMP: 7,
+    EARLIEST_LOCAL: 8,
+    LATEST_TIERED: 9,
+    EARLIEST_PENDING_UPLOAD: 11,
+}
+"""The request version that introduced each special timestamp."""
+
+DEFAULT_TIMEOUT_MS = 30_000
+"""Kafka's default timeout for remote lookups. Used when the request has none, as is always the case before v10."""
+
+CONSUMER_REPLICA_ID = -1
+"""Requests with any other replica id (followers and debugging tools) can see up to the log end offset."""
+
+MAX_ATTEMPTS = 4
+"""Attempts for a search whose log is concurrently cleaned, truncated or moved. One cleaner swap can cost two."""
+
+OffsetLookupResult = tuple[int, int, int]
+"""timestamp, offset, leader epoch"""
+NOT_FOUND: OffsetLookupResult = (-1, -1, -1)
+
+
+class ListOffsetsApi:
+    """Handles ListOffsets and OffsetForLeaderEpoch."""
+
+    def __init__(self, partitions: PartitionManager, pools: Executors) -> None:
+        self._partitions = partitions
+        self._pools = pools
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.LIST_OFFSETS, 1, 11, self.list_offsets),
+            Route(ApiKey.OFFSET_FOR_LEADER_EPOCH, 2, 4, self.offset_for_leader_epoch),
+        )
+
+    async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
+        """Find offsets by timestamp."""
+        occurrences = Counter(
+            (topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions
+        )
+        timeout_ms = request.timeout_ms if request.timeout_ms > 0 else DEFAULT_TIMEOUT_MS
+        deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
+        topics = []
+        for topic in request.topics:
+            partition_responses = []
+            for entry in topic.partitions:
+                partition_response = ListOffsetsPartitionResponse(
+                    partition_index=entry.partition_index, timestamp=-1, offset=-1, leader_epoch=-1
+                )
+                if occurrences[topic.name, entry.partition_index] > 1:
+                    partition_response.error_code = ErrorCode.INVALID_REQUEST
+                elif entry.timestamp < 0 and MIN_VERSION_BY_TIMESTAMP.get(entry.timestamp, 99) > context.api_version:
+                    partition_response.error_code = ErrorCode.UNSUPPORTED_VERSION
+                else:
+                    try:
+                        lookup = await self._find_offset(topic.name, entry, request, deadline)
+                        partition_response.timestamp, partition_response.offset, partition_response.leader_epoch = (
+                            lookup
+                        )
+                    except Exception as failure:
+                        partition_response.error_code = self._handle_error(failure, context)
+                partition_responses.append(partition_response)
+            topics.append(ListOffsetsTopicResponse(name=topic.name, partitions=partition_responses))
+        return ListOffsetsResponse(topics=topics)
+
+    async def _find_offset(
+        self, topic: str, entry: ListOffsetsPartition, request: ListOffsetsRequest, deadline: float
+    ) -> OffsetLookupResult:
+        """Find one partition's offset, retrying if a concurrent log change invalidates the search.
+
+        Partition and storage errors propagate to the caller.
+
+        Raises:
+            LogClosed: Every attempt was invalidated.
+        """
+        if entry.timestamp == LATEST:
+            await self._partitions.get(topic, entry.partition_index).wait_for_delivery_watermark(deadline)
+        for _ in range(MAX_ATTEMPTS):
+            partition = self._partitions.get(topic, entry.partition_index)
+            partition.ensure_leader(entry.current_leader_epoch)
+            lookup = _lookup_or_plan_search(partition, entry.timestamp, request)
+            if not isinstance(lookup, TimestampSearch):
+                return lookup
+            log, outcome = partition.log, None
+            try:
+                outcome = await self._pools.run_io(os.path.dirname(log.path), lookup.run)
+            except LogClosed:
+                continue  # a segment file was renamed during the search
+            except StorageError:
+                if log.is_search_valid(lookup):
+                    raise
+            if log.is_search_valid(lookup) and partition.is_leader:
+                return outcome or NOT_FOUND
+        raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
+
+    def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:
+        if isinstance(failure, StorageFailure):
+            self._partitions.handle_storage_failure(failure)
+        return to_error_code(failure, context)
+
+    async def offset_for_leader_epoch(
+        self, request: OffsetForLeaderEpochRequest, context: RequestContext
+    ) -> OffsetForLeaderEpochResponse:
+        """Return the end offset of each requested leader epoch. Consumers use it to detect truncation."""
+        return OffsetForLeaderEpochResponse(
+            topics=[
+                OffsetForLeaderTopicResult(
+                    topic=topic.topic,
+                    partitions=[
+                        self._get_epoch_end_offset(topic.topic, requested, context) for requested in topic.partitions
+                    ],
+                )
+                for topic in request.topics
+            ]
+        )
+
+    def _get_epoch_end_offset(
+        self, topic: str, requested: OffsetForLeaderPartition, context: RequestContext
+    ) -> EpochEndOffset:
+        partition_response = EpochEndOffset(partition=requested.partition, leader_epoch=-1, end_offset=-1)
+        try:
+            partition = self._partitions.get(topic, requested.partition)
+            partition.ensure_leader(requested.current_leader_epoch)
+            partition_response.leader_epoch, partition_response.end_offset = partition.log.end_offset_for_epoch(
+                requested.leader_epoch
+            )
+        except Exception as failure:
+            partition_response.error_code = self._handle_error(failure, context)
+        return partition_response
+
+
+def _lookup_or_plan_search(
+    partition: Partition, timestamp: int, request: ListOffsetsRequest
+) -> OffsetLookupResult | TimestampSearch:
+    """Return the result if it is available in memory, otherwise the file search to run."""
+    log = partition.log
+    is_consumer = request.replica_id == CONSUMER_REPLICA_ID
+    max_offset = partition.fetch_upper_bound(request.isolation_level) if is_consumer else log.log_end_offset
+    if timestamp == LATEST:
+        return -1, partition.visible_end_offset(max_offset) if is_consumer else max_offset, partition.leader_epoch
+    if timestamp in (EARLIEST, EARLIEST_LOCAL):
+        return -1, log.log_start_offset, log.epoch_for_offset(log.log_start_offset)
+    if timestamp in (LATEST_TIERED, EARLIEST_PENDING_UPLOAD):
+        return NOT_FOUND
+    if timestamp == MAX_TIMESTAMP:
+        return log.plan_max_timestamp_search(max_offset) or NOT_FOUND
+    return log.plan_timestamp_search(timestamp, max_offset=max_offset) or NOT_FOUND

@@ -1,0 +1,1 @@
+"""Group coordinator APIs: membership, committed offsets and administration."""

@@ -1,0 +1,202 @@
+"""Handlers for the consumer group protocol (KIP-848).
+
+- ConsumerGroupHeartbeat (key 68), versions 0 to 1: in v0 the coordinator generates the member id. In v1 the member
+  supplies it and may subscribe by regular expression.
+- ConsumerGroupDescribe (key 69), versions 0 to 1: v1 adds the member type.
+
+Both return UNSUPPORTED_VERSION while `group.version` is 0, and the heartbeat also does if the protocol is disabled.
+Unlike in Kafka, a joining member creates the offsets topic if it is missing.
+
+See Kafka's KafkaApis and GroupCoordinatorService.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from odradek.broker.api.errors import lookup_error_code
+from odradek.broker.api.groups.admin import GROUP_AUTHORIZED_OPERATIONS
+from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import (
+    EMPTY_ASSIGNMENT,
+    ConsumerGroupMember,
+    MemberAssignment,
+    merge_assignments,
+)
+from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, validate_heartbeat
+from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.metadata.controller.features import GROUP_VERSION
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.network.route import RequestContext, Route
+from odradek.config.views import GroupCoordinatorConfig
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages import consumer_group_describe as describe
+from odradek.protocol.messages import consumer_group_heartbeat as heartbeat
+from odradek.protocol.messages.consumer_group_describe import (
+    ConsumerGroupDescribeRequest,
+    ConsumerGroupDescribeResponse,
+)
+from odradek.protocol.messages.consumer_group_heartbeat import (
+    ConsumerGroupHeartbeatRequest,
+    ConsumerGroupHeartbeatResponse,
+)
+
+FIRST_HEARTBEAT_WITH_MEMBER_IDS = 1
+
+CLASSIC_MEMBER, CONSUMER_MEMBER = 0, 1
+
+_UNSET_TIMEOUT_MS = -1
+
+
+class ConsumerGroupApi:
+    """Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
+
+    def __init__(
+        self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, image: Callable[[], MetadataImage]
+    ) -> None:
+        self._coordinator = coordinator
+        self._assignors = config.consumer.assignors
+        self._is_enabled = "consumer" in config.rebalance_protocols
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.CONSUMER_GROUP_HEARTBEAT, 0, 1, self.consumer_group_heartbeat),
+            Route(ApiKey.CONSUMER_GROUP_DESCRIBE, 0, 1, self.consumer_group_describe),
+        )
+
+    # -- heartbeat --------------------------------------------------------------------------------------------------
+
+    async def consumer_group_heartbeat(
+        self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
+    ) -> ConsumerGroupHeartbeatResponse:
+        """Process a member's heartbeat and return its epoch and any new assignment."""
+        if not self._is_enabled or not self._is_feature_enabled():
+            code = ErrorCode.UNSUPPORTED_VERSION
+            return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
+        heartbeat_request = _to_heartbeat_request(request, context)
+        try:
+            validate_heartbeat(
+                heartbeat_request,
+                self._assignors,
+                requires_member_id=context.api_version >= FIRST_HEARTBEAT_WITH_MEMBER_IDS,
+            )
+            result = await self._coordinator.consumer_group_heartbeat(heartbeat_request)
+        except CoordinatorError as exc:
+            code = lookup_error_code(exc)
+            return ConsumerGroupHeartbeatResponse(error_code=code, error_message=str(exc) or code.text)
+        assignment = result.assignment
+        return ConsumerGroupHeartbeatResponse(
+            member_id=result.member_id,
+            member_epoch=result.epoch,
+            heartbeat_interval_ms=result.heartbeat_interval_ms,
+            assignment=None
+            if assignment is None
+            else heartbeat.Assignment(
+                topic_partitions=[
+                    heartbeat.ResponseTopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
+                    for topic_id, partitions in sorted(assignment.items())
+                ]
+            ),
+        )
+
+    def _is_feature_enabled(self) -> bool:
+        return self._image().features.get(GROUP_VERSION, 0) >= 1
+
+    # -- describe ---------------------------------------------------------------------------------------------------
+
+    async def consumer_group_describe(
+        self, request: ConsumerGroupDescribeRequest, context: RequestContext
+    ) -> ConsumerGroupDescribeResponse:
+        """Describe groups and their members, in request order."""
+        groups = [self._describe(group_id) for group_id in request.group_ids]
+        if request.include_authorized_operations:
+            for description in groups:
+                if description.error_code == ErrorCode.NONE:
+                    description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
+        return ConsumerGroupDescribeResponse(groups=groups)
+
+    def _describe(self, group_id: str) -> describe.DescribedGroup:
+        if not self._is_feature_enabled():
+            code = ErrorCode.UNSUPPORTED_VERSION
+            return describe.DescribedGroup(group_id=group_id, error_code=code, error_message=code.text)
+        if not group_id:
+            code = ErrorCode.INVALID_GROUP_ID
+            return describe.DescribedGroup(group_id=group_id, error_code=code, error_message="GroupId can't be empty.")
+        try:
+            group = self._coordinator.get_group(group_id)
+            if not isinstance(group, ConsumerGroup):
+                raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
+        except CoordinatorError as exc:
+            code = lookup_error_code(exc)
+            return describe.DescribedGroup(group_id=group_id, error_code=code, error_message=str(exc) or code.text)
+        assignor, _ = next(iter(group.assignor_counts.most_common(1)), (self._assignors[0], 0))
+        return describe.DescribedGroup(
+            group_id=group_id,
+            group_state=group.state.value,
+            group_epoch=group.epoch,
+            assignment_epoch=group.assignment_epoch,
+            assignor_name=assignor,
+            members=[self._describe_member(group, member) for member in group.members.values()],
+        )
+
+    def _describe_member(self, group: ConsumerGroup, member: ConsumerGroupMember) -> describe.Member:
+        return describe.Member(
+            member_id=member.member_id,
+            instance_id=member.instance_id,
+            rack_id=member.rack_id,
+            member_epoch=member.epoch,
+            client_id=member.client_id,
+            client_host=member.client_host,
+            subscribed_topic_names=sorted(member.topic_names),
+            subscribed_topic_regex=member.topic_regex,
+            assignment=self._describe_assignment(merge_assignments((member.assigned, member.pending_revocation))),
+            target_assignment=self._describe_assignment(
+                group.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT)
+            ),
+            member_type=CONSUMER_MEMBER if member.classic is None else CLASSIC_MEMBER,
+        )
+
+    def _describe_assignment(self, target: MemberAssignment) -> describe.Assignment:
+        """Add topic names to an assignment, omitting deleted topics."""
+        topics = self._image().topics_by_id
+        return describe.Assignment(
+            topic_partitions=[
+                describe.TopicPartitions(
+                    topic_id=topic_id, topic_name=topics[topic_id].name, partitions=sorted(partitions)
+                )
+                for topic_id, partitions in sorted(target.items())
+                if topic_id in topics
+            ]
+        )
+
+
+def _to_heartbeat_request(request: ConsumerGroupHeartbeatRequest, context: RequestContext) -> ConsumerHeartbeatRequest:
+    names = request.subscribed_topic_names
+    timeout_ms = request.rebalance_timeout_ms
+    return ConsumerHeartbeatRequest(
+        group_id=request.group_id,
+        member_id=request.member_id,
+        epoch=request.member_epoch,
+        instance_id=request.instance_id,
+        rack_id=request.rack_id,
+        rebalance_timeout_ms=None if timeout_ms == _UNSET_TIMEOUT_MS else timeout_ms,
+        topic_names=None if names is None else frozenset(names),
+        topic_regex=request.subscribed_topic_regex,
+        server_assignor=request.server_assignor,
+        owned=_to_owned_partitions(request.topic_partitions),
+        client_id=context.client_id,
+        client_host=f"/{context.client_host}",
+    )
+
+
+def _to_owned_partitions(topics: Sequence[heartbeat.RequestTopicPartitions] | None) -> MemberAssignment | None:
+    if topics is None:
+        return None
+    owned: dict[bytes, frozenset[int]] = {}
+    for topic in topics:
+        owned[topic.topic_id] = owned.get(topic.topic_id, frozenset()).union(topic.partitions)
+    return owned

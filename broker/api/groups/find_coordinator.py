@@ -1,0 +1,93 @@
+"""Handler for FindCoordinator (key 10), versions 0 to 6.
+
+v1 adds key types and an error message, and v3 is flexible. v4 adds batching with per-key errors. v6 adds share keys,
+which only brokers may request.
+
+This broker is the only node, so it is always the coordinator. Unlike Kafka, it creates the coordinator's internal topic
+before responding, so the first request gets COORDINATOR_NOT_AVAILABLE only if creation fails.
+
+See KafkaApis.handleFindCoordinatorRequest.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from odradek.broker.network.route import RequestContext, Route
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.find_coordinator import Coordinator, FindCoordinatorRequest, FindCoordinatorResponse
+
+FIRST_BATCHED_VERSION = 4
+
+GROUP_KEY = 0
+TRANSACTION_KEY = 1
+
+
+class CoordinatorLookup(Protocol):
+    """The coordinator interface that FindCoordinator needs."""
+
+    async def ensure_topic(self) -> bool:
+        """Create the coordinator's internal topic if needed, and return whether it is available."""
+
+    def is_coordinator_for(self, key: str, /) -> bool:
+        """Return True if this broker is the coordinator for `key`."""
+
+
+class FindCoordinatorApi:
+    """Handles FindCoordinator for groups and transactional ids."""
+
+    def __init__(self, groups: CoordinatorLookup, transactions: CoordinatorLookup, node_id: int) -> None:
+        self._coordinators = {GROUP_KEY: groups, TRANSACTION_KEY: transactions}
+        self._node_id = node_id
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.FIND_COORDINATOR, 0, 6, self.find_coordinator),)
+
+    async def find_coordinator(
+        self, request: FindCoordinatorRequest, context: RequestContext
+    ) -> FindCoordinatorResponse:
+        """Return the coordinator for each key."""
+        error = await self._ensure_coordinator_available(request.key_type)
+        message = error.text
+        if error is ErrorCode.INVALID_REQUEST:
+            supported_types = f"{GROUP_KEY} (a group) and {TRANSACTION_KEY} (a transactional id)"
+            message = f"Key type {request.key_type} is not supported. Supported types are {supported_types}."
+        if context.api_version >= FIRST_BATCHED_VERSION:
+            coordinators = [
+                self._describe_coordinator(key, request.key_type, error, message, context)
+                for key in request.coordinator_keys
+            ]
+            return FindCoordinatorResponse(coordinators=coordinators)
+        coordinator = self._describe_coordinator(request.key, request.key_type, error, message, context)
+        return FindCoordinatorResponse(
+            error_code=coordinator.error_code,
+            error_message=coordinator.error_message,
+            node_id=coordinator.node_id,
+            host=coordinator.host,
+            port=coordinator.port,
+        )
+
+    async def _ensure_coordinator_available(self, key_type: int) -> ErrorCode:
+        coordinator = self._coordinators.get(key_type)
+        if coordinator is None:
+            return ErrorCode.INVALID_REQUEST
+        return ErrorCode.NONE if await coordinator.ensure_topic() else ErrorCode.COORDINATOR_NOT_AVAILABLE
+
+    def _describe_coordinator(
+        self, key: str, key_type: int, error: ErrorCode, message: str, context: RequestContext
+    ) -> Coordinator:
+        if error is ErrorCode.NONE and not self._coordinators[key_type].is_coordinator_for(key):
+            error = ErrorCode.COORDINATOR_NOT_AVAILABLE  # the key's partition has no leader
+            message = error.text
+        if error is not ErrorCode.NONE:
+            return Coordinator(key=key, node_id=-1, host="", port=-1, error_code=error, error_message=message)
+        listener = context.listener
+        return Coordinator(
+            key=key,
+            node_id=self._node_id,
+            host=listener.advertised_host,
+            port=listener.advertised_port,
+            error_message=None,
+        )

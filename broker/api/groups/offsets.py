@@ -1,0 +1,499 @@
+"""Handlers for committing, fetching and deleting consumer group offsets.
+
+OffsetCommit (key 8), versions 2 to 10:
+
+- v2 to v4 have a per-commit retention time. v6 adds leader epochs, v7 static members, v9 GROUP_ID_NOT_FOUND (previously
+  ILLEGAL_GENERATION) and v10 topic ids.
+- Unknown partitions are rejected individually. The remaining offsets are stored together.
+
+OffsetFetch (key 9), versions 1 to 10:
+
+- v1 has only per-partition errors. v2 adds null for all topics and a top-level error, v5 leader epochs, v7
+  require_stable, v8 batching with per-group errors, v9 the member id and epoch, and v10 topic ids.
+- Every commit stores the topic id, so no version returns a deleted topic's offsets for a recreated topic. Kafka ensures
+  this only in v10.
+- Unlike in Kafka, repeated all-topics entries for the same group get one result.
+
+TxnOffsetCommit (key 28), versions 0 to 5:
+
+- v2 adds leader epochs. v3 is flexible and adds the member and generation (KIP-447). v4 adds TRANSACTION_ABORTABLE. In
+  v5 the broker adds the group's offsets partition to the transaction (KIP-890).
+- Before v2, a loading coordinator returns COORDINATOR_NOT_AVAILABLE, which old producers can handle.
+- Offsets are validated as in OffsetCommit and take effect when the transaction commits.
+
+OffsetDelete (key 47), version 0:
+
+- Deleting an offset that was never committed succeeds. Topics without partitions are omitted from the response.
+
+See KIP-496, KIP-709, KIP-848 and Kafka's KafkaApis and OffsetMetadataManager.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from odradek.broker.api.errors import lookup_error_code
+from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
+from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.group.offsets import (
+    NO_OFFSET,
+    OffsetFetchPartitionResult,
+    OffsetFetchTopicQuery,
+    OffsetFetchTopicResult,
+)
+from odradek.broker.coordinator.group.shard import NO_RETENTION_TIME, CommitRequest, OffsetCommitEntry
+from odradek.broker.metadata.image import MetadataImage, TopicImage
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.offset_commit import (
+    OffsetCommitRequest,
+    OffsetCommitRequestPartition,
+    OffsetCommitRequestTopic,
+    OffsetCommitResponse,
+    OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic,
+)
+from odradek.protocol.messages.offset_delete import (
+    OffsetDeleteRequest,
+    OffsetDeleteResponse,
+    OffsetDeleteResponsePartition,
+    OffsetDeleteResponseTopic,
+)
+from odradek.protocol.messages.offset_fetch import (
+    OffsetFetchRequest,
+    OffsetFetchRequestGroup,
+    OffsetFetchRequestTopic,
+    OffsetFetchRequestTopics,
+    OffsetFetchResponse,
+    OffsetFetchResponseGroup,
+    OffsetFetchResponsePartition,
+    OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopic,
+    OffsetFetchResponseTopics,
+)
+from odradek.protocol.messages.txn_offset_commit import (
+    TxnOffsetCommitRequest,
+    TxnOffsetCommitRequestPartition,
+    TxnOffsetCommitRequestTopic,
+    TxnOffsetCommitResponse,
+    TxnOffsetCommitResponsePartition,
+    TxnOffsetCommitResponseTopic,
+)
+from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.types import TopicPartition
+
+FIRST_COMMIT_WITH_UNKNOWN_GROUPS = 9
+FIRST_COMMIT_WITH_MEMBER_EPOCHS = 9
+FIRST_COMMIT_WITH_TOPIC_IDS = 10
+FIRST_FETCH_WITH_TOP_LEVEL_ERROR = 2
+FIRST_FETCH_WITH_BATCHING = 8
+FIRST_FETCH_WITH_TOPIC_IDS = 10
+
+_new_tuple = tuple.__new__
+
+RequestedTopic = OffsetFetchRequestTopic | OffsetFetchRequestTopics
+
+FIRST_TXN_COMMIT_WITH_LOAD_IN_PROGRESS = 2
+FIRST_TXN_COMMIT_WITH_ABORTABLE = 4
+FIRST_TXN_COMMIT_WITH_IMPLICIT_ADD = 5
+
+
+class _GroupFetchResult(NamedTuple):
+    """One group's OffsetFetch result: a group error, or topics with per-topic errors for unknown ids."""
+
+    error: ErrorCode
+    topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
+
+
+class _Requester(NamedTuple):
+    """The group whose offsets are fetched and, from v9 on, the requesting member."""
+
+    group_id: str
+    member_id: str | None = None
+    member_epoch: int = -1
+
+
+class GroupOffsetsApi:
+    """Handles OffsetCommit and OffsetFetch."""
+
+    def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
+        self._coordinator = coordinator
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.OFFSET_COMMIT, 2, 10, self.offset_commit),
+            Route(ApiKey.OFFSET_FETCH, 1, 10, self.offset_fetch),
+        )
+
+    # -- commit -----------------------------------------------------------------------------------------------------
+
+    async def offset_commit(self, request: OffsetCommitRequest, context: RequestContext) -> OffsetCommitResponse:
+        """Store a group's offsets."""
+        entries: list[OffsetCommitEntry] = []
+        # Parallel to `entries`. The coordinator supplies their error codes.
+        pending_responses: list[OffsetCommitResponsePartition] = []
+        topics = [
+            self._prepare_topic_commit(topic, context.api_version, entries, pending_responses)
+            for topic in request.topics
+        ]
+        if entries:
+            codes = await self._commit(request, context.api_version, entries)
+            for partition_response, code in zip(pending_responses, codes, strict=True):
+                partition_response.error_code = code
+        return OffsetCommitResponse(topics=topics)
+
+    def _prepare_topic_commit(
+        self,
+        requested: OffsetCommitRequestTopic,
+        version: int,
+        entries: list[OffsetCommitEntry],
+        pending_responses: list[OffsetCommitResponsePartition],
+    ) -> OffsetCommitResponseTopic:
+        image = self._image()
+        by_id = version >= FIRST_COMMIT_WITH_TOPIC_IDS
+        topic = image.topics_by_id.get(requested.topic_id) if by_id else image.topics_by_name.get(requested.name)
+        not_found_code = ErrorCode.UNKNOWN_TOPIC_ID if by_id and topic is None else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        count = 0 if topic is None else len(topic.partitions)
+        partition_responses: list[OffsetCommitResponsePartition] = []
+        for partition in requested.partitions:
+            partition_index = partition.partition_index
+            partition_response = OffsetCommitResponsePartition(partition_index=partition_index)
+            partition_responses.append(partition_response)
+            if topic is None or not 0 <= partition_index < count:
+                partition_response.error_code = not_found_code
+                continue
+            pending_responses.append(partition_response)
+            entries.append(_to_offset_entry(topic, partition))
+        return OffsetCommitResponseTopic(
+            name=requested.name, topic_id=requested.topic_id, partitions=partition_responses
+        )
+
+    async def _commit(
+        self, request: OffsetCommitRequest, version: int, entries: list[OffsetCommitEntry]
+    ) -> Sequence[ErrorCode]:
+        commit = CommitRequest(
+            group_id=request.group_id,
+            generation_id=request.generation_id_or_member_epoch,
+            member_id=request.member_id,
+            group_instance_id=request.group_instance_id,
+            retention_time_ms=request.retention_time_ms,
+            entries=entries,
+            supports_member_epochs=version >= FIRST_COMMIT_WITH_MEMBER_EPOCHS,
+        )
+        try:
+            return await self._coordinator.commit_offsets(commit)
+        except GroupIdNotFound:
+            supports_not_found = version >= FIRST_COMMIT_WITH_UNKNOWN_GROUPS
+            code = ErrorCode.GROUP_ID_NOT_FOUND if supports_not_found else ErrorCode.ILLEGAL_GENERATION
+        except CoordinatorError as exc:
+            code = lookup_error_code(exc)
+        return [code] * len(entries)
+
+    # -- fetch ------------------------------------------------------------------------------------------------------
+
+    async def offset_fetch(self, request: OffsetFetchRequest, context: RequestContext) -> OffsetFetchResponse:
+        """Return the committed offsets of the requested groups."""
+        version = context.api_version
+        if version < FIRST_FETCH_WITH_BATCHING:
+            fetched = await self._fetch_by_name(_Requester(request.group_id), request.topics, request.require_stable)
+            return _build_single_group_response(request, fetched, version)
+        groups = []
+        fully_fetched_groups: set[str] = set()
+        for group in request.groups:
+            if group.topics is None:
+                # Deduplicate, or a small request could produce a response that exhausts memory.
+                if group.group_id in fully_fetched_groups:
+                    continue
+                fully_fetched_groups.add(group.group_id)
+            groups.append(await self._fetch_group(group, request.require_stable, version))
+        return OffsetFetchResponse(groups=groups)
+
+    async def _fetch_group(
+        self, requested: OffsetFetchRequestGroup, require_stable: bool, version: int
+    ) -> OffsetFetchResponseGroup:
+        requester = _Requester(requested.group_id, requested.member_id, requested.member_epoch)
+        if version >= FIRST_FETCH_WITH_TOPIC_IDS:
+            fetched = await self._fetch_by_id(requester, requested.topics, require_stable)
+        else:
+            fetched = await self._fetch_by_name(requester, requested.topics, require_stable)
+        return OffsetFetchResponseGroup(
+            group_id=requested.group_id,
+            error_code=fetched.error,
+            topics=[
+                OffsetFetchResponseTopics(
+                    name=topic.topic,
+                    topic_id=topic.topic_id,
+                    partitions=[
+                        OffsetFetchResponsePartitions(
+                            partition_index=offset.partition,
+                            committed_offset=offset.offset,
+                            committed_leader_epoch=offset.leader_epoch,
+                            metadata=offset.metadata,
+                            error_code=_get_partition_error(offset, error),
+                        )
+                        for offset in topic.partitions
+                    ],
+                )
+                for topic, error in fetched.topics
+            ],
+        )
+
+    async def _fetch_by_name(
+        self, requester: _Requester, topics: Sequence[RequestedTopic] | None, require_stable: bool
+    ) -> _GroupFetchResult:
+        requested = None
+        if topics is not None:
+            existing_topics = self._image().topics_by_name
+            requested = [
+                OffsetFetchTopicQuery(t.name, _get_topic_id(existing_topics.get(t.name)), t.partition_indexes)
+                for t in topics
+            ]
+        try:
+            fetched = await self._fetch(requester, requested, require_stable)
+        except CoordinatorError as exc:
+            return _GroupFetchResult(lookup_error_code(exc), [])
+        return _GroupFetchResult(ErrorCode.NONE, [(topic, ErrorCode.NONE) for topic in fetched])
+
+    async def _fetch_by_id(
+        self, requester: _Requester, topics: Sequence[OffsetFetchRequestTopics] | None, require_stable: bool
+    ) -> _GroupFetchResult:
+        if topics is None:
+            all_offsets = await self._fetch_by_name(requester, None, require_stable)
+            return all_offsets._replace(topics=self._resolve_topic_ids(all_offsets.topics))
+        existing_topics = self._image().topics_by_id
+        requested = [
+            OffsetFetchTopicQuery(topic.name, topic.topic_id, request_topic.partition_indexes)
+            for request_topic in topics
+            if (topic := existing_topics.get(request_topic.topic_id)) is not None
+        ]
+        try:
+            fetched = iter(await self._fetch(requester, requested, require_stable))
+        except CoordinatorError as exc:
+            return _GroupFetchResult(lookup_error_code(exc), [])
+        return _GroupFetchResult(
+            ErrorCode.NONE,
+            [
+                (next(fetched), ErrorCode.NONE)
+                if request_topic.topic_id in existing_topics
+                else _build_unknown_topic_result(request_topic)
+                for request_topic in topics
+            ],
+        )
+
+    async def _fetch(
+        self, requester: _Requester, topics: Sequence[OffsetFetchTopicQuery] | None, require_stable: bool
+    ) -> list[OffsetFetchTopicResult]:
+        return await self._coordinator.fetch_offsets(
+            requester.group_id,
+            topics,
+            require_stable=require_stable,
+            member_id=requester.member_id,
+            member_epoch=requester.member_epoch,
+        )
+
+    def _resolve_topic_ids(
+        self, topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
+    ) -> list[tuple[OffsetFetchTopicResult, ErrorCode]]:
+        """Fill in current topic ids, omitting topics that were deleted or recreated since the commit."""
+        existing_topics = self._image().topics_by_name
+        resolved: list[tuple[OffsetFetchTopicResult, ErrorCode]] = []
+        for topic, error in topics:
+            current = existing_topics.get(topic.topic)
+            if current is not None and topic.topic_id in (ZERO_UUID, current.topic_id):
+                resolved.append((topic._replace(topic_id=current.topic_id), error))
+        return resolved
+
+
+def _to_offset_entry(
+    topic: TopicImage, committed: OffsetCommitRequestPartition | TxnOffsetCommitRequestPartition
+) -> OffsetCommitEntry:
+    """Convert a partition of an OffsetCommit or TxnOffsetCommit request for the coordinator."""
+    return _new_tuple(
+        OffsetCommitEntry,
+        (
+            topic.name,
+            topic.topic_id,
+            committed.partition_index,
+            committed.committed_offset,
+            committed.committed_leader_epoch,
+            committed.committed_metadata or "",
+        ),
+    )
+
+
+def _get_topic_id(topic: TopicImage | None) -> bytes:
+    return ZERO_UUID if topic is None else topic.topic_id
+
+
+def _build_unknown_topic_result(requested: OffsetFetchRequestTopics) -> tuple[OffsetFetchTopicResult, ErrorCode]:
+    partitions = [OffsetFetchPartitionResult(partition) for partition in requested.partition_indexes]
+    return OffsetFetchTopicResult(requested.name, requested.topic_id, partitions), ErrorCode.UNKNOWN_TOPIC_ID
+
+
+def _get_partition_error(offset: OffsetFetchPartitionResult, topic_error: ErrorCode) -> ErrorCode:
+    return ErrorCode.UNSTABLE_OFFSET_COMMIT if offset.is_unstable else topic_error
+
+
+def _build_single_group_response(
+    request: OffsetFetchRequest, fetched: _GroupFetchResult, version: int
+) -> OffsetFetchResponse:
+    """Build a pre-v8 response. v1 has no top-level error, so a group error is set on each partition."""
+    if fetched.error is not ErrorCode.NONE and version < FIRST_FETCH_WITH_TOP_LEVEL_ERROR:
+        return OffsetFetchResponse(
+            topics=[
+                OffsetFetchResponseTopic(
+                    name=topic.name,
+                    partitions=[
+                        OffsetFetchResponsePartition(
+                            partition_index=partition,
+                            committed_offset=NO_OFFSET,
+                            metadata="",
+                            error_code=fetched.error,
+                        )
+                        for partition in topic.partition_indexes
+                    ],
+                )
+                for topic in request.topics or ()
+            ]
+        )
+    return OffsetFetchResponse(
+        error_code=fetched.error,
+        topics=[
+            OffsetFetchResponseTopic(
+                name=topic.topic,
+                partitions=[
+                    OffsetFetchResponsePartition(
+                        partition_index=offset.partition,
+                        committed_offset=offset.offset,
+                        committed_leader_epoch=offset.leader_epoch,
+                        metadata=offset.metadata,
+                        error_code=_get_partition_error(offset, error),
+                    )
+                    for offset in topic.partitions
+                ],
+            )
+            for topic, error in fetched.topics
+        ],
+    )
+
+
+class TxnOffsetCommitApi:
+    """Handles TxnOffsetCommit."""
+
+    def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
+        self._coordinator = coordinator
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.TXN_OFFSET_COMMIT, 0, 5, self.txn_offset_commit),)
+
+    async def txn_offset_commit(
+        self, request: TxnOffsetCommitRequest, context: RequestContext
+    ) -> TxnOffsetCommitResponse:
+        """Store a group's offsets in a transaction."""
+        entries: list[OffsetCommitEntry] = []
+        # Parallel to `entries`. The coordinator supplies their error codes.
+        pending_responses: list[TxnOffsetCommitResponsePartition] = []
+        topics = [self._prepare_topic_commit(topic, entries, pending_responses) for topic in request.topics]
+        if entries:
+            context.survives_disconnect = True
+            codes = await self._commit(request, context.api_version, entries)
+            for partition_response, code in zip(pending_responses, codes, strict=True):
+                partition_response.error_code = code
+        return TxnOffsetCommitResponse(topics=topics)
+
+    def _prepare_topic_commit(
+        self,
+        requested: TxnOffsetCommitRequestTopic,
+        entries: list[OffsetCommitEntry],
+        pending_responses: list[TxnOffsetCommitResponsePartition],
+    ) -> TxnOffsetCommitResponseTopic:
+        topic = self._image().topics_by_name.get(requested.name)
+        partition_responses: list[TxnOffsetCommitResponsePartition] = []
+        for partition in requested.partitions:
+            partition_response = TxnOffsetCommitResponsePartition(partition_index=partition.partition_index)
+            partition_responses.append(partition_response)
+            if topic is None or not 0 <= partition.partition_index < len(topic.partitions):
+                partition_response.error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                continue
+            pending_responses.append(partition_response)
+            entries.append(_to_offset_entry(topic, partition))
+        return TxnOffsetCommitResponseTopic(name=requested.name, partitions=partition_responses)
+
+    async def _commit(
+        self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry]
+    ) -> Sequence[ErrorCode]:
+        commit = CommitRequest(
+            group_id=request.group_id,
+            generation_id=request.generation_id,
+            member_id=request.member_id,
+            group_instance_id=request.group_instance_id,
+            retention_time_ms=NO_RETENTION_TIME,
+            entries=entries,
+        )
+        producer = TransactionalProducer(
+            request.transactional_id, request.producer_id, request.producer_epoch, _get_supported_operation(version)
+        )
+        try:
+            return await self._coordinator.commit_transactional_offsets(commit, producer)
+        except CoordinatorError as exc:
+            code = lookup_error_code(exc)
+        if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_WITH_LOAD_IN_PROGRESS:
+            code = ErrorCode.COORDINATOR_NOT_AVAILABLE
+        return [code] * len(entries)
+
+
+def _get_supported_operation(version: int) -> TransactionSupportedOperation:
+    if version >= FIRST_TXN_COMMIT_WITH_IMPLICIT_ADD:
+        return TransactionSupportedOperation.ADD_PARTITION
+    return (
+        TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
+        if version == FIRST_TXN_COMMIT_WITH_ABORTABLE
+        else TransactionSupportedOperation.DEFAULT_ERROR
+    )
+
+
+class OffsetDeleteApi:
+    """Handles OffsetDelete."""
+
+    def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
+        self._coordinator = coordinator
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.OFFSET_DELETE, 0, 0, self.offset_delete),)
+
+    async def offset_delete(self, request: OffsetDeleteRequest, context: RequestContext) -> OffsetDeleteResponse:
+        """Delete offsets of partitions that no member of the group subscribes to."""
+        image = self._image()
+        topics = [topic for topic in request.topics if topic.partitions]
+        requested = [(topic.name, entry.partition_index) for topic in topics for entry in topic.partitions]
+        existing = [tp for tp in requested if image.partition(TopicPartition(*tp)) is not None]
+        try:
+            codes = dict(zip(existing, await self._coordinator.delete_offsets(request.group_id, existing), strict=True))
+        except CoordinatorError as exc:
+            return OffsetDeleteResponse(error_code=lookup_error_code(exc))
+        return OffsetDeleteResponse(
+            topics=[
+                OffsetDeleteResponseTopic(
+                    name=topic.name,
+                    partitions=[
+                        OffsetDeleteResponsePartition(
+                            partition_index=entry.partition_index,
+                            error_code=codes.get(
+                                (topic.name, entry.partition_index), ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                            ),
+                        )
+                        for entry in topic.partitions
+                    ],
+                )
+                for topic in topics
+            ]
+        )

@@ -1,0 +1,468 @@
+"""Handlers for the cluster and topic metadata APIs.
+
+Metadata (key 3), versions 0 to 13:
+
+- v1 adds null for all topics and the controller id, v2 the cluster id, v4 the auto-creation flag, v5 offline replicas,
+  v7 the leader epoch and v8 authorized operations (for the cluster, until v10). v9 is flexible. v10 adds topic ids, v12
+  lookup by id and v13 a top-level error.
+- An auto-created topic is fully described in the same response. Kafka first returns UNKNOWN_TOPIC_OR_PARTITION and
+  relies on the client to retry.
+- Topic entries are built once per topic image, and the all-topics response is encoded once per cluster image. Listing
+  thousands of partitions would otherwise block the event loop for many milliseconds.
+
+DescribeCluster (key 60), versions 0 to 2: v1 adds the endpoint type and v2 fenced brokers.
+
+DescribeTopicPartitions (key 75), version 0: a paginated partition listing (KIP-966).
+
+All addresses refer to the listener that received the request. There is no authorizer, so all operations are authorized
+and all topics are visible.
+
+See Kafka's KafkaApis.handleTopicMetadataRequest, DescribeTopicPartitionsRequestHandler and AutoTopicCreationManager.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.controller.result import unlimited_quota
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
+from odradek.broker.metadata.topic_names import CLUSTER_METADATA, INTERNAL_TOPICS
+from odradek.broker.network.route import EncodedResponse, RequestContext, Route
+from odradek.config.views import BrokerConfig, ListenerConfig
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.serde import encode_bytes
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.describe_cluster import (
+    DescribeClusterBroker,
+    DescribeClusterRequest,
+    DescribeClusterResponse,
+)
+from odradek.protocol.messages.describe_topic_partitions import (
+    DescribeTopicPartitionsRequest,
+    DescribeTopicPartitionsResponse,
+    DescribeTopicPartitionsResponsePartition,
+    DescribeTopicPartitionsResponseTopic,
+    RequestCursor,
+    ResponseCursor,
+)
+from odradek.protocol.messages.metadata import (
+    MetadataRequest,
+    MetadataRequestTopic,
+    MetadataResponse,
+    MetadataResponseBroker,
+    MetadataResponsePartition,
+    MetadataResponseTopic,
+)
+from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.segment.names import is_valid_topic_name
+
+AUTHORIZED_OPERATIONS_OMITTED = -(2**31)
+TOPIC_AUTHORIZED_OPERATIONS = 3576
+"""Read, write, create, delete, alter, describe, describe and alter configs: bit n for operation code n."""
+
+logger = logging.getLogger(__name__)
+
+NO_CONTROLLER = -1
+FIRST_VERSION_WITH_ID_LOOKUP = 12
+FIRST_VERSION_WITH_THROTTLE = 3
+"""From this version on, throttle_time_ms is the first field of the response."""
+CLUSTER_AUTHORIZED_OPERATIONS = 8096
+"""Create, alter, describe, cluster action, describe and alter configs, idempotent write: bit n for operation code n."""
+
+MAX_CACHED_RESPONSES = 8
+"""Limit on cached all-topics responses. Each can be megabytes, and a cluster's clients use few versions."""
+
+BROKER_ENDPOINTS = 1
+CONTROLLER_ENDPOINTS = 2
+_ENDPOINT_TYPES = {BROKER_ENDPOINTS: "BROKER", CONTROLLER_ENDPOINTS: "CONTROLLER"}
+FIRST_VERSION_WITH_ENDPOINT_TYPES = 1
+
+
+class TopicMetadataCache:
+    """Caches the topic entries of Metadata responses, one per topic image.
+
+    Entries are shared between responses, and replica lists between partitions, so neither may be modified.
+    """
+
+    def __init__(self) -> None:
+        # Topic name -> (source image, response entry). Valid only for the brokers in `_brokers`.
+        self._entries: dict[str, tuple[TopicImage, MetadataResponseTopic]] = {}
+        self._brokers: object = None
+        self._topics: object = None
+        self._replica_lists: dict[tuple[int, ...], list[int]] = {}
+
+    def get_all(self, image: MetadataImage, *, include_operations: bool) -> list[MetadataResponseTopic]:
+        """Return the response entries for all topics in `image`."""
+        return [
+            self.get(image, topic, include_operations=include_operations) for topic in image.topics_by_name.values()
+        ]
+
+    def get(self, image: MetadataImage, topic: TopicImage, *, include_operations: bool) -> MetadataResponseTopic:
+        """Return the response entry for a topic, building it if it is not cached."""
+        if self._topics is not image.topics_by_name or self._brokers is not image.brokers:
+            self._evict_stale(image)
+        cached = self._entries.get(topic.name)
+        if cached is None or cached[0] is not topic:
+            cached = self._entries[topic.name] = topic, self._build(image, topic)
+        struct = cached[1]
+        if include_operations:
+            return replace(struct, topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS)
+        return struct
+
+    def _evict_stale(self, image: MetadataImage) -> None:
+        """Evict all entries if the brokers changed, otherwise only those of changed or deleted topics."""
+        if self._brokers is not image.brokers:
+            self._entries.clear()
+            self._replica_lists.clear()
+        else:
+            current_topics = image.topics_by_name
+            self._entries = {
+                name: cached for name, cached in self._entries.items() if current_topics.get(name) is cached[0]
+            }
+        self._topics, self._brokers = image.topics_by_name, image.brokers
+
+    def _build(self, image: MetadataImage, topic: TopicImage) -> MetadataResponseTopic:
+        live_brokers = {broker.broker_id for broker in image.active_brokers()}
+        return MetadataResponseTopic(
+            error_code=ErrorCode.NONE,
+            name=topic.name,
+            topic_id=topic.topic_id,
+            is_internal=topic.name in INTERNAL_TOPICS,
+            partitions=[
+                self._build_partition(image, partition_index, partition, live_brokers)
+                for partition_index, partition in enumerate(topic.partitions)
+            ],
+        )
+
+    def _build_partition(
+        self, image: MetadataImage, partition_index: int, partition: PartitionImage, live_brokers: set[int]
+    ) -> MetadataResponsePartition:
+        has_leader = partition.leader in live_brokers
+        return MetadataResponsePartition(
+            error_code=ErrorCode.NONE if has_leader else ErrorCode.LEADER_NOT_AVAILABLE,
+            partition_index=partition_index,
+            leader_id=partition.leader if has_leader else NO_LEADER,
+            leader_epoch=partition.leader_epoch,
+            replica_nodes=self._intern_replica_list(partition.replicas),
+            isr_nodes=self._intern_replica_list(partition.isr),
+            offline_replicas=self._intern_replica_list(tuple(image.offline_replicas(partition))),
+        )
+
+    def _intern_replica_list(self, ids: tuple[int, ...]) -> list[int]:
+        shared = self._replica_lists.get(ids)
+        if shared is None:
+            shared = self._replica_lists[ids] = list(ids)
+        return shared
+
+
+def describe_topic_partitions(
+    image: MetadataImage, request: DescribeTopicPartitionsRequest, *, max_partitions: int
+) -> DescribeTopicPartitionsResponse:
+    """Build one page of a DescribeTopicPartitions response.
+
+    Topics are sorted by name. If the partition limit is reached, the next cursor identifies the first omitted
+    partition. An unknown topic is reported once, on the page where it would appear. Mirrors
+    KRaftMetadataCache.describeTopicResponse.
+    """
+    is_all_topics = not request.topics
+    names = sorted(image.topics_by_name if is_all_topics else {topic.name for topic in request.topics})
+    cursor = request.cursor
+    if cursor is not None:
+        if cursor.partition_index < 0 or not (is_all_topics or cursor.topic_name in names):
+            return _build_invalid_cursor_response(names if not is_all_topics else [cursor.topic_name])
+        names = [name for name in names if name >= cursor.topic_name]
+    remaining = max(1, min(request.response_partition_limit, max_partitions))
+    response = DescribeTopicPartitionsResponse()
+    for name in names:
+        if remaining == 0:
+            response.next_cursor = ResponseCursor(topic_name=name, partition_index=0)
+            break
+        topic = image.topics_by_name.get(name)
+        if topic is None:
+            response.topics.append(_describe_unknown_topic(name))
+            continue
+        first_partition = _get_first_partition(cursor, name)
+        partition_count = min(remaining, max(0, len(topic.partitions) - first_partition))
+        response.topics.append(_describe_topic(image, topic, first_partition, partition_count))
+        remaining -= partition_count
+        if first_partition + partition_count < len(topic.partitions):
+            response.next_cursor = ResponseCursor(topic_name=name, partition_index=first_partition + partition_count)
+            break
+    return response
+
+
+def _get_first_partition(cursor: RequestCursor | None, name: str) -> int:
+    return cursor.partition_index if cursor is not None and cursor.topic_name == name else 0
+
+
+def _describe_topic(
+    image: MetadataImage, topic: TopicImage, first_partition: int, count: int
+) -> DescribeTopicPartitionsResponseTopic:
+    live_brokers = {broker.broker_id for broker in image.active_brokers()}
+    return DescribeTopicPartitionsResponseTopic(
+        error_code=ErrorCode.NONE,
+        name=topic.name,
+        topic_id=topic.topic_id,
+        is_internal=topic.name in INTERNAL_TOPICS,
+        partitions=[
+            _describe_partition(image, partition_index, topic.partitions[partition_index], live_brokers)
+            for partition_index in range(first_partition, first_partition + count)
+        ],
+        topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS,
+    )
+
+
+def _describe_partition(
+    image: MetadataImage, partition_index: int, partition: PartitionImage, live_brokers: set[int]
+) -> DescribeTopicPartitionsResponsePartition:
+    return DescribeTopicPartitionsResponsePartition(
+        error_code=ErrorCode.NONE,  # even without a leader, as in Kafka; leader_id signals that case
+        partition_index=partition_index,
+        leader_id=partition.leader if partition.leader in live_brokers else NO_LEADER,
+        leader_epoch=partition.leader_epoch,
+        replica_nodes=list(partition.replicas),
+        isr_nodes=list(partition.isr),
+        eligible_leader_replicas=list(partition.eligible_leader_replicas),
+        last_known_elr=list(partition.last_known_elr),
+        offline_replicas=image.offline_replicas(partition),
+    )
+
+
+def _describe_unknown_topic(name: str) -> DescribeTopicPartitionsResponseTopic:
+    is_legal = is_valid_topic_name(name)
+    return DescribeTopicPartitionsResponseTopic(
+        error_code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_legal else ErrorCode.INVALID_TOPIC_EXCEPTION, name=name
+    )
+
+
+def _build_invalid_cursor_response(names: list[str]) -> DescribeTopicPartitionsResponse:
+    """Set INVALID_REQUEST on every topic, because the response has no top-level error code."""
+    return DescribeTopicPartitionsResponse(
+        topics=[DescribeTopicPartitionsResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=name) for name in names]
+    )
+
+
+class MetadataApi:
+    """Handles Metadata (including topic auto-creation), DescribeCluster and DescribeTopicPartitions."""
+
+    def __init__(self, controller: Controller, config: BrokerConfig) -> None:
+        self._controller = controller
+        self._config = config
+        self._topic_cache = TopicMetadataCache()
+        # Broker entries by listener name, valid while the image's brokers are `_broker_cache_source`.
+        self._broker_cache: dict[str, list[MetadataResponseBroker]] = {}
+        self._broker_cache_source: object = None
+        # Encoded all-topics responses, valid only for `_response_cache_image`.
+        self._response_cache: dict[tuple[int, ListenerConfig, bool, bool], EncodedResponse] = {}
+        self._response_cache_image: MetadataImage | None = None
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.METADATA, 0, 13, self.metadata),
+            Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster),
+            Route(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, 0, self.describe_topic_partitions),
+        )
+
+    async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse | EncodedResponse:
+        """Return the brokers and the requested topics, which may be all or none."""
+        version = context.api_version
+        requested = request.topics
+        include_operations = request.include_topic_authorized_operations
+        if requested is None or (version == 0 and not requested):
+            return self._get_all_topics_response(request, context)
+        if not requested:
+            topics = []
+        elif version < FIRST_VERSION_WITH_ID_LOOKUP and any(
+            t.name is None or t.topic_id != ZERO_UUID for t in requested
+        ):
+            topics = [_build_invalid_topic_entry(topic) for topic in requested]
+        elif any(topic.topic_id != ZERO_UUID for topic in requested):
+            topics = self._describe_topics_by_id(
+                (t.topic_id for t in requested if t.topic_id != ZERO_UUID), include_operations=include_operations
+            )
+        else:
+            names = list(dict.fromkeys(topic.name or "" for topic in requested))
+            if request.allow_auto_topic_creation and self._config.auto_create_topics_enable:
+                await self._auto_create_topics(names, context)
+            topics = self._describe_topics_by_name(names, include_operations=include_operations)
+        return self._build_response(topics, request, context)
+
+    async def describe_cluster(
+        self, request: DescribeClusterRequest, context: RequestContext
+    ) -> DescribeClusterResponse:
+        """List the brokers."""
+        if request.endpoint_type != BROKER_ENDPOINTS:
+            return build_endpoint_type_error(request.endpoint_type, BROKER_ENDPOINTS, context.api_version)
+        image = self._controller.image
+        brokers = []
+        for broker in sorted(image.brokers.values(), key=lambda broker: broker.broker_id):
+            if broker.fenced and not request.include_fenced_brokers:
+                continue
+            address = self._get_advertised_address(image, broker.broker_id, context)
+            if address is not None:
+                host, port = address
+                brokers.append(
+                    DescribeClusterBroker(
+                        broker_id=broker.broker_id, host=host, port=port, rack=broker.rack, is_fenced=broker.fenced
+                    )
+                )
+        includes_local_broker = any(broker.broker_id == self._config.node_id for broker in brokers)
+        return DescribeClusterResponse(
+            endpoint_type=BROKER_ENDPOINTS,
+            cluster_id=image.cluster_id,
+            controller_id=self._config.node_id if includes_local_broker else NO_CONTROLLER,
+            brokers=brokers,
+            cluster_authorized_operations=CLUSTER_AUTHORIZED_OPERATIONS
+            if request.include_cluster_authorized_operations
+            else AUTHORIZED_OPERATIONS_OMITTED,
+        )
+
+    async def describe_topic_partitions(
+        self, request: DescribeTopicPartitionsRequest, context: RequestContext
+    ) -> DescribeTopicPartitionsResponse:
+        """Return one page of partitions, sorted by topic name."""
+        return describe_topic_partitions(
+            self._controller.image, request, max_partitions=self._config.max_request_partition_size_limit
+        )
+
+    def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:
+        """Return the encoded all-topics response, which is cached until the image changes."""
+        image = self._controller.image
+        if self._response_cache_image is not image or len(self._response_cache) >= MAX_CACHED_RESPONSES:
+            self._response_cache_image = image
+            self._response_cache = {}
+        include_operations = request.include_topic_authorized_operations
+        key = context.api_version, context.listener, include_operations, request.include_cluster_authorized_operations
+        response = self._response_cache.get(key)
+        if response is None:
+            topics = self._topic_cache.get_all(image, include_operations=include_operations)
+            body = encode_bytes(self._build_response(topics, request, context), context.api_version)
+            response = self._response_cache[key] = EncodedResponse(
+                body, 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None
+            )
+        return response
+
+    def _build_response(
+        self, topics: list[MetadataResponseTopic], request: MetadataRequest, context: RequestContext
+    ) -> MetadataResponse:
+        image = self._controller.image
+        return MetadataResponse(
+            brokers=self._describe_brokers(image, context),
+            cluster_id=image.cluster_id,
+            controller_id=self._controller_id(image),
+            topics=topics,
+            cluster_authorized_operations=CLUSTER_AUTHORIZED_OPERATIONS
+            if request.include_cluster_authorized_operations
+            else AUTHORIZED_OPERATIONS_OMITTED,
+        )
+
+    async def _auto_create_topics(self, names: Iterable[str], context: RequestContext) -> None:
+        """Create missing topics that have legal names. On failure a topic stays unknown."""
+        existing = self._controller.image.topics_by_name
+        missing = [n for n in names if n not in existing and n != CLUSTER_METADATA and is_valid_topic_name(n)]
+        if not missing:
+            return
+        quota = None if context.meter is None else context.meter.new_implicit_mutation_quota(strict=True)
+        try:
+            results = await self._controller.auto_create_topics(
+                missing, unlimited_quota if quota is None else quota.try_record
+            )
+        except MetadataError as exc:
+            logger.debug("auto-creation failed topics=%d reason=%s", len(missing), exc)
+            return
+        for result in results:
+            if result.error is not None:
+                logger.debug("auto-creation rejected topic=%s reason=%s", result.name, result.error)
+
+    def _describe_topics_by_name(
+        self, names: Iterable[str], *, include_operations: bool
+    ) -> list[MetadataResponseTopic]:
+        image = self._controller.image
+        topics = []
+        for name in names:
+            topic = image.topics_by_name.get(name)
+            if topic is not None:
+                topics.append(self._topic_cache.get(image, topic, include_operations=include_operations))
+                continue
+            code = (
+                ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_valid_topic_name(name) else ErrorCode.INVALID_TOPIC_EXCEPTION
+            )
+            topics.append(
+                MetadataResponseTopic(
+                    error_code=code,
+                    name=name,
+                    topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS
+                    if include_operations
+                    else AUTHORIZED_OPERATIONS_OMITTED,
+                )
+            )
+        return topics
+
+    def _describe_topics_by_id(self, ids: Iterable[bytes], *, include_operations: bool) -> list[MetadataResponseTopic]:
+        image = self._controller.image
+        topics = []
+        for topic_id in dict.fromkeys(ids):
+            topic = image.topics_by_id.get(topic_id)
+            if topic is None:
+                topics.append(
+                    MetadataResponseTopic(error_code=ErrorCode.UNKNOWN_TOPIC_ID, name=None, topic_id=topic_id)
+                )
+            else:
+                topics.append(self._topic_cache.get(image, topic, include_operations=include_operations))
+        return topics
+
+    def _describe_brokers(self, image: MetadataImage, context: RequestContext) -> list[MetadataResponseBroker]:
+        if self._broker_cache_source is not image.brokers:
+            self._broker_cache_source = image.brokers
+            self._broker_cache = {}
+        structs = self._broker_cache.get(context.listener.name)
+        if structs is None:
+            structs = self._broker_cache[context.listener.name] = []
+            for broker in image.active_brokers():
+                address = self._get_advertised_address(image, broker.broker_id, context)
+                if address is not None:
+                    host, port = address
+                    structs.append(
+                        MetadataResponseBroker(node_id=broker.broker_id, host=host, port=port, rack=broker.rack)
+                    )
+        return structs
+
+    def _get_advertised_address(
+        self, image: MetadataImage, broker_id: int, context: RequestContext
+    ) -> tuple[str, int] | None:
+        """Return a broker's host and port on the request's listener, or None if it has no such endpoint."""
+        if broker_id == self._config.node_id:
+            return context.listener.advertised_host, context.listener.advertised_port
+        endpoint = image.brokers[broker_id].endpoint(context.listener.name)
+        return None if endpoint is None else (endpoint.host, endpoint.port)
+
+    def _controller_id(self, image: MetadataImage) -> int:
+        broker = image.brokers.get(self._config.node_id)
+        return NO_CONTROLLER if broker is None or broker.fenced else broker.broker_id
+
+
+def _build_invalid_topic_entry(topic: MetadataRequestTopic) -> MetadataResponseTopic:
+    return MetadataResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=topic.name or "", topic_id=topic.topic_id)
+
+
+def build_endpoint_type_error(requested_type: int, listener_type: int, version: int) -> DescribeClusterResponse:
+    """Build the DescribeCluster error for a mismatched or unknown endpoint type (INVALID_REQUEST in v0)."""
+    if requested_type in _ENDPOINT_TYPES:
+        code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
+        message = (
+            f"The request was sent to an endpoint of type {_ENDPOINT_TYPES[listener_type]}, "
+            f"but we wanted an endpoint of type {_ENDPOINT_TYPES[requested_type]}"
+        )
+    else:
+        code = ErrorCode.UNSUPPORTED_ENDPOINT_TYPE
+        message = f"Unsupported endpoint type {requested_type}"
+    return DescribeClusterResponse(
+        error_code=code if version >= FIRST_VERSION_WITH_ENDPOINT_TYPES else ErrorCode.INVALID_REQUEST,
+        error_message=message,
+        endpoint_type=requested_type,
+    )

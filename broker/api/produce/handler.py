@@ -1,0 +1,422 @@
+"""Handler for Produce (key 0), versions 3 to 13. Versions 0 to 2 are advertised but rejected (see `Route`).
+
+- v3 adds magic 2 batches and the transactional id, v5 the log start offset, v7 zstd and v8 record errors. v9 is
+  flexible. v10 adds leader hints, v11 and v12 change the transaction protocol, and v13 adds topic ids.
+- With acks=0 there is no response. An error closes the connection so that the producer refreshes its metadata.
+- If an append triggers a flush (flush.messages, odradek.log.flush.on.append), the response waits for it.
+- With scheduled delivery, batches that are due too far in the future or violate the required order are rejected with
+  INVALID_TIMESTAMP.
+- A transaction's first batch on a partition waits for verification by the transaction coordinator (KIP-890).
+- Each partition succeeds or fails independently.
+
+See KafkaApis.handleProduceRequest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from odradek.broker.api.errors import to_error_code
+from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.api.produce.validation import (
+    ATTRIBUTES_LOW_BYTE_OFFSET,
+    DecompressionBudget,
+    MultipleProducersError,
+    extract_transaction,
+    get_supported_operation,
+    is_transactional,
+    map_verification_error,
+)
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.network.route import FALLBACK, FastPath, RequestContext, Route
+from odradek.broker.partition.errors import UnknownTopicId
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.transactions import TransactionVerifier, VerificationResult
+from odradek.broker.runtime.executors import Executors
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.fast.produce import (
+    TOPIC_IDS_SINCE,
+    FastProduceRequest,
+    FastProduceTopic,
+    decode_produce_request,
+    encode_produce_response,
+)
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.produce import (
+    BatchIndexAndErrorMessage,
+    LeaderIdAndEpoch,
+    NodeEndpoint,
+    PartitionProduceData,
+    PartitionProduceResponse,
+    ProduceRequest,
+    ProduceResponse,
+    TopicProduceData,
+    TopicProduceResponse,
+)
+from odradek.protocol.records.batch import CODEC_MASK, TRANSACTIONAL_BIT
+from odradek.protocol.records.compression import BoundedDecompressor
+from odradek.storage.errors import InvalidRecord, RecordValidationError
+from odradek.storage.log.append import AppendResult
+from odradek.storage.log.validator import ValidatedBatch
+from odradek.storage.types import TopicPartition
+
+FIRST_VERSION_WITH_LEADERS: Final = 10
+VALID_ACKS: Final = (-1, 0, 1)
+INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
+"""The only client id that may write to internal topics, as in Kafka."""
+
+ValidationOutcome = ValidatedBatch | Exception
+"""A batch that is ready to append, or the validation error."""
+
+
+_NOT_APPENDED: Final = AppendResult(-1, -1, -1, -1, is_duplicate=False)
+_NO_VERIFICATIONS: Mapping[TopicPartition, VerificationResult] = {}
+
+
+class _RequestError(NamedTuple):
+    """An error that applies to every partition in the request."""
+
+    code: ErrorCode
+    message: str
+
+
+_MULTIPLE_PRODUCERS: Final = _RequestError(
+    ErrorCode.INVALID_PRODUCER_ID_MAPPING, "All transactional batches of a request must come from one producer."
+)
+_NO_TRANSACTIONAL_ID: Final = _RequestError(
+    ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+    "A request with transactional batches must specify a transactional id.",
+)
+
+
+class _PendingAck(NamedTuple):
+    """A partition response, `partition_responses[position]`, that awaits a flush up to `end_offset`."""
+
+    partition_responses: list[PartitionProduceResponse]
+    position: int
+    partition: Partition
+    end_offset: int
+
+
+class ProduceApi:
+    """Handles Produce.
+
+    Args:
+        partitions: The partitions hosted by this broker.
+        image: Returns the current metadata image.
+        leaders: Supplies leader hints for error responses.
+        pools: Executors for validating batches that are too expensive for the event loop.
+        verifier: Verifies partitions with the transaction coordinator.
+        internal_topics: Topics that ordinary clients may not write to.
+    """
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        image: Callable[[], MetadataImage],
+        leaders: LeaderHints,
+        pools: Executors,
+        verifier: TransactionVerifier,
+        internal_topics: frozenset[str],
+    ) -> None:
+        self._partitions = partitions
+        self._image = image
+        self._leaders = leaders
+        self._pools = pools
+        self._verifier = verifier
+        self._internal_topics = internal_topics
+        self._decompressor = BoundedDecompressor()
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(
+                ApiKey.PRODUCE,
+                0,
+                13,
+                self.produce,
+                FastPath(decode_produce_request, self.produce_fast_path),
+                accepted_from_version=3,
+            ),
+        )
+
+    async def produce(self, request: ProduceRequest, context: RequestContext) -> ProduceResponse | None:
+        """Append every batch of the request."""
+        acks, version = request.acks, context.api_version
+        request_error = self._validate_request(request)
+        failed = records_copied = False
+        topics: list[TopicProduceResponse] = []
+        pending_acks: list[_PendingAck] = []
+        budget = DecompressionBudget(self._decompressor)
+        verifications = _NO_VERIFICATIONS
+        if request.transactional_id is not None and request_error is None:
+            try:
+                transaction = extract_transaction(
+                    request, version, self._find_partition, self._verifier.needs_verification
+                )
+            except MultipleProducersError:
+                request_error = _MULTIPLE_PRODUCERS
+            else:
+                if transaction is not None and transaction.unverified_partitions:
+                    _copy_records(request)
+                    records_copied = context.survives_disconnect = True
+                    verifications = await self._verifier.verify(*transaction)
+        for topic in request.topic_data:
+            name: str | None = topic.name
+            if version >= TOPIC_IDS_SINCE:
+                topic_image = self._image().topics_by_id.get(topic.topic_id)
+                name = topic_image.name if topic_image is not None else None
+            partition_responses: list[PartitionProduceResponse] = []
+            for data in topic.partition_data:
+                partition = self._partitions.find((name, data.index)) if name is not None else None
+                validated: ValidationOutcome | None = None
+                if request_error is None and partition is not None:
+                    can_validate_inline, decompressed = budget.try_decompress(data.records, partition)
+                    if decompressed is not None:
+                        assert isinstance(data.records, memoryview), "only in-memory records can be decompressed"
+                        validated = _try_validate(partition.plan_validation(data.records, version, decompressed))
+                    if not can_validate_inline or not partition.has_append_capacity:
+                        if not records_copied:
+                            _copy_records(request)
+                            records_copied = context.survives_disconnect = True
+                        if not can_validate_inline:
+                            validated = await self._validate_in_executor(partition, data.records, version)
+                        await partition.wait_for_append_capacity()
+                        partition = self._partitions.find(partition.tp)  # it may have been deleted during the await
+                if request_error is not None:
+                    partition_response = _build_error_response(data.index, *request_error)
+                else:
+                    partition_response = self._append(name, partition, data, validated, verifications, acks, context)
+                if partition_response.error_code:
+                    failed = True
+                elif partition is not None and not partition.can_append_inline:
+                    pending_acks.append(
+                        _PendingAck(
+                            partition_responses, len(partition_responses), partition, partition.log.log_end_offset
+                        )
+                    )
+                partition_responses.append(partition_response)
+            topics.append(
+                TopicProduceResponse(name=topic.name, topic_id=topic.topic_id, partition_responses=partition_responses)
+            )
+        for pending_ack in pending_acks if acks else ():
+            failed |= not await self._await_flush(pending_ack, context)
+        return self._build_response(topics, acks, failed, context)
+
+    def produce_fast_path(self, request: FastProduceRequest, context: RequestContext) -> Any:
+        """Serve a request synchronously, or return FALLBACK without appending anything."""
+        version, correlation_id, _, acks, topics = request
+        appends = self._plan_fast_appends(topics, version)
+        if not appends or acks not in VALID_ACKS:
+            return FALLBACK
+        results: list[AppendResult] = []
+        failures: dict[int, Exception] = {}
+        for partition, records, decompressed in appends:
+            validated = None
+            try:
+                if decompressed is not None:
+                    validated = partition.plan_validation(records, version, decompressed)()
+                result = partition.append(records, acks=acks, request_version=version, validated=validated)
+                results.append(result)
+            except Exception as failure:
+                self._partitions.topic_stats.record_produce_error(partition.tp[0], failure)
+                failures[len(results)] = failure
+                results.append(_NOT_APPENDED)
+        if failures or context.meter is not None:
+            partition_responses = [
+                self._build_exception_response(*partition.tp, failures[position], context)
+                if position in failures
+                else _build_success_response(partition.tp.partition, results[position])
+                for position, (partition, _, _) in enumerate(appends)
+            ]
+            return self._build_response(_group_by_topic(topics, partition_responses), acks, bool(failures), context)
+        return encode_produce_response(version, correlation_id, topics, results) if acks else None
+
+    def _plan_fast_appends(
+        self, topics: list[FastProduceTopic], version: int
+    ) -> list[tuple[Partition, memoryview, bytes | None]]:
+        """Return (partition, batch, decompressed records) tuples, or [] if any batch needs the general path."""
+        appends: list[tuple[Partition, memoryview, bytes | None]] = []
+        budget: DecompressionBudget | None = None
+        for name, topic_id, _, batches in topics:
+            if version >= TOPIC_IDS_SINCE:
+                topic = self._image().topics_by_id.get(topic_id)
+                if topic is None:
+                    return []
+                name = topic.name
+            if name in self._internal_topics:
+                return []
+            for index, records in batches:
+                partition = self._partitions.find((name, index))
+                attributes = records[ATTRIBUTES_LOW_BYTE_OFFSET]
+                if partition is None or not partition.can_append_inline or attributes & TRANSACTIONAL_BIT:
+                    return []
+                decompressed = None
+                if attributes & CODEC_MASK or partition.may_compress:
+                    budget = budget or DecompressionBudget(self._decompressor)
+                    can_validate_inline, decompressed = budget.try_decompress(records, partition)
+                    if not can_validate_inline:
+                        return []
+                appends.append((partition, records, decompressed))
+        return appends
+
+    def _build_response(
+        self, topics: list[TopicProduceResponse], acks: int, failed: bool, context: RequestContext
+    ) -> ProduceResponse | None:
+        if context.meter is not None:
+            context.meter.record_produce(expects_response=acks != 0)
+        if acks == 0:
+            context.should_close = failed
+            return None
+        response = ProduceResponse(responses=topics)
+        if failed and context.api_version >= FIRST_VERSION_WITH_LEADERS:
+            leaders = {
+                partition_response.current_leader.leader_id
+                for topic_response in topics
+                for partition_response in topic_response.partition_responses
+                if partition_response.current_leader.leader_id >= 0
+            }
+            response.node_endpoints = self._leaders.build_node_endpoints(leaders, NodeEndpoint, context)
+        return response
+
+    def _validate_request(self, request: ProduceRequest) -> _RequestError | None:
+        """Return the error that applies to the whole request, or None."""
+        if request.acks not in VALID_ACKS:
+            reason = f"acks must be -1 (all), 0 or 1, but it is {request.acks}."
+            return _RequestError(ErrorCode.INVALID_REQUIRED_ACKS, reason)
+        if request.transactional_id is None:
+            for topic in request.topic_data:
+                for data in topic.partition_data:
+                    if is_transactional(data.records):
+                        return _NO_TRANSACTIONAL_ID
+        return None
+
+    async def _validate_in_executor(self, partition: Partition, records: Any, version: int) -> ValidationOutcome:
+        """Decompress and validate a batch in the CPU executor. Errors are returned for `_append` to raise."""
+        try:
+            return await self._pools.run_cpu(partition.plan_validation(records, version))
+        except Exception as failure:
+            return failure
+
+    async def _await_flush(self, pending_ack: _PendingAck, context: RequestContext) -> bool:
+        """Wait for the flush. If it fails, replace the partition response with the error and return False."""
+        try:
+            await pending_ack.partition.wait_until_durable(pending_ack.end_offset)
+        except Exception as failure:
+            topic, index = pending_ack.partition.tp
+            pending_ack.partition_responses[pending_ack.position] = self._build_exception_response(
+                topic, index, failure, context
+            )
+            return False
+        return True
+
+    def _append(
+        self,
+        topic: str | None,
+        partition: Partition | None,
+        data: PartitionProduceData,
+        validated: ValidationOutcome | None,
+        verifications: Mapping[TopicPartition, VerificationResult],
+        acks: int,
+        context: RequestContext,
+    ) -> PartitionProduceResponse:
+        index = data.index
+        try:
+            if partition is None:
+                partition = self._get_partition_or_raise(topic, index)
+            if topic in self._internal_topics and context.client_id != INTERNAL_TOPICS_CLIENT_ID:
+                return _build_error_response(
+                    index, ErrorCode.INVALID_TOPIC_EXCEPTION, f"Clients are not allowed to write to {topic}."
+                )
+            records = data.records
+            if not isinstance(records, memoryview):
+                raise InvalidRecord("The request has no records for the partition")
+            verification = verifications.get(partition.tp) if verifications else None
+            if isinstance(verification, ErrorCode):
+                return _build_error_response(
+                    index, *map_verification_error(verification, get_supported_operation(context.api_version))
+                )
+            if isinstance(validated, Exception):
+                raise validated
+            version = context.api_version
+            if verification is None:
+                result = partition.append(records, acks=acks, request_version=version, validated=validated)
+            else:
+                with partition.log.transactions.use_guard(verification):
+                    result = partition.append(records, acks=acks, request_version=version, validated=validated)
+        except Exception as failure:
+            self._partitions.topic_stats.record_produce_error(topic, failure)
+            return self._build_exception_response(topic, index, failure, context)
+        return _build_success_response(index, result)
+
+    def _find_partition(self, topic: TopicProduceData, index: int, version: int) -> Partition | None:
+        resolved_topic = self._image().topics_by_id.get(topic.topic_id) if version >= TOPIC_IDS_SINCE else topic
+        return self._partitions.find((resolved_topic.name, index)) if resolved_topic is not None else None
+
+    def _get_partition_or_raise(self, topic: str | None, index: int) -> Partition:
+        if topic is None:
+            raise UnknownTopicId
+        return self._partitions.get(topic, index)
+
+    def _build_exception_response(
+        self, topic: str | None, index: int, failure: Exception, context: RequestContext
+    ) -> PartitionProduceResponse:
+        code = to_error_code(failure, context)
+        partition_response = _build_error_response(index, code, str(failure) or code.text)
+        if isinstance(failure, RecordValidationError):
+            partition_response.record_errors = [
+                BatchIndexAndErrorMessage(batch_index=error.batch_index, batch_index_error_message=error.message)
+                for error in failure.record_errors
+            ]
+        leader = self._leaders.get_current_leader(topic, index, failure)
+        if leader is not None:
+            partition_response.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
+        return partition_response
+
+
+def _try_validate(validate: Callable[[], ValidatedBatch]) -> ValidationOutcome:
+    try:
+        return validate()
+    except Exception as failure:
+        return failure
+
+
+def _copy_records(request: ProduceRequest) -> None:
+    """Copy all batches out of the receive buffer, which may be reused once the handler suspends."""
+    for topic in request.topic_data:
+        for data in topic.partition_data:
+            if isinstance(data.records, memoryview):
+                data.records = memoryview(bytearray(data.records))
+
+
+def _group_by_topic(
+    topics: list[FastProduceTopic], partition_responses: list[PartitionProduceResponse]
+) -> list[TopicProduceResponse]:
+    """Group a fast path request's partition responses by topic."""
+    response_iter = iter(partition_responses)
+    return [
+        TopicProduceResponse(name=name, topic_id=topic_id, partition_responses=[next(response_iter) for _ in batches])
+        for name, topic_id, _, batches in topics
+    ]
+
+
+def _build_success_response(index: int, result: AppendResult) -> PartitionProduceResponse:
+    return PartitionProduceResponse(
+        index=index,
+        base_offset=result.base_offset,
+        log_append_time_ms=result.log_append_time_ms,
+        log_start_offset=result.log_start_offset,
+    )
+
+
+def _build_error_response(index: int, code: ErrorCode, message: str) -> PartitionProduceResponse:
+    return PartitionProduceResponse(
+        index=index,
+        error_code=code,
+        error_message=message,
+        base_offset=-1,
+        log_append_time_ms=-1,
+        log_start_offset=-1,
+    )

@@ -1,0 +1,148 @@
+"""Handlers for GetTelemetrySubscriptions (key 71) and PushTelemetry (72), version 0.
+
+Clients push metrics only if a subscription matches them. A bounded number of the pushed series is exported with the
+broker's metrics. Unlike in Kafka, no plugin is required.
+
+See KIP-714 and Kafka's ClientMetricsManager.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from odradek.broker.api.telemetry.otlp import DataPoint, MalformedMetricsError, decode_data_points
+from odradek.broker.api.telemetry.store import ClientMetricsStore
+from odradek.broker.api.telemetry.subscriptions import (
+    ACCEPTED_CODECS,
+    RESERVED_IDS,
+    ClientInstanceMetadata,
+    ClientMetricsManager,
+    TelemetryRequestError,
+)
+from odradek.broker.metadata.image import CLIENT_METRICS_RESOURCE, MetadataImage
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.executors import Executors
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.get_telemetry_subscriptions import (
+    GetTelemetrySubscriptionsRequest,
+    GetTelemetrySubscriptionsResponse,
+)
+from odradek.protocol.messages.push_telemetry import PushTelemetryRequest, PushTelemetryResponse
+from odradek.protocol.records.compression import decompress
+from odradek.protocol.records.errors import RecordsError
+
+MAX_COMPRESSION_RATIO = 20
+"""Limit on the decompressed size, as a multiple of telemetry.max.bytes. Metric names compress well."""
+
+
+class TelemetryApi:
+    """Handles GetTelemetrySubscriptions and PushTelemetry."""
+
+    def __init__(
+        self,
+        image: Callable[[], MetadataImage],
+        subscriptions: ClientMetricsManager,
+        store: ClientMetricsStore,
+        pools: Executors,
+        now_ms: Callable[[], float],
+        max_bytes: int,
+    ) -> None:
+        self._image = image
+        self._subscriptions = subscriptions
+        self._store = store
+        self._pools = pools
+        self._now_ms = now_ms
+        self._max_bytes = max_bytes
+        # Images share unchanged mappings, so comparing `_last_configs` by identity detects changes.
+        self._last_configs: object = None
+        self._subscription_configs: dict[str, Mapping[str, str]] = {}
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.GET_TELEMETRY_SUBSCRIPTIONS, 0, 0, self.get_telemetry_subscriptions),
+            Route(ApiKey.PUSH_TELEMETRY, 0, 0, self.push_telemetry),
+        )
+
+    async def get_telemetry_subscriptions(
+        self, request: GetTelemetrySubscriptionsRequest, context: RequestContext
+    ) -> GetTelemetrySubscriptionsResponse:
+        """Return the metrics that the client should push and the push interval."""
+        self._refresh_subscriptions()
+        instance = self._subscriptions.get_or_create_instance(request.client_instance_id, _to_client_metadata(context))
+        try:
+            instance.validate_get_request(self._now_ms())
+        except TelemetryRequestError as exc:
+            return GetTelemetrySubscriptionsResponse(error_code=exc.code)
+        return GetTelemetrySubscriptionsResponse(
+            client_instance_id=instance.instance_id,
+            subscription_id=instance.subscription_id,
+            accepted_compression_types=list(ACCEPTED_CODECS),
+            push_interval_ms=instance.interval_ms,
+            telemetry_max_bytes=self._max_bytes,
+            delta_temporality=True,
+            requested_metrics=list(instance.metrics),
+        )
+
+    async def push_telemetry(self, request: PushTelemetryRequest, context: RequestContext) -> PushTelemetryResponse:
+        """Validate, decode and store a client's metrics."""
+        if request.client_instance_id in RESERVED_IDS:
+            return PushTelemetryResponse(error_code=ErrorCode.INVALID_REQUEST)
+        self._refresh_subscriptions()
+        instance = self._subscriptions.get_or_create_instance(request.client_instance_id, _to_client_metadata(context))
+        try:
+            instance.validate_push_request(
+                request.subscription_id,
+                request.compression_type,
+                len(request.metrics),
+                self._now_ms(),
+                max_bytes=self._max_bytes,
+                terminating=request.terminating,
+            )
+        except TelemetryRequestError as exc:
+            return PushTelemetryResponse(error_code=exc.code)
+        if request.metrics:
+            decode_payload = partial(
+                _decode_payload,
+                request.compression_type,
+                bytes(request.metrics),
+                self._max_bytes * MAX_COMPRESSION_RATIO,
+            )
+            try:
+                points = await self._pools.run_cpu(decode_payload)
+            except (RecordsError, MalformedMetricsError):
+                instance.last_error = ErrorCode.INVALID_RECORD
+                return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)
+            self._store.put(instance.name, instance.client.client_id, points)
+        return PushTelemetryResponse()
+
+    def _refresh_subscriptions(self) -> None:
+        configs = self._image().configs
+        if configs is self._last_configs:
+            return
+        self._last_configs = configs
+        subscription_configs = {
+            name: values
+            for (resource_type, name), values in configs.items()
+            if resource_type == CLIENT_METRICS_RESOURCE
+        }
+        if subscription_configs != self._subscription_configs:
+            self._subscription_configs = subscription_configs
+            self._subscriptions.update(subscription_configs.values())
+
+
+def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:
+    return ClientInstanceMetadata(
+        context.client_id,
+        context.software_name,
+        context.software_version,
+        context.client_host,
+        context.client_port,
+    )
+
+
+def _decode_payload(codec: int, payload: bytes, max_bytes: int) -> list[DataPoint]:
+    """Decompress and decode a payload. CPU-bound, so it must run in an executor."""
+    return decode_data_points(decompress(codec, payload, max_size=max_bytes) if codec else payload)

@@ -1,0 +1,92 @@
+"""Bounded storage for the latest value of each series that clients push.
+
+A client's series are removed when its instance expires. Once a limit is reached, new series are dropped and counted,
+while existing series are still updated.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from odradek.broker.api.telemetry.otlp import DataPoint
+
+MAX_CLIENTS = 200
+MAX_SERIES_PER_CLIENT = 500
+MAX_SERIES = 2_000
+"""Rendering a series during a scrape takes about 20 µs on the event loop."""
+MAX_LABEL_CHARACTERS = 200
+
+_SeriesKey = tuple[str, str]
+"""(metric name, formatted attributes)"""
+
+
+class ClientMetricSample(NamedTuple):
+    """The labels and value of one exported series."""
+
+    client_instance_id: str
+    client_id: str
+    metric: str
+    attributes: str
+    value: float
+
+
+class _ClientSeries:
+    __slots__ = ("client_id", "series")
+
+    def __init__(self, client_id: str) -> None:
+        self.client_id = client_id
+        self.series: dict[_SeriesKey, float] = {}
+
+
+class ClientMetricsStore:
+    """The latest metric values pushed by each client instance."""
+
+    def __init__(self) -> None:
+        # By instance id, least recently pushed first.
+        self._clients: OrderedDict[str, _ClientSeries] = OrderedDict()
+        self.series_count = 0
+        self.push_count = 0
+        self.dropped_count = 0
+
+    def __len__(self) -> int:
+        return len(self._clients)
+
+    def put(self, instance_id: str, client_id: str, points: Iterable[DataPoint]) -> None:
+        """Store pushed data points. At the client limit, a new client evicts the least recently active one."""
+        self.push_count += 1
+        client = self._clients.get(instance_id)
+        if client is None:
+            if len(self._clients) == MAX_CLIENTS:
+                self.remove(next(iter(self._clients)))
+            client = self._clients[instance_id] = _ClientSeries(_truncate_label(client_id))
+        self._clients.move_to_end(instance_id)
+        for point in points:
+            key = (
+                _truncate_label(point.name),
+                _truncate_label(",".join(f"{name}={value}" for name, value in point.attributes)),
+            )
+            previous = client.series.get(key)
+            if previous is None:
+                if len(client.series) >= MAX_SERIES_PER_CLIENT or self.series_count >= MAX_SERIES:
+                    self.dropped_count += 1
+                    continue
+                self.series_count += 1
+            client.series[key] = point.value if previous is None or not point.is_delta else previous + point.value
+
+    def remove(self, instance_id: str) -> None:
+        """Remove all series of a client instance."""
+        client = self._clients.pop(instance_id, None)
+        if client is not None:
+            self.series_count -= len(client.series)
+
+    def samples(self) -> Iterator[ClientMetricSample]:
+        """Yield every series."""
+        for instance_id, client in self._clients.items():
+            for (metric, attributes), value in client.series.items():
+                yield ClientMetricSample(instance_id, client.client_id, metric, attributes, value)
+
+
+def _truncate_label(text: str) -> str:
+    return text[:MAX_LABEL_CHARACTERS]

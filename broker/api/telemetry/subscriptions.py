@@ -1,0 +1,240 @@
+"""Client metrics subscriptions and per-client telemetry state.
+
+Subscriptions are configured as client metrics resources. Each client instance pushes the union of the metrics in all
+matching subscriptions. An instance expires after three push intervals of inactivity, and the least recently active one
+is evicted at the instance limit.
+
+See KIP-714 and Kafka's ClientMetricsManager, ClientMetricsInstance and ClientMetricsInstanceMetadata.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from odradek.config.definition import ConfigType, parse_value
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import CLIENT_METRICS_KEYS
+from odradek.config.validation import parse_match_patterns
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.uuids import ZERO_UUID, format_uuid, random_uuid
+
+logger = logging.getLogger(__name__)
+
+MAX_INSTANCES = 16_384
+MIN_INSTANCE_EXPIRY_MS = 60_000
+ALL_METRICS = "*"
+ACCEPTED_CODECS = (4, 3, 1, 2)
+"""zstd, lz4, gzip and snappy, in order of preference. Uncompressed payloads are always accepted."""
+
+MAX_MATCHED_LENGTH = 1024
+"""Client attributes longer than this never match a pattern."""
+
+RESERVED_IDS = frozenset({ZERO_UUID, (1).to_bytes(16, "big")})
+
+_DEFAULT_INTERVAL_MS: int = CLIENT_METRICS_KEYS["interval.ms"].default
+
+
+class ClientInstanceMetadata(NamedTuple):
+    """The client attributes that subscription patterns are matched against."""
+
+    client_id: str
+    software_name: str
+    software_version: str
+    address: str
+    port: int
+
+
+class ClientMetricsSubscription(NamedTuple):
+    """The metrics and push interval for clients that match all patterns."""
+
+    metrics: tuple[str, ...]
+    interval_ms: int
+    patterns: Mapping[str, Any]
+
+
+class TelemetryRequestError(Exception):
+    """A telemetry request was rejected with the Kafka error `code`."""
+
+    def __init__(self, code: ErrorCode) -> None:
+        super().__init__(code.text)
+        self.code = code
+
+
+class ClientMetricsInstance:
+    """A client instance and its effective subscription, computed for one subscription version."""
+
+    __slots__ = (
+        "client",
+        "instance_id",
+        "interval_ms",
+        "last_error",
+        "last_get_request_ms",
+        "last_push_request_ms",
+        "last_seen_ms",
+        "metrics",
+        "subscription_id",
+        "terminating",
+        "version",
+    )
+
+    def __init__(self, instance_id: bytes, client: ClientInstanceMetadata) -> None:
+        self.instance_id = instance_id
+        self.client = client
+        self.version = -1
+        self.metrics: tuple[str, ...] = ()
+        self.interval_ms = _DEFAULT_INTERVAL_MS
+        self.subscription_id = 0
+        self.last_seen_ms = 0.0
+        self._reset_request_state()
+
+    def _reset_request_state(self) -> None:
+        self.last_get_request_ms = self.last_push_request_ms = float("-inf")
+        self.last_error = ErrorCode.NONE
+        self.terminating = False
+
+    @property
+    def name(self) -> str:
+        """The instance id in its string form."""
+        return format_uuid(self.instance_id)
+
+    def subscribe(self, subscriptions: Iterable[ClientMetricsSubscription], version: int) -> None:
+        """Recompute the effective subscription and allow the client to fetch it immediately."""
+        metric_names: dict[str, None] = {}
+        self.interval_ms = _DEFAULT_INTERVAL_MS
+        for subscription in subscriptions:
+            if self._matches(subscription):
+                metric_names.update(dict.fromkeys(subscription.metrics))
+                self.interval_ms = min(self.interval_ms, subscription.interval_ms)
+        self.metrics = (ALL_METRICS,) if ALL_METRICS in metric_names else tuple(metric_names)
+        hash_input = f"{sorted(self.metrics)}{self.interval_ms}".encode() + self.instance_id
+        self.subscription_id = int.from_bytes(zlib.crc32(hash_input).to_bytes(4, "big"), "big", signed=True)
+        self.version = version
+        self._reset_request_state()
+
+    def _matches(self, subscription: ClientMetricsSubscription) -> bool:
+        attributes = {
+            "client_instance_id": self.name,
+            "client_id": self.client.client_id,
+            "client_software_name": self.client.software_name,
+            "client_software_version": self.client.software_version,
+            "client_source_address": self.client.address,
+            "client_source_port": str(self.client.port),
+        }
+        return all(
+            len(attributes[name]) <= MAX_MATCHED_LENGTH and pattern.fullmatch(attributes[name]) is not None
+            for name, pattern in subscription.patterns.items()
+        )
+
+    def validate_get_request(self, now_ms: float) -> None:
+        """Record a GetTelemetrySubscriptions request, or raise TelemetryRequestError if it is too early."""
+        is_due = now_ms - max(self.last_get_request_ms, self.last_push_request_ms) >= self.interval_ms
+        if is_due:
+            self.last_get_request_ms = now_ms
+        elif self.last_error not in (ErrorCode.UNKNOWN_SUBSCRIPTION_ID, ErrorCode.UNSUPPORTED_COMPRESSION_TYPE):
+            raise TelemetryRequestError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
+        self.last_error = ErrorCode.NONE
+
+    def validate_push_request(
+        self, subscription_id: int, codec: int, size: int, now_ms: float, *, max_bytes: int, terminating: bool
+    ) -> None:
+        """Validate and record a PushTelemetry request.
+
+        The push interval is not enforced for a terminating push, nor for the first push after
+        GetTelemetrySubscriptions, to which clients add jitter.
+
+        Raises:
+            TelemetryRequestError: The push is rejected.
+        """
+        was_terminating, self.terminating = self.terminating, terminating
+        try:
+            if was_terminating:
+                raise TelemetryRequestError(ErrorCode.INVALID_REQUEST)
+            is_due = (
+                self.last_get_request_ms > self.last_push_request_ms
+                or now_ms - self.last_push_request_ms >= self.interval_ms
+            )
+            if is_due:
+                self.last_push_request_ms = now_ms
+            elif not terminating:
+                raise TelemetryRequestError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
+            if subscription_id != self.subscription_id:
+                raise TelemetryRequestError(ErrorCode.UNKNOWN_SUBSCRIPTION_ID)
+            if codec != 0 and codec not in ACCEPTED_CODECS:
+                raise TelemetryRequestError(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE)
+            if size > max_bytes:
+                raise TelemetryRequestError(ErrorCode.TELEMETRY_TOO_LARGE)
+        except TelemetryRequestError as exc:
+            self.last_error = exc.code
+            raise
+        self.last_error = ErrorCode.NONE
+
+
+class ClientMetricsManager:
+    """Holds all subscriptions and client instances."""
+
+    def __init__(
+        self,
+        now_ms: Callable[[], float],
+        random_bytes: Callable[[int], bytes],
+        on_removed: Callable[[str], None],
+    ) -> None:
+        self._now_ms = now_ms
+        self._random_bytes = random_bytes
+        self._on_removed = on_removed
+        self._subscriptions: tuple[ClientMetricsSubscription, ...] = ()
+        # Incremented on every change. Instances with an older version are matched again.
+        self._version = 0
+        # By instance id, least recently active first.
+        self._instances: OrderedDict[bytes, ClientMetricsInstance] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._instances)
+
+    def update(self, configs: Iterable[Mapping[str, str]]) -> None:
+        """Replace all subscriptions with those parsed from `configs`."""
+        self._subscriptions = tuple(
+            subscription for subscription in map(parse_subscription, configs) if subscription is not None
+        )
+        self._version += 1
+
+    def get_or_create_instance(self, instance_id: bytes, client: ClientInstanceMetadata) -> ClientMetricsInstance:
+        """Return a client's instance and mark it as active. The zero id creates an instance with a new id."""
+        now_ms = self._now_ms()
+        self._expire_idle(now_ms)
+        if instance_id == ZERO_UUID:
+            instance_id = random_uuid(self._random_bytes)
+        instance = self._instances.get(instance_id)
+        if instance is None:
+            if len(self._instances) == MAX_INSTANCES:
+                self._remove(next(iter(self._instances)))
+            instance = self._instances[instance_id] = ClientMetricsInstance(instance_id, client)
+        if instance.version != self._version:
+            instance.subscribe(self._subscriptions, self._version)
+        instance.last_seen_ms = now_ms
+        self._instances.move_to_end(instance_id)
+        return instance
+
+    def _expire_idle(self, now_ms: float) -> None:
+        while self._instances:
+            oldest = next(iter(self._instances.values()))
+            if now_ms - oldest.last_seen_ms < max(MIN_INSTANCE_EXPIRY_MS, 3 * oldest.interval_ms):
+                return
+            self._remove(oldest.instance_id)
+
+    def _remove(self, instance_id: bytes) -> None:
+        self._on_removed(self._instances.pop(instance_id).name)
+
+
+def parse_subscription(configs: Mapping[str, str]) -> ClientMetricsSubscription | None:
+    """Parse a stored subscription. Return None if it has an unsupported pattern written by another broker."""
+    metrics = parse_value("metrics", ConfigType.LIST, configs.get("metrics", ""))
+    interval_ms = int(configs.get("interval.ms", _DEFAULT_INTERVAL_MS))
+    try:
+        return ClientMetricsSubscription(metrics, interval_ms, parse_match_patterns(configs.get("match", "")))
+    except InvalidConfig as exc:
+        logger.warning("client metrics subscription ignored reason=%s", exc)
+        return None

@@ -1,0 +1,1 @@
+"""Transaction APIs for producers and administrators."""

@@ -1,0 +1,228 @@
+"""Handlers for inspecting transactions and producers and for writing transaction markers.
+
+- DescribeProducers (key 61), version 0: returns each producer in a partition's producer state, with the start offset of
+  its open transaction. Unlike in Kafka, duplicate partitions get one result, because a result can be a million times
+  larger than its request entry.
+- WriteTxnMarkers (key 27), versions 1 to 2: v2 adds the transaction version, which determines how the marker's epoch is
+  validated. Used by coordinators on other brokers and by operators to end hanging transactions. A request's markers are
+  written sequentially.
+- DescribeTransactions (key 65), version 0.
+- ListTransactions (key 66), versions 0 to 2: v1 adds a duration filter and v2 a transactional id pattern.
+
+A transactional id keeps its last transaction's start time until the next one begins, so the time is reported and
+filtered on even after completion. It is -1 if there has been no transaction since initialization.
+
+See KIP-664, KIP-994, KIP-1152 and Kafka's KafkaApis, ReplicaManager.activeProducerState and TransactionStateManager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from odradek.broker.api.errors import lookup_error_code, to_error_code
+from odradek.broker.coordinator.errors import CoordinatorError
+from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator, TransactionFilter
+from odradek.broker.coordinator.transaction.records import group_by_topic
+from odradek.broker.metadata.topic_names import check_topic_name
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.transactions import MarkerWriter
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages import describe_transactions as describing
+from odradek.protocol.messages import list_transactions as listing
+from odradek.protocol.messages.describe_producers import (
+    DescribeProducersRequest,
+    DescribeProducersResponse,
+    PartitionResponse,
+    ProducerState,
+    TopicResponse,
+)
+from odradek.protocol.messages.write_txn_markers import (
+    WritableTxnMarker,
+    WritableTxnMarkerPartitionResult,
+    WritableTxnMarkerResult,
+    WritableTxnMarkerTopicResult,
+    WriteTxnMarkersRequest,
+    WriteTxnMarkersResponse,
+)
+from odradek.storage.producers.state import ProducerStateEntry
+from odradek.storage.types import TopicPartition
+
+logger = logging.getLogger(__name__)
+
+MARKERS_PER_YIELD = 64
+"""Markers to write before yielding to the event loop, even if no write had to wait for the disk."""
+
+
+class TransactionAdminApi:
+    """Handles DescribeTransactions and ListTransactions."""
+
+    def __init__(self, coordinator: TransactionCoordinator) -> None:
+        self._coordinator = coordinator
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.DESCRIBE_TRANSACTIONS, 0, 0, self.describe_transactions),
+            Route(ApiKey.LIST_TRANSACTIONS, 0, 2, self.list_transactions),
+        )
+
+    async def describe_transactions(
+        self, request: describing.DescribeTransactionsRequest, context: RequestContext
+    ) -> describing.DescribeTransactionsResponse:
+        """Describe the transaction state of each transactional id."""
+        states = [self._describe(transactional_id) for transactional_id in request.transactional_ids]
+        return describing.DescribeTransactionsResponse(transaction_states=states)
+
+    def _describe(self, transactional_id: str) -> describing.TransactionState:
+        try:
+            transaction = self._coordinator.describe(transactional_id)
+        except CoordinatorError as exc:
+            return describing.TransactionState(transactional_id=transactional_id, error_code=lookup_error_code(exc))
+        return describing.TransactionState(
+            transactional_id=transactional_id,
+            transaction_state=transaction.state.label,
+            transaction_timeout_ms=transaction.timeout_ms,
+            transaction_start_time_ms=transaction.started_ms,
+            producer_id=transaction.producer_id,
+            producer_epoch=transaction.producer_epoch,
+            topics=[
+                describing.TopicData(topic=topic, partitions=partitions)
+                for topic, partitions in group_by_topic(transaction.partitions).items()
+            ],
+        )
+
+    async def list_transactions(
+        self, request: listing.ListTransactionsRequest, context: RequestContext
+    ) -> listing.ListTransactionsResponse:
+        """List transactional ids."""
+        transaction_filter = TransactionFilter(
+            request.state_filters,
+            request.producer_id_filters,
+            request.duration_filter,
+        )
+        try:
+            states = [
+                listing.TransactionState(
+                    transactional_id=entry.transactional_id,
+                    producer_id=entry.transaction.producer_id,
+                    transaction_state=entry.transaction.state.label,
+                )
+                for entry in await self._coordinator.list_transactions(
+                    transaction_filter, request.transactional_id_pattern or ""
+                )
+            ]
+        except CoordinatorError as exc:
+            return listing.ListTransactionsResponse(error_code=lookup_error_code(exc))
+        return listing.ListTransactionsResponse(
+            unknown_state_filters=transaction_filter.unknown_states(), transaction_states=states
+        )
+
+
+class PartitionTransactionsApi:
+    """Handles DescribeProducers and WriteTxnMarkers."""
+
+    def __init__(self, partitions: PartitionManager, markers: MarkerWriter) -> None:
+        self._partitions = partitions
+        self._markers = markers
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self.write_txn_markers, is_quota_exempt=True),
+            Route(ApiKey.DESCRIBE_PRODUCERS, 0, 0, self.describe_producers),
+        )
+
+    # --- producers ---
+
+    async def describe_producers(
+        self, request: DescribeProducersRequest, context: RequestContext
+    ) -> DescribeProducersResponse:
+        """Return the active producers of each requested partition."""
+        requested: dict[str, dict[int, None]] = {}
+        for topic in request.topics:
+            requested.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
+        return DescribeProducersResponse(
+            topics=[
+                TopicResponse(name=name, partitions=[self._describe(name, index, context) for index in indexes])
+                for name, indexes in requested.items()
+            ]
+        )
+
+    def _describe(self, topic: str, index: int, context: RequestContext) -> PartitionResponse:
+        try:
+            check_topic_name(topic)
+            partition = self._partitions.get(topic, index)
+            partition.ensure_leader()
+            producers = [_to_producer_state(entry) for entry in partition.log.active_producers()]
+        except Exception as failure:
+            code = to_error_code(failure, context)
+            return PartitionResponse(partition_index=index, error_code=code, error_message=str(failure) or None)
+        return PartitionResponse(partition_index=index, active_producers=producers)
+
+    # --- markers ---
+
+    async def write_txn_markers(
+        self, request: WriteTxnMarkersRequest, context: RequestContext
+    ) -> WriteTxnMarkersResponse:
+        """Write commit or abort markers. Results are grouped by producer id."""
+        context.survives_disconnect = True
+        codes: dict[int, dict[TopicPartition, ErrorCode]] = {}
+        count = 0
+        for marker in request.markers:
+            partition_codes = codes.setdefault(marker.producer_id, {})
+            for topic in marker.topics:
+                for index in topic.partition_indexes:
+                    tp = TopicPartition(topic.name, index)
+                    partition_codes[tp] = await self._write(marker, tp, context)
+                    count += 1
+                    if not count % MARKERS_PER_YIELD:
+                        await asyncio.sleep(0)
+        return WriteTxnMarkersResponse(
+            markers=[
+                WritableTxnMarkerResult(producer_id=producer_id, topics=_group_results_by_topic(partition_codes))
+                for producer_id, partition_codes in codes.items()
+            ]
+        )
+
+    async def _write(self, marker: WritableTxnMarker, tp: TopicPartition, context: RequestContext) -> ErrorCode:
+        try:
+            await self._markers.write_marker(
+                tp,
+                marker.producer_id,
+                marker.producer_epoch,
+                is_commit=marker.transaction_result,
+                coordinator_epoch=marker.coordinator_epoch,
+                transaction_version=marker.transaction_version,
+            )
+        except Exception as failure:
+            return to_error_code(failure, context)
+        logger.info(
+            "transaction ended manually partition=%s producer_id=%d producer_epoch=%d result=%s client=%s",
+            tp,
+            marker.producer_id,
+            marker.producer_epoch,
+            "commit" if marker.transaction_result else "abort",
+            context.client_host,
+        )
+        return ErrorCode.NONE
+
+
+def _to_producer_state(entry: ProducerStateEntry) -> ProducerState:
+    return ProducerState(
+        producer_id=entry.producer_id,
+        producer_epoch=entry.producer_epoch,
+        last_sequence=entry.last_sequence,
+        last_timestamp=entry.last_timestamp,
+        coordinator_epoch=entry.coordinator_epoch,
+        current_txn_start_offset=entry.current_txn_first_offset,
+    )
+
+
+def _group_results_by_topic(codes: dict[TopicPartition, ErrorCode]) -> list[WritableTxnMarkerTopicResult]:
+    topics: dict[str, list[WritableTxnMarkerPartitionResult]] = {}
+    for (topic, index), code in codes.items():
+        topics.setdefault(topic, []).append(WritableTxnMarkerPartitionResult(partition_index=index, error_code=code))
+    return [WritableTxnMarkerTopicResult(name=name, partitions=partitions) for name, partitions in topics.items()]

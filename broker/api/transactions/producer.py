@@ -1,0 +1,228 @@
+"""Handlers for the APIs that idempotent and transactional producers use.
+
+- InitProducerId (key 22), versions 0 to 5: v2 is flexible. v3 adds the current producer id and epoch, v4
+  PRODUCER_FENCED and v5 KIP-890 transactions. v6 (two-phase commit) is not supported, and Kafka does not offer it by
+  default either. Without a transactional id, the result is a new producer id with epoch 0.
+- AddPartitionsToTxn (key 24), versions 0 to 5: v2 adds PRODUCER_FENCED and v3 is flexible. v4 adds batching and
+  verify_only for brokers, and v5 TRANSACTION_ABORTABLE. If any partition is unknown, nothing is added and the others
+  get OPERATION_NOT_ATTEMPTED.
+- AddOffsetsToTxn (key 25), versions 0 to 4: v2 adds PRODUCER_FENCED, v3 is flexible, and v4 adds TRANSACTION_ABORTABLE.
+  Unlike in Kafka, it creates the offsets topic if needed.
+- EndTxn (key 26), versions 0 to 5: v2 to v4 change as in AddOffsetsToTxn. v5 bumps the producer epoch and returns the
+  new one.
+
+Versions that predate PRODUCER_FENCED get INVALID_PRODUCER_EPOCH instead.
+
+See KIP-98, KIP-588, KIP-890 and Kafka's KafkaApis and TransactionCoordinator.handleInitProducerId.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from odradek.broker.api.errors import lookup_error_code
+from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
+from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC
+from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
+from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
+from odradek.broker.coordinator.transaction.state import (
+    NO_PRODUCER_EPOCH,
+    NO_PRODUCER_ID,
+    TRANSACTION_VERSION_2,
+    ProducerIdAndEpoch,
+)
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.network.route import RequestContext, Route
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.add_offsets_to_txn import AddOffsetsToTxnRequest, AddOffsetsToTxnResponse
+from odradek.protocol.messages.add_partitions_to_txn import (
+    AddPartitionsToTxnPartitionResult,
+    AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse,
+    AddPartitionsToTxnResult,
+    AddPartitionsToTxnTopic,
+    AddPartitionsToTxnTopicResult,
+    AddPartitionsToTxnTransaction,
+)
+from odradek.protocol.messages.end_txn import EndTxnRequest, EndTxnResponse
+from odradek.protocol.messages.init_producer_id import InitProducerIdRequest, InitProducerIdResponse
+from odradek.storage.types import TopicPartition
+
+FIRST_VERSION_WITH_PRODUCER_FENCED = 2
+FIRST_BATCHED_ADD_PARTITIONS_VERSION = 4
+FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP = 5
+
+TRANSACTIONS_PER_YIELD = 64
+"""Transactions to process before yielding to the event loop, even if none had to wait for the disk."""
+
+FIRST_INIT_VERSION_WITH_PRODUCER_FENCED = 4
+
+
+class TransactionsApi:
+    """Handles AddPartitionsToTxn, AddOffsetsToTxn and EndTxn."""
+
+    def __init__(
+        self, coordinator: TransactionCoordinator, groups: GroupCoordinator, image: Callable[[], MetadataImage]
+    ) -> None:
+        self._coordinator = coordinator
+        self._groups = groups
+        self._image = image
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.ADD_PARTITIONS_TO_TXN, 0, 5, self.add_partitions_to_txn),
+            Route(ApiKey.ADD_OFFSETS_TO_TXN, 0, 4, self.add_offsets_to_txn),
+            Route(ApiKey.END_TXN, 0, 5, self.end_txn),
+        )
+
+    # -- partitions -------------------------------------------------------------------------------------------------
+
+    async def add_partitions_to_txn(
+        self, request: AddPartitionsToTxnRequest, context: RequestContext
+    ) -> AddPartitionsToTxnResponse:
+        """Add partitions to transactions, or verify that they were added."""
+        version = context.api_version
+        if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION:
+            results = []
+            for count, transaction in enumerate(request.transactions, start=1):
+                topic_results = _build_topic_results(await self._add_or_verify(transaction, version))
+                results.append(
+                    AddPartitionsToTxnResult(transactional_id=transaction.transactional_id, topic_results=topic_results)
+                )
+                if not count % TRANSACTIONS_PER_YIELD:
+                    await asyncio.sleep(0)
+            return AddPartitionsToTxnResponse(results_by_transaction=results)
+        single_transaction = AddPartitionsToTxnTransaction(
+            transactional_id=request.v3_and_below_transactional_id,
+            producer_id=request.v3_and_below_producer_id,
+            producer_epoch=request.v3_and_below_producer_epoch,
+            verify_only=False,
+            topics=request.v3_and_below_topics,
+        )
+        return AddPartitionsToTxnResponse(
+            results_by_topic_v3_and_below=_build_topic_results(await self._add_or_verify(single_transaction, version))
+        )
+
+    async def _add_or_verify(
+        self, transaction: AddPartitionsToTxnTransaction, version: int
+    ) -> dict[TopicPartition, ErrorCode]:
+        partitions = _collect_partitions(transaction.topics)
+        codes = self._find_unknown_partitions(partitions)
+        if codes:
+            return {tp: codes.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) for tp in partitions}
+        if transaction.verify_only:
+            return await self._coordinator.verify(
+                transaction.transactional_id, transaction.producer_id, transaction.producer_epoch, partitions, add=False
+            )
+        try:
+            await self._coordinator.add_partitions(
+                transaction.transactional_id,
+                ProducerIdAndEpoch(transaction.producer_id, transaction.producer_epoch),
+                partitions,
+                client_version=TRANSACTION_VERSION_2 if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION else 0,
+            )
+        except CoordinatorError as exc:
+            return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
+        return dict.fromkeys(partitions, ErrorCode.NONE)
+
+    def _find_unknown_partitions(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
+        image = self._image()
+        return {tp: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION for tp in partitions if image.partition(tp) is None}
+
+    async def add_offsets_to_txn(
+        self, request: AddOffsetsToTxnRequest, context: RequestContext
+    ) -> AddOffsetsToTxnResponse:
+        """Add the group's __consumer_offsets partition to a transaction."""
+        try:
+            if not await self._groups.ensure_topic():
+                raise CoordinatorNotAvailable
+            partition = TopicPartition(GROUP_METADATA_TOPIC, self._groups.partition_for(request.group_id))
+            producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
+            await self._coordinator.add_partitions(request.transactional_id, producer, (partition,))
+        except CoordinatorError as exc:
+            code = to_versioned_error_code(exc, context.api_version, FIRST_VERSION_WITH_PRODUCER_FENCED)
+            return AddOffsetsToTxnResponse(error_code=code)
+        return AddOffsetsToTxnResponse()
+
+    # -- end --------------------------------------------------------------------------------------------------------
+
+    async def end_txn(self, request: EndTxnRequest, context: RequestContext) -> EndTxnResponse:
+        """Commit or abort a transaction. Responds once the decision is final."""
+        version = context.api_version
+        try:
+            next_producer = await self._coordinator.end_transaction(
+                request.transactional_id,
+                ProducerIdAndEpoch(request.producer_id, request.producer_epoch),
+                is_commit=request.committed,
+                client_version=TRANSACTION_VERSION_2 if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP else 0,
+            )
+        except CoordinatorError as exc:
+            return EndTxnResponse(error_code=to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
+        return EndTxnResponse(producer_id=next_producer.producer_id, producer_epoch=next_producer.epoch)
+
+
+def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_with_fenced: int) -> ErrorCode:
+    """Map a coordinator error to a code that the request version supports."""
+    code = lookup_error_code(exc)
+    if code is ErrorCode.PRODUCER_FENCED and version < first_version_with_fenced:
+        return ErrorCode.INVALID_PRODUCER_EPOCH
+    return code
+
+
+def _collect_partitions(topics: Sequence[AddPartitionsToTxnTopic]) -> list[TopicPartition]:
+    """Return the distinct requested partitions in request order."""
+    return list(
+        dict.fromkeys(
+            TopicPartition(topic.name, partition_index) for topic in topics for partition_index in topic.partitions
+        )
+    )
+
+
+def _build_topic_results(codes: dict[TopicPartition, ErrorCode]) -> list[AddPartitionsToTxnTopicResult]:
+    by_topic: dict[str, list[AddPartitionsToTxnPartitionResult]] = {}
+    for (topic, partition_index), code in codes.items():
+        result = AddPartitionsToTxnPartitionResult(partition_index=partition_index, partition_error_code=code)
+        by_topic.setdefault(topic, []).append(result)
+    return [
+        AddPartitionsToTxnTopicResult(name=topic, results_by_partition=results) for topic, results in by_topic.items()
+    ]
+
+
+class InitProducerIdApi:
+    """Handles InitProducerId."""
+
+    def __init__(self, producer_ids: ProducerIdManager, coordinator: TransactionCoordinator) -> None:
+        self._producer_ids = producer_ids
+        self._coordinator = coordinator
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.INIT_PRODUCER_ID, 0, 5, self.init_producer_id),)
+
+    async def init_producer_id(self, request: InitProducerIdRequest, context: RequestContext) -> InitProducerIdResponse:
+        """Assign a producer id and epoch."""
+        has_id, has_epoch = request.producer_id != NO_PRODUCER_ID, request.producer_epoch != NO_PRODUCER_EPOCH
+        if has_id != has_epoch:
+            return _build_init_error_response(ErrorCode.INVALID_REQUEST)
+        try:
+            if request.transactional_id is None:
+                producer = ProducerIdAndEpoch(await self._producer_ids.generate_producer_id(), 0)
+            else:
+                producer = await self._coordinator.init_producer_id(
+                    request.transactional_id,
+                    request.transaction_timeout_ms,
+                    ProducerIdAndEpoch(request.producer_id, request.producer_epoch) if has_id else None,
+                )
+        except CoordinatorError as exc:
+            return _build_init_error_response(
+                to_versioned_error_code(exc, context.api_version, FIRST_INIT_VERSION_WITH_PRODUCER_FENCED)
+            )
+        return InitProducerIdResponse(producer_id=producer.producer_id, producer_epoch=producer.epoch)
+
+
+def _build_init_error_response(code: ErrorCode) -> InitProducerIdResponse:
+    return InitProducerIdResponse(error_code=code, producer_id=NO_PRODUCER_ID, producer_epoch=NO_PRODUCER_EPOCH)

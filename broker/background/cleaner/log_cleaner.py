@@ -1,0 +1,514 @@
+"""The log cleaner: selects logs for compaction, dirtiest first, and cleans them in child processes.
+
+A pass is planned on the event loop and run in a child process that only reads segments and writes `.cleaned` files. The
+output is installed on the event loop after verifying that the source segments are unchanged.
+
+At most one pass runs per log, and `log.cleaner.threads` in total. The logs are scanned after every pass. When none
+needs cleaning, the child processes exit and the next scan follows after `log.cleaner.backoff.ms`.
+
+Callers must `pause` a log before truncating, moving or removing it. Mirrors Kafka's LogCleaner and LogCleanerManager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os.path
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from odradek.broker.background.checkpoints import CHECKPOINT_POOL
+from odradek.broker.background.cleaner.child import CleanerProcessDied, CleanerWorker, CleaningFailed
+from odradek.broker.background.cleaner.ipc import CleanFailureKind, CleanRequest
+from odradek.broker.background.cleaner.state import CleanerFailureTracker, CleanerStats, CleaningPass
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.batching import CoalescingJob
+from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import CleanerConfig
+from odradek.storage.compaction.plan import DirtyRange, is_cleanable
+from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningResult
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+
+logger = logging.getLogger(__name__)
+
+MIN_BACKOFF_MS = 100
+"""Minimum interval between idle scans, regardless of log.cleaner.backoff.ms."""
+LOG_CHANGED_REASON = "the log has changed"
+LOGS_PER_YIELD = 50
+"""Logs scanned between yields to the event loop; about a millisecond of work."""
+
+CleanerWorkerFactory = Callable[[], Awaitable[CleanerWorker]]
+AfterPassCallback = Callable[[Partition], Awaitable[object]]
+
+
+class LogToClean(NamedTuple):
+    """A log that needs cleaning."""
+
+    log: PartitionLog
+    dirty_range: DirtyRange
+
+
+class LogCleaner:
+    """Schedules cleaning passes. All methods run on the event loop.
+
+    Args:
+        logs: Log manager that stores the cleaner checkpoints.
+        partitions: Hosted partitions.
+        pools: Executors for disk I/O.
+        clock: Time source.
+        rng: Source of retry jitter.
+        config: Returns the current cleaner config.
+        start_child: Spawns a cleaner process.
+        after_pass: Called with the partition after each successful pass.
+    """
+
+    def __init__(
+        self,
+        logs: LogManager,
+        partitions: PartitionManager,
+        pools: Executors,
+        clock: Clock,
+        rng: Rng,
+        config: Callable[[], CleanerConfig],
+        start_child: CleanerWorkerFactory,
+        after_pass: AfterPassCallback,
+    ) -> None:
+        self._logs = logs
+        self._partitions = partitions
+        self._pools = pools
+        self._clock = clock
+        self._config = config
+        self._start_child = start_child
+        self._after_pass = after_pass
+        self._tasks = TaskOwner("cleaner")
+        self._wake = asyncio.Event()
+        self.write_checkpoints = CoalescingJob(self._write_checkpoints)
+        self.stats = CleanerStats(clock.monotonic_ns())
+        self.failure_tracker = CleanerFailureTracker(rng)
+        self._passes: dict[TopicPartition, CleaningPass] = {}
+        self._paused: Counter[TopicPartition] = Counter()
+        self._idle_children: list[CleanerWorker] = []  # stopped when there is nothing to clean
+        self._waiting_since_ns: dict[TopicPartition, int] = {}  # cleanable logs without a pass, as of the last scan
+        self._is_closing = False
+        self.is_failing = False  # the last scan raised an unexpected exception
+
+    # --- status and control ---
+
+    @property
+    def running_count(self) -> int:
+        """Number of passes in progress."""
+        return len(self._passes)
+
+    def active_passes(self) -> list[CleaningPass]:
+        """Return the passes in progress."""
+        return list(self._passes.values())
+
+    @property
+    def waiting_count(self) -> int:
+        """Number of cleanable logs that were waiting for a free cleaner at the last scan."""
+        return len(self._waiting_since_ns)
+
+    @property
+    def oldest_waiting_seconds(self) -> float:
+        """The longest time that a cleanable log has been waiting, or 0 if none is."""
+        since_ns = min(self._waiting_since_ns.values(), default=None)
+        return 0.0 if since_ns is None else (self._clock.monotonic_ns() - since_ns) / 1e9
+
+    @property
+    def time_since_last_run_ms(self) -> int:
+        """Time since the last scan for cleanable logs."""
+        return (self._clock.monotonic_ns() - self.stats.last_scan_ns) // 1_000_000
+
+    def uncleanable_by_dir(self) -> dict[str, list[PartitionLog]]:
+        """Return the uncleanable logs, keyed by log directory path."""
+        logs: dict[str, list[PartitionLog]] = {log_dir.path: [] for log_dir in self._logs.dirs}
+        for entry in self.failure_tracker.uncleanable:
+            logs.setdefault(os.path.dirname(entry.log.path), []).append(entry.log)
+        return logs
+
+    def is_cleaning(self, tp: TopicPartition) -> bool:
+        """Return whether a pass is in progress for the partition."""
+        return tp in self._passes
+
+    def abort(self, tp: TopicPartition, reason: str) -> None:
+        """Abort the partition's pass, if any, without waiting for it to finish."""
+        cleaning_pass = self._passes.get(tp)
+        if cleaning_pass is not None:
+            cleaning_pass.abort(reason)
+
+    async def pause(self, tp: TopicPartition) -> None:
+        """Abort the partition's pass, wait for it to finish, and prevent new passes.
+
+        Pauses are counted: each call needs a matching call to `resume`.
+        """
+        self._paused[tp] += 1
+        self.abort(tp, "the log is paused")
+        cleaning_pass = self._passes.get(tp)
+        if cleaning_pass is not None:
+            await cleaning_pass.done.wait()
+
+    def resume(self, tp: TopicPartition) -> None:
+        """Undo one call to `pause`."""
+        assert self._paused[tp] > 0, tp
+        self._paused[tp] -= 1
+        if not self._paused[tp]:
+            del self._paused[tp]
+            partition = self._partitions.find(tp)
+            if partition is not None and partition.log.config.is_compact:
+                self._wake.set()
+
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Abort the passes of logs that were deleted or are no longer compacted.
+
+        Args:
+            delta: The committed metadata change, already applied by the partition manager.
+            image: The metadata after the change.
+        """
+        if delta.deleted_topics or delta.changed_configs:
+            self._abort_obsolete_passes()
+            self.failure_tracker.prune(self._logs.logs.values())
+            self._wake.set()
+        if delta.deleted_topics and not self._is_closing:
+            self._tasks.spawn("checkpoint", self.write_checkpoints())
+
+    def _abort_obsolete_passes(self) -> None:
+        for cleaning_pass in self._passes.values():
+            if cleaning_pass.obsolete_reason:
+                cleaning_pass.abort(cleaning_pass.obsolete_reason)
+
+    # --- lifecycle ---
+
+    def start(self) -> None:
+        """Start scanning after one backoff interval, so that cleaning does not slow down startup."""
+        self._tasks.spawn("scan", self._run())
+
+    async def close(self) -> None:
+        """Abort all passes, wait for them to finish and stop the child processes."""
+        self._is_closing = True
+        for cleaning_pass in tuple(self._passes.values()):
+            cleaning_pass.abort("the broker is shutting down")
+        for cleaning_pass in tuple(self._passes.values()):
+            await cleaning_pass.done.wait()
+        await self._tasks.close()
+        await self._stop_idle_children()
+
+    async def _run(self) -> None:
+        while not self._is_closing:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.backoff_ms / 1000):
+                    await self._wake.wait()
+            self._wake.clear()
+            await self.try_scan()
+
+    async def try_scan(self) -> None:
+        """Run a scan, logging unexpected exceptions instead of raising them."""
+        try:
+            await self.scan()
+            self.is_failing = False
+        except Exception as failure:  # job boundary
+            self.is_failing = True
+            logger.error("log cleaner scan failed reason=%s", failure, exc_info=exc_info_if_unexpected(failure))
+
+    @property
+    def backoff_ms(self) -> int:
+        """Delay until the next scan: log.cleaner.backoff.ms, or less if a retry is due earlier."""
+        backoff_ms = self._config().backoff_ms
+        retry_ms = self.failure_tracker.next_retry_ms()
+        if retry_ms is not None:
+            backoff_ms = min(backoff_ms, retry_ms - self._now_ms())
+        return max(backoff_ms, MIN_BACKOFF_MS)
+
+    def _now_ms(self) -> int:
+        return self._clock.monotonic_ns() // 1_000_000
+
+    # --- plan ---
+
+    async def scan(self) -> None:
+        """Start passes on the dirtiest cleanable logs, up to log.cleaner.threads."""
+        candidates = await self._find_cleanable_logs()
+        config = self._config()
+        now_ns = self._clock.monotonic_ns()
+        waiting: dict[TopicPartition, int] = {}
+        for log, dirty_range in candidates:
+            if len(self._passes) >= config.threads or self._is_closing:
+                waiting[log.tp] = self._waiting_since_ns.get(log.tp, now_ns)
+            elif not log.is_closed and log.tp not in self._passes and log.tp not in self._paused:
+                self._start_pass(log, dirty_range, config)
+        self._waiting_since_ns = waiting
+        self._update_rate_limits()
+        if not self._passes:
+            await self._stop_idle_children()
+
+    async def _find_cleanable_logs(self) -> list[LogToClean]:
+        """Return the compacted logs that need cleaning, dirtiest first."""
+        stats = self.stats
+        stats.last_scan_ns = self._clock.monotonic_ns()
+        now_ms = self._clock.now_ms()
+        max_ratio, max_delay_ms = 0.0, 0
+        candidates = []
+        has_reset = False
+        for number, partition in enumerate(tuple(self._partitions), 1):
+            if not number % LOGS_PER_YIELD:
+                await asyncio.sleep(0)
+            log = partition.log
+            if not log.config.is_compact or log.is_closed or self._should_skip(log):
+                continue
+            dirty_range = self._compute_dirty_range(log, now_ms)
+            if dirty_range is None:
+                continue
+            if dirty_range.needs_checkpoint_reset:
+                self._logs.set_cleaner_checkpoint(log.tp, dirty_range.first_dirty_offset)
+                has_reset = True
+            max_ratio = max(max_ratio, dirty_range.ratio)
+            if is_cleanable(dirty_range, log.config):
+                max_delay_ms = max(max_delay_ms, dirty_range.compaction_delay_ms)
+                candidates.append(LogToClean(log, dirty_range))
+        stats.max_dirty_ratio, stats.max_compaction_delay_ms = max_ratio, max_delay_ms
+        if has_reset:
+            await self.write_checkpoints()
+        candidates.sort(key=lambda candidate: candidate.dirty_range.ratio, reverse=True)
+        return candidates
+
+    def _should_skip(self, log: PartitionLog) -> bool:
+        return log.tp in self._passes or log.tp in self._paused or self.failure_tracker.should_skip(log, self._now_ms())
+
+    def _compute_dirty_range(self, log: PartitionLog, now_ms: int) -> DirtyRange | None:
+        try:
+            return log.cleaning.compute_dirty_range(self._logs.cleaner_checkpoint(log.tp), now_ms)
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)
+        except StorageError as failure:
+            self._mark_uncleanable(log, str(failure), "")
+        return None
+
+    def _start_pass(self, log: PartitionLog, dirty_range: DirtyRange, config: CleanerConfig) -> None:
+        task = log.cleaning.create_task(dirty_range, now_ms=self._clock.now_ms(), cleaner_config=config)
+        if task is None:
+            return
+        cleaning_pass = CleaningPass(log, task, dirty_range, self._clock.monotonic_ns())
+        self._passes[log.tp] = cleaning_pass
+        cleaning_pass.log_started()
+        self._tasks.spawn(f"clean {log.tp}", self._run_pass(cleaning_pass))
+
+    def _update_rate_limits(self) -> None:
+        """Divide log.cleaner.io.max.bytes.per.second among the running passes."""
+        share = self._rate_per_pass()
+        for cleaning_pass in self._passes.values():
+            if cleaning_pass.child is not None:
+                cleaning_pass.child.set_rate(share)
+
+    def _rate_per_pass(self) -> float:
+        return self._config().io_max_bytes_per_second / max(len(self._passes), 1)
+
+    # --- run ---
+
+    async def _run_pass(self, cleaning_pass: CleaningPass) -> None:
+        """Run a pass and handle its failure. This task is never cancelled; `close` waits for it."""
+        partition = self._partitions.find(cleaning_pass.tp)
+        is_done = False
+        try:
+            is_done = await self._clean(cleaning_pass)
+        except (CleanerProcessDied, CleaningFailed, StorageFailure, OSError) as failure:
+            await self._handle_failure(cleaning_pass, failure)
+        except Exception:  # job boundary
+            logger.exception("cleaning failed topic=%s partition=%d", *cleaning_pass.tp)
+            await self._handle_failure(cleaning_pass, CleanerProcessDied("internal broker error"))
+        finally:
+            del self._passes[cleaning_pass.tp]
+            cleaning_pass.done.set()
+            self._update_rate_limits()
+            self._wake.set()
+        if is_done and partition is not None and not self._is_closing:
+            await self._after_pass(partition)
+
+    async def _clean(self, cleaning_pass: CleaningPass) -> bool:
+        """Compact the log in a child process, install the output and return whether the pass completed."""
+        child = cleaning_pass.child = await self._acquire_child()
+        if cleaning_pass.abort_reason:
+            child.kill()
+        try:
+            result = await child.clean(
+                CleanRequest(cleaning_pass.task, self._rate_per_pass()), partial(self._on_progress, cleaning_pass)
+            )
+        finally:
+            cleaning_pass.child = None
+            await self._release_child(child)
+            if cleaning_pass.install_task is not None:
+                await cleaning_pass.install_task
+        if cleaning_pass.failure is not None:
+            raise cleaning_pass.failure
+        if cleaning_pass.abort_reason:
+            await self._discard(cleaning_pass, cleaning_pass.abort_reason)
+            return False
+        assert len(cleaning_pass.installed_groups) == len(result.groups), (
+            cleaning_pass.installed_groups,
+            result.groups,
+        )
+        await self._complete_pass(cleaning_pass, result)
+        return True
+
+    async def _acquire_child(self) -> CleanerWorker:
+        while self._idle_children:
+            child = self._idle_children.pop()
+            if child.is_alive:
+                return child
+            await child.wait_closed()
+        return await self._start_child()
+
+    async def _release_child(self, child: CleanerWorker) -> None:
+        if child.is_alive:
+            self._idle_children.append(child)
+        else:
+            await child.wait_closed()
+
+    async def _stop_idle_children(self) -> None:
+        """Stop the idle child processes to free their memory."""
+        while self._idle_children:
+            child = self._idle_children.pop()
+            child.kill()
+            await child.wait_closed()
+
+    def _on_progress(self, cleaning_pass: CleaningPass, progress: CleaningProgress) -> None:
+        """Handle a progress report, aborting the pass if its log is closed or no longer compacted."""
+        if cleaning_pass.obsolete_reason:
+            cleaning_pass.abort(cleaning_pass.obsolete_reason)
+            return
+        cleaning_pass.record_progress(progress, self._clock.monotonic_ns())
+        if progress.finished is not None:
+            cleaning_pass.pending_groups.append(progress.finished)
+            if cleaning_pass.install_task is None or cleaning_pass.install_task.done():
+                cleaning_pass.install_task = self._tasks.spawn(
+                    f"install {cleaning_pass.tp}", self._install_pending_groups(cleaning_pass)
+                )
+
+    # --- apply ---
+
+    async def _install_pending_groups(self, cleaning_pass: CleaningPass) -> None:
+        """Install finished groups in order while the child cleans the next ones.
+
+        This avoids doubling a large log's disk usage and preserves the progress of an aborted pass.
+        """
+        try:
+            while cleaning_pass.pending_groups and not cleaning_pass.abort_reason:
+                group = cleaning_pass.pending_groups.popleft()
+                if await self._install(cleaning_pass, group):
+                    cleaning_pass.installed_groups.append(group)
+                else:
+                    cleaning_pass.abort(LOG_CHANGED_REASON)
+        except StorageFailure as failure:
+            cleaning_pass.failure = failure
+            cleaning_pass.abort("the output cannot be installed")
+
+    async def _install(self, cleaning_pass: CleaningPass, group: CleanedGroup) -> bool:
+        """Replace a group's source segments; return False if they are no longer in the log.
+
+        An abort waits for this method, so no SegmentSwap step is skipped.
+        """
+        log = cleaning_pass.log
+        run_in_executor = partial(self._pools.run_io, os.path.dirname(log.path))
+        swap = log.cleaning.begin_swap(group, cleaning_pass.task.truncation_count)
+        if swap is None:
+            return False
+        await run_in_executor(swap.stage)
+        if log.is_closed or not swap.switch():
+            await run_in_executor(swap.abort)
+            return False
+        await run_in_executor(swap.mark_sources_deleted)
+        if log.is_closed:
+            return False
+        swap.commit()
+        await run_in_executor(swap.sync)
+        return True
+
+    async def _complete_pass(self, cleaning_pass: CleaningPass, result: CleaningResult) -> None:
+        """Advance the cleaner checkpoint once the output is durably installed.
+
+        A crash before this point only causes a redundant pass.
+        """
+        assert result.end_offset > cleaning_pass.task.first_dirty_offset, result
+        self._logs.set_cleaner_checkpoint(cleaning_pass.tp, result.end_offset)
+        await self.write_checkpoints()
+        self.failure_tracker.record_success(cleaning_pass.tp)
+        stats = result.stats
+        self.stats.record_pass(
+            cleaning_pass.log_completed(result.end_offset, stats, self._clock.monotonic_ns()),
+            stats.records_read - stats.records_written,
+        )
+
+    async def _write_checkpoints(self) -> None:
+        """Write the checkpoint files that have changed."""
+        try:
+            await self._pools.run_io(CHECKPOINT_POOL, self._logs.checkpoint_cleaner_offsets)
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)
+
+    # --- failure handling ---
+
+    async def _handle_failure(
+        self, cleaning_pass: CleaningPass, failure: CleanerProcessDied | CleaningFailed | StorageFailure | OSError
+    ) -> None:
+        """Discard the pass, fail the log directory, mark the log uncleanable or schedule a retry."""
+        reason = cleaning_pass.obsolete_reason or (cleaning_pass.abort_reason if cleaning_pass.failure is None else "")
+        if not reason and cleaning_pass.failure is None and cleaning_pass.has_log_changed:
+            reason = LOG_CHANGED_REASON
+        if reason:
+            await self._discard(cleaning_pass, reason)
+            return
+        self.stats.failures += 1
+        await self._remove_output(cleaning_pass)
+        kind = failure.kind if isinstance(failure, CleaningFailed) else CleanFailureKind.TRANSIENT
+        if isinstance(failure, StorageFailure):
+            self._partitions.handle_storage_failure(failure)
+        elif kind is CleanFailureKind.DISK:
+            self._partitions.handle_storage_failure(
+                StorageFailure(f"cannot clean {cleaning_pass.tp}: {failure}", cleaning_pass.log.path)
+            )
+        elif kind is CleanFailureKind.DATA:
+            self._mark_uncleanable(cleaning_pass.log, str(failure), getattr(failure, "details", ""))
+        else:
+            wait_ms = self._schedule_retry(cleaning_pass.log)
+            logger.warning(
+                "cleaning failed topic=%s partition=%d retry_ms=%d reason=%s", *cleaning_pass.tp, wait_ms, failure
+            )
+
+    def _mark_uncleanable(self, log: PartitionLog, reason: str, details: str) -> None:
+        logger.error(
+            "uncleanable until a restart or a change of its cleanup policy topic=%s partition=%d reason=%s%s",
+            *log.tp,
+            reason,
+            f"\n{details}" if details else "",
+        )
+        self.failure_tracker.mark_uncleanable(log, reason)
+
+    def _schedule_retry(self, log: PartitionLog) -> int:
+        return self.failure_tracker.schedule_retry(log, self._now_ms(), self._config().backoff_ms)
+
+    async def _discard(self, cleaning_pass: CleaningPass, reason: str) -> None:
+        """Clean up after a pass that was aborted or whose log has changed."""
+        self.stats.aborted += 1
+        logger.info("cleaning aborted topic=%s partition=%d reason=%s", *cleaning_pass.tp, reason)
+        await self._remove_output(cleaning_pass)
+        if reason == LOG_CHANGED_REASON:  # an immediate retry would probably hit another change
+            self._schedule_retry(cleaning_pass.log)
+
+    async def _remove_output(self, cleaning_pass: CleaningPass) -> None:
+        """Remove the pass's `.cleaned` files. Those of a deleted log are removed with its directory."""
+        log = cleaning_pass.log
+        if log.is_closed:
+            return
+        try:
+            await self._pools.run_io(os.path.dirname(log.path), log.cleaning.remove_cleaned)
+        except StorageFailure as failure:
+            if not log.is_closed:
+                self._partitions.handle_storage_failure(failure)

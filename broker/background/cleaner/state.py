@@ -1,0 +1,264 @@
+"""Log cleaner state: passes in progress, statistics and failed logs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from odradek.broker.background.cleaner.child import CleanerWorker
+from odradek.storage.compaction.plan import DirtyRange
+from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningStats, CleaningTask
+from odradek.storage.env.clock import Rng
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+
+MAX_RETRY_BACKOFF_MS = 600_000
+MIN_RETRY_BACKOFF_MS = 1_000
+JITTER = 0.2
+
+logger = logging.getLogger(__name__)
+
+PROGRESS_INTERVAL_NS = 10_000_000_000
+MEBIBYTE = 1 << 20
+
+
+class CleaningPassSummary(NamedTuple):
+    """Statistics of a completed pass, for the gauges that Kafka reports on a cleaner thread's last run."""
+
+    read_bytes: int = 0  # offset map and copy phases
+    copy_read_bytes: int = 0  # copy phase only; written_bytes of these were retained
+    written_bytes: int = 0
+    seconds: float = 0.0
+    map_utilization: float = 0.0
+
+
+class CleanerStats:
+    """Counters since startup, and the results of the most recent scan and pass."""
+
+    __slots__ = (
+        "aborted",
+        "failures",
+        "last_pass",
+        "last_scan_ns",
+        "max_compaction_delay_ms",
+        "max_dirty_ratio",
+        "passes",
+        "read_bytes",
+        "removed_records",
+        "seconds",
+        "written_bytes",
+    )
+
+    def __init__(self, now_ns: int) -> None:
+        self.passes = 0
+        self.failures = 0
+        self.aborted = 0
+        self.read_bytes = 0
+        self.written_bytes = 0
+        self.removed_records = 0
+        self.seconds = 0.0
+        self.last_pass = CleaningPassSummary()
+        self.last_scan_ns = now_ns
+        self.max_dirty_ratio = 0.0
+        self.max_compaction_delay_ms = 0
+
+    def record_pass(self, summary: CleaningPassSummary, removed_records: int) -> None:
+        """Add a completed pass to the counters."""
+        self.passes += 1
+        self.read_bytes += summary.read_bytes
+        self.written_bytes += summary.written_bytes
+        self.removed_records += removed_records
+        self.seconds += summary.seconds
+        self.last_pass = summary
+
+
+class UncleanableLogEntry(NamedTuple):
+    """A log whose data cannot be cleaned, and its cleanup policy at the time of the failure."""
+
+    log: PartitionLog
+    policy: frozenset[str]
+    reason: str
+
+
+class _RetryState(NamedTuple):
+    log: PartitionLog
+    failures: int
+    retry_at_ms: int
+
+
+class CleanerFailureTracker:
+    """Tracks the logs that the cleaner must skip because a pass failed.
+
+    If a log's data caused the failure, the log is uncleanable until the broker restarts or its cleanup policy changes.
+    Other failures (a dead child, lack of memory or disk space) are retried with bounded exponential backoff and jitter.
+    All times are monotonic.
+    """
+
+    def __init__(self, rng: Rng) -> None:
+        self._rng = rng
+        self._uncleanable: dict[TopicPartition, UncleanableLogEntry] = {}
+        self._retries: dict[TopicPartition, _RetryState] = {}
+
+    @property
+    def uncleanable(self) -> Collection[UncleanableLogEntry]:
+        """The logs marked as uncleanable."""
+        return self._uncleanable.values()
+
+    def mark_uncleanable(self, log: PartitionLog, reason: str) -> None:
+        """Skip a log until it is replaced or its cleanup policy changes."""
+        self._retries.pop(log.tp, None)
+        self._uncleanable[log.tp] = UncleanableLogEntry(log, log.config.cleanup_policy, reason)
+
+    def schedule_retry(self, log: PartitionLog, now_ms: int, min_backoff_ms: int) -> int:
+        """Record a transient failure and return the backoff in milliseconds."""
+        previous = self._retries.get(log.tp)
+        failures = previous.failures + 1 if previous is not None and previous.log is log else 1
+        backoff_ms = min(max(min_backoff_ms, MIN_RETRY_BACKOFF_MS) << min(failures - 1, 32), MAX_RETRY_BACKOFF_MS)
+        random_fraction = (self._rng.int32() & 0xFFFF) / 0x10000
+        backoff_ms -= int(backoff_ms * JITTER * random_fraction)
+        self._retries[log.tp] = _RetryState(log, failures, now_ms + backoff_ms)
+        return backoff_ms
+
+    def record_success(self, tp: TopicPartition) -> None:
+        """Reset the partition's backoff."""
+        self._retries.pop(tp, None)
+
+    def should_skip(self, log: PartitionLog, now_ms: int) -> bool:
+        """Return whether a log is uncleanable or still backing off."""
+        uncleanable = self._uncleanable.get(log.tp)
+        if uncleanable is not None:
+            if uncleanable.log is log and uncleanable.policy == log.config.cleanup_policy:
+                return True
+            del self._uncleanable[log.tp]
+        retry = self._retries.get(log.tp)
+        return retry is not None and retry.log is log and now_ms < retry.retry_at_ms
+
+    def prune(self, hosted_logs: Iterable[PartitionLog]) -> None:
+        """Drop the entries of logs that are no longer hosted or whose cleanup policy has changed."""
+        logs_by_partition = {log.tp: log for log in hosted_logs}
+        for tp, uncleanable in tuple(self._uncleanable.items()):
+            if (
+                logs_by_partition.get(tp) is not uncleanable.log
+                or uncleanable.policy != uncleanable.log.config.cleanup_policy
+            ):
+                del self._uncleanable[tp]
+        for tp, retry in tuple(self._retries.items()):
+            if logs_by_partition.get(tp) is not retry.log:
+                del self._retries[tp]
+
+    def next_retry_ms(self) -> int | None:
+        """Return the time of the earliest scheduled retry, or None if there is none."""
+        return min((retry.retry_at_ms for retry in self._retries.values()), default=None)
+
+
+class CleaningPass:
+    """One in-progress compaction of one log."""
+
+    def __init__(self, log: PartitionLog, task: CleaningTask, dirty_range: DirtyRange, now_ns: int) -> None:
+        self.log = log
+        self.tp = log.tp
+        self.task = task
+        self.dirty_range = dirty_range
+        self.started_ns = now_ns
+        self.progress: CleaningProgress | None = None  # latest report from the child
+        self.child: CleanerWorker | None = None  # set while a child runs the task
+        self.abort_reason = ""  # set by the first call to abort
+        self.pending_groups: deque[CleanedGroup] = deque()  # reported by the child, not yet installed
+        self.installed_groups: list[CleanedGroup] = []
+        self.install_task: asyncio.Task[None] | None = None  # set with the first finished group
+        self.failure: StorageFailure | None = None  # raised while installing a group
+        self.done = asyncio.Event()  # set once the pass no longer accesses the log
+        self._last_logged_ns = now_ns
+
+    def abort(self, reason: str) -> None:
+        """Kill the child. Its uninstalled output is removed before `done` is set."""
+        if not self.abort_reason:
+            self.abort_reason = reason
+            if self.child is not None:
+                self.child.kill()
+
+    @property
+    def obsolete_reason(self) -> str:
+        """The reason why the log should no longer be cleaned, or an empty string."""
+        if self.log.is_closed:
+            return "the log is closed"
+        return "" if self.log.config.is_compact else "the policy is no longer compact"
+
+    @property
+    def has_log_changed(self) -> bool:
+        """Whether another operation removed source segments, which would explain a read failure."""
+        replaced = {source for group in self.installed_groups for source in group.sources}
+        remaining = tuple(source for source in self.task.sources if source not in replaced)
+        return self.log.cleaning.begin_swap(CleanedGroup(remaining, ()), self.task.truncation_count) is None
+
+    def log_started(self) -> None:
+        """Log the range and size of the pass."""
+        logger.info(
+            "cleaning started topic=%s partition=%d first_dirty_offset=%d end_offset=%d clean_bytes=%d "
+            "dirty_bytes=%d ratio=%.3f forced=%s",
+            *self.tp,
+            self.dirty_range.first_dirty_offset,
+            self.dirty_range.first_uncleanable_offset,
+            self.dirty_range.clean_bytes,
+            self.dirty_range.cleanable_bytes,
+            self.dirty_range.ratio,
+            self.dirty_range.is_forced,
+        )
+
+    @property
+    def read_bytes(self) -> int:
+        """Bytes read so far, for both building the offset map and copying."""
+        return 0 if self.progress is None else self.progress.bytes_read
+
+    @property
+    def remaining_bytes(self) -> int:
+        """Estimated number of bytes still to be read."""
+        progress = self.progress
+        return 0 if progress is None else max(progress.bytes_to_read - progress.bytes_read, 0)
+
+    def record_progress(self, progress: CleaningProgress, now_ns: int) -> None:
+        """Store a progress report and log it at most every ten seconds."""
+        self.progress = progress
+        if now_ns - self._last_logged_ns < PROGRESS_INTERVAL_NS:
+            return
+        self._last_logged_ns = now_ns
+        rate = progress.bytes_read * 1e9 / max(now_ns - self.started_ns, 1)
+        remaining_bytes = self.remaining_bytes
+        logger.info(
+            "cleaning progress topic=%s partition=%d read_bytes=%d of=%d written_bytes=%d mib_per_s=%.1f left_s=%s",
+            *self.tp,
+            progress.bytes_read,
+            progress.bytes_to_read,
+            progress.bytes_written,
+            rate / MEBIBYTE,
+            f"{remaining_bytes / rate:.0f}" if rate else "unknown",
+        )
+
+    def log_completed(self, end_offset: int, stats: CleaningStats, now_ns: int) -> CleaningPassSummary:
+        """Log a summary of the pass and return its statistics."""
+        seconds = (now_ns - self.started_ns) / 1e9
+        read_bytes = stats.map_bytes_read + stats.bytes_read
+        logger.info(
+            "cleaning done topic=%s partition=%d end_offset=%d read_bytes=%d written_bytes=%d removed_records=%d "
+            "keyless_records=%d keys=%d seconds=%.3f mib_per_s=%.1f",
+            *self.tp,
+            end_offset,
+            read_bytes,
+            stats.bytes_written,
+            stats.records_read - stats.records_written,
+            stats.invalid_records,
+            stats.map_entries,
+            seconds,
+            read_bytes / MEBIBYTE / max(seconds, 1e-9),
+        )
+        return CleaningPassSummary(
+            read_bytes=read_bytes,
+            copy_read_bytes=stats.bytes_read,
+            written_bytes=stats.bytes_written,
+            seconds=seconds,
+            map_utilization=stats.map_entries / max(stats.map_slots, 1),
+        )

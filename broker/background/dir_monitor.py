@@ -1,0 +1,189 @@
+"""Monitors the log directories and reports their state to the controller.
+
+The controller is informed of replica placements, cordoned directories and directory failures. After a failure the
+broker keeps serving the remaining directories, and the affected partitions have no leader in the metadata.
+
+The broker shuts down if its last log directory or the metadata log directory fails. It also shuts down if it cannot
+report a failure within log.dir.failure.timeout.ms, because the metadata would keep directing clients to it.
+
+See KIP-112, KIP-858, KIP-1066 and Kafka's BrokerLifecycleManager and AssignmentsManager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+
+from odradek.broker.metadata.controller.directories import DirectoryAssignments
+from odradek.broker.metadata.controller.features import supports_cordoned_dirs
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.errors import ControllerClosed
+from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.fs import DiskSpace
+from odradek.storage.errors import StorageFailure
+
+logger = logging.getLogger(__name__)
+
+CHECK_INTERVAL_MS = 2_000
+"""A check costs three system calls. Kafka detects failures when it checkpoints high watermarks, every five seconds."""
+
+
+class LogDirReporter:
+    """Reports log directory events to the controller and shuts the broker down on fatal failures.
+
+    The partition manager and controller are created later and must be supplied through `attach`.
+
+    Args:
+        logs: Log manager that owns the directories.
+        is_metadata_dir: Returns whether a directory holds the cluster metadata log.
+        on_fatal_error: Called with an error message to shut the broker down.
+        timeout_ms: Deadline for reporting a failure (log.dir.failure.timeout.ms).
+    """
+
+    def __init__(
+        self,
+        logs: LogManager,
+        is_metadata_dir: Callable[[LogDir], bool],
+        on_fatal_error: Callable[[str], None],
+        timeout_ms: int,
+    ) -> None:
+        self._logs = logs
+        self._is_metadata_dir = is_metadata_dir
+        self._on_fatal_error = on_fatal_error
+        self._timeout_ms = timeout_ms
+        self._tasks = TaskOwner("directory reports")
+        self._offline_dir_ids: set[bytes] = set()
+        self._partitions: PartitionManager
+        self._controller: Controller
+
+    def attach(self, partitions: PartitionManager, controller: Controller) -> None:
+        """Set the partition manager and controller. Must be called before any event is reported."""
+        self._partitions = partitions
+        self._controller = controller
+
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Report the directories chosen for new replicas and the current set of cordoned directories.
+
+        Args:
+            delta: The committed metadata change.
+            image: The metadata after the change.
+        """
+        assignments = self._partitions.new_directory_assignments(delta)
+        if assignments:
+            self._tasks.spawn("assignments", self._report_assignments(assignments))
+        may_have_changed = delta.features_changed or any(kind == BROKER_RESOURCE for kind, _ in delta.changed_configs)
+        if may_have_changed and supports_cordoned_dirs(image):
+            self._tasks.spawn("cordoned", self._report_cordoned())
+
+    def fail(self, log_dir: LogDir, failure: StorageFailure) -> None:
+        """Take a log directory offline.
+
+        Args:
+            log_dir: A directory from `log.dirs`, or the separate metadata log directory.
+            failure: The error that caused it.
+        """
+        if log_dir in self._logs.dirs:
+            self._partitions.handle_log_dir_failure(log_dir, failure)
+        elif log_dir.is_online:
+            log_dir.fail(failure)
+            self.on_dir_failure(log_dir, failure)
+
+    def on_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
+        """Report a failed directory to the controller, or shut down if the failure is fatal.
+
+        Args:
+            log_dir: The directory, already offline. It is not reported if it never had a directory ID.
+            failure: The error that caused it.
+        """
+        if self._is_metadata_dir(log_dir):
+            self._controller.fail(failure)
+            self._on_fatal_error(f"the log directory of the cluster metadata failed: {failure}")
+        elif not any(self._logs.online_dirs()):
+            self._on_fatal_error(f"the last log directory failed: {failure}")
+        elif any(log_dir.directory_id):
+            self._offline_dir_ids.add(log_dir.directory_id)
+            self._tasks.spawn(log_dir.path, self._report_offline(log_dir.path))
+
+    async def _report_assignments(self, assignments: DirectoryAssignments) -> None:
+        with suppress(ControllerClosed):  # shutting down; the next startup discovers the assignments
+            await self._controller.assign_directories(assignments)
+
+    async def _report_cordoned(self) -> None:
+        cordoned = [log_dir.directory_id for log_dir in self._logs.online_dirs() if log_dir.path in self._logs.cordoned]
+        with suppress(ControllerClosed):  # shutting down; the next startup reports them
+            await self._controller.cordon_directories(cordoned)
+
+    async def _report_offline(self, path: str) -> None:
+        controller = self._controller
+        try:
+            async with asyncio.timeout(self._timeout_ms / 1000):
+                await controller.handle_directories_offline(
+                    frozenset(self._offline_dir_ids), self._partitions.directory_assignments(controller.image)
+                )
+        except TimeoutError:
+            self._on_fatal_error(
+                f"could not notify the controller within log.dir.failure.timeout.ms={self._timeout_ms} "
+                f"that log directory {path} has failed"
+            )
+        except ControllerClosed as error:  # shutting down; the next startup detects the failure
+            logger.warning("could not report log directory failure dir=%s reason=%s", path, error)
+
+    async def close(self) -> None:
+        """Cancel pending reports; the next startup rediscovers the directory state."""
+        await self._tasks.close()
+
+
+class LogDirMonitor:
+    """Periodically verifies that each online log directory exists and measures its disk space.
+
+    Removing or unmounting a directory raises no error: writes to open files are silently lost, and an idle log never
+    notices. Each directory is checked in its own executor, so a hung disk does not delay the others.
+
+    Args:
+        logs: Log manager that owns the directories.
+        reporter: Notified when a check fails.
+        pools: Executors for disk I/O.
+    """
+
+    def __init__(self, logs: LogManager, reporter: LogDirReporter, pools: Executors) -> None:
+        self._logs = logs
+        self._reporter = reporter
+        self._pools = pools
+        self._disk_space: dict[LogDir, DiskSpace] = {}  # as of the last check
+
+    def start(self, scheduler: Scheduler, metadata_dir: LogDir) -> None:
+        """Schedule periodic checks of every online log directory and of `metadata_dir`."""
+        for log_dir in dict.fromkeys((*self._logs.dirs, metadata_dir)):
+            if log_dir.is_online:
+                job = partial(self.check, log_dir)
+                scheduler.schedule_periodic(f"watch {log_dir.path}", CHECK_INTERVAL_MS, job, initial_delay_ms=0)
+
+    @property
+    def disk_space(self) -> Mapping[LogDir, DiskSpace]:
+        """Disk space of each online directory in `log.dirs`, as of its last check."""
+        return {
+            log_dir: self._disk_space[log_dir] for log_dir in self._logs.online_dirs() if log_dir in self._disk_space
+        }
+
+    async def check(self, log_dir: LogDir) -> None:
+        """Check one directory and take it offline if it was removed, replaced or is inaccessible."""
+        if not log_dir.is_online:
+            return
+        try:
+            self._disk_space[log_dir] = await self._pools.run_io(log_dir.path, partial(_check_dir, log_dir))
+        except StorageFailure as failure:
+            self._reporter.fail(log_dir, failure)
+
+
+def _check_dir(log_dir: LogDir) -> DiskSpace:
+    log_dir.ensure_present()
+    return log_dir.disk_space()

@@ -1,0 +1,465 @@
+"""Background disk I/O that makes partition data durable.
+
+DurabilityManager is the entry point. It combines flushes, direct writes for preallocated logs, incremental writeback
+and page cache eviction. Each operation is planned by the storage layer on the event loop, run in an executor, and
+applied on the event loop again. FsyncMetrics measures fsync latency per log directory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os.path
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.dirs.manager import normalize_path
+from odradek.storage.env.clock import Clock
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.durability import WritebackPlan
+from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
+from odradek.storage.log.partition_log import PartitionLog
+
+NO_FLUSH_REQUESTED = -1
+
+logger = logging.getLogger(__name__)
+
+PAGE_CACHE_POOL = "page cache"
+
+DropCached = Callable[[str, int, int], None]
+
+MAX_OUTSTANDING_WRITEBACKS = 2
+"""Per partition: one being written and one queued. More would only mask a disk that cannot keep up."""
+
+MAX_SYNC_PATH_DEPTH = 3
+"""Synced paths have at most three levels: log directory, partition directory and file."""
+
+
+class IoPlan(Protocol):
+    """A prepared flush, writeback or direct write."""
+
+    def run(self) -> None:
+        """Perform the I/O. May be called from any thread."""
+
+
+class IoPlanRunner:
+    """Runs I/O plans in the log directory's executor and records their latency.
+
+    A failure takes the directory offline, except for a missing file of a log that was concurrently deleted or moved. A
+    failed fsync is never retried, because the kernel may have dropped the dirty pages.
+    """
+
+    def __init__(self, pools: Executors, monotonic_ns: Callable[[], int]) -> None:
+        self._pools = pools
+        self._monotonic_ns = monotonic_ns
+
+    async def run(self, partition: Partition, log: PartitionLog, plan: IoPlan, latency: Histogram) -> bool:
+        """Run a plan and return whether it succeeded.
+
+        `log` is the log that created the plan; a log directory move may replace `partition.log` in the meantime.
+        """
+        path = log.path
+        try:
+            seconds = await self._pools.run_io(os.path.dirname(path), partial(self._run_timed, plan))
+        except StorageFailure as failure:
+            is_closed_or_moved = log.is_closed or log.path != path
+            if not (is_closed_or_moved and isinstance(failure.__cause__, FileNotFoundError)):
+                partition.fail(failure)
+            return False
+        latency.observe(seconds)
+        return True
+
+    def _run_timed(self, plan: IoPlan) -> float:
+        started_ns = self._monotonic_ns()
+        plan.run()
+        return (self._monotonic_ns() - started_ns) / 1e9
+
+
+class DirectWriteScheduler:
+    """Writes the buffered appends of preallocated logs in an executor, one write per log at a time.
+
+    Unlike a page cache write, an O_DIRECT write blocks on the disk. It is planned in the next event loop iteration, so
+    appends from the same iteration are batched, as are those that arrive during a write. A failed write takes the log
+    directory offline.
+    """
+
+    def __init__(self, runner: IoPlanRunner) -> None:
+        self._runner = runner
+        self._tasks = TaskOwner("direct writes")
+        self._writing: set[Partition] = set()
+        self.latency_seconds = Histogram()
+
+    def start(self, partition: Partition) -> None:
+        """Write until the log has no buffered data, notifying the partition after each write."""
+        if partition not in self._writing:
+            self._writing.add(partition)
+            self._tasks.spawn(str(partition.tp), self._run(partition))
+
+    async def _run(self, partition: Partition) -> None:
+        log = partition.log
+        try:
+            while (plan := log.direct_writes.plan()) is not None:
+                if not await self._runner.run(partition, log, plan, self.latency_seconds):
+                    log.direct_writes.on_write_failed(plan)
+                    return
+                log.direct_writes.on_write_completed(plan)
+                partition.on_written()
+        except Exception as failure:  # job boundary: fail the waiters, since the write will never complete
+            partition.stop(failure)
+            raise
+        finally:
+            self._writing.discard(partition)
+
+    async def drain(self, partition: Partition) -> bool:
+        """Wait for the partition's in-flight writes and return whether there were any."""
+        return await self._tasks.join(str(partition.tp))
+
+    async def close(self) -> None:
+        """Wait for all in-flight writes."""
+        await self._tasks.join()
+
+
+class _PendingFlush:
+    """The requests that the next flush of one log must satisfy."""
+
+    __slots__ = ("target_offset", "waiters")
+
+    def __init__(self) -> None:
+        self.target_offset = NO_FLUSH_REQUESTED  # highest requested offset; reset when the flush is planned
+        self.waiters: list[asyncio.Future[None]] = []  # completed when the next flush succeeds or fails
+
+
+class _FlushTimer(NamedTuple):
+    """A log's flush timer and the flush.ms it was computed from, to detect config changes."""
+
+    handle: asyncio.TimerHandle
+    flush_ms: int
+
+
+class LogFlusher:
+    """Flushes partition logs, one flush per log at a time, coalescing concurrent requests.
+
+    Flushes are triggered by appends, flush.ms, segment rolls and recovery point checkpoints. A flush is planned in the
+    next event loop iteration, so appends from the same iteration share it and later ones share the next.
+
+    flush.ms is enforced by a timer that runs while a log has unflushed data. log.flush.scheduler.interval.ms adds
+    Kafka's periodic scan, which also notices wall clock changes. Neither blocks producers.
+    """
+
+    def __init__(self, runner: IoPlanRunner, now_ms: Callable[[], int], on_synced: Callable[[], None]) -> None:
+        self._runner = runner
+        self._now_ms = now_ms
+        self._on_synced = on_synced
+        self._tasks = TaskOwner("flushes")
+        self._pending: dict[Partition, _PendingFlush] = {}
+        self._timers: dict[Partition, _FlushTimer] = {}
+        self._has_flushed_sealed = False  # reset by poll_sealed_flushed
+        self.latency_seconds = Histogram()
+
+    @property
+    def running_count(self) -> int:
+        """Number of partitions with a flush in progress."""
+        return len(self._pending)
+
+    # --- flush requests ---
+
+    def request_flush(self, partition: Partition, target_offset: int) -> None:
+        """Start flushing all records below `target_offset`; the partition is notified on completion."""
+        pending = self._pending.get(partition)
+        if pending is None:
+            pending = self._pending[partition] = _PendingFlush()
+            self._tasks.spawn(str(partition.tp), self._run(partition, pending))
+        pending.target_offset = max(pending.target_offset, target_offset)
+
+    async def flush(self, partition: Partition) -> None:
+        """Flush up to the log end offset and wait until the flush succeeds or fails."""
+        self.request_flush(partition, partition.log.log_end_offset)
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._pending[partition].waiters.append(waiter)
+        await waiter
+
+    def schedule_timed_flush(self, partition: Partition) -> None:
+        """Start the flush.ms timer, unless it is running, a flush is pending or all data is flushed."""
+        timer = self._timers.get(partition)
+        if timer is not None:
+            if timer.flush_ms == partition.log.config.flush_ms:
+                return
+            timer.handle.cancel()
+            del self._timers[partition]
+        if partition in self._pending:
+            return
+        delay_ms = partition.log.durability.ms_until_flush(self._now_ms())
+        if delay_ms is not None:
+            loop = asyncio.get_running_loop()
+            handle = loop.call_later(delay_ms / 1000, self._on_timer, partition)
+            self._timers[partition] = _FlushTimer(handle, partition.log.config.flush_ms)
+
+    def _on_timer(self, partition: Partition) -> None:
+        del self._timers[partition]
+        self._flush_if_due(partition)
+        if not partition.log.is_closed:
+            self.schedule_timed_flush(partition)  # an intervening flush may have moved the deadline
+
+    def flush_dirty_logs(self, partitions: Iterable[Partition]) -> None:
+        """Flush the logs whose flush.ms has elapsed."""
+        for partition in partitions:
+            self._flush_if_due(partition)
+
+    def _flush_if_due(self, partition: Partition) -> None:
+        log = partition.log
+        if not log.is_closed and log.durability.ms_until_flush(self._now_ms()) == 0:
+            self.request_flush(partition, log.log_end_offset)
+
+    def poll_sealed_flushed(self) -> bool:
+        """Return whether any sealed segment was flushed since the previous call."""
+        has_flushed, self._has_flushed_sealed = self._has_flushed_sealed, False
+        return has_flushed
+
+    async def drain(self, partition: Partition) -> bool:
+        """Wait for the partition's in-flight flushes and return whether there were any."""
+        return await self._tasks.join(str(partition.tp))
+
+    async def close(self) -> None:
+        """Cancel the timers and wait for all in-flight flushes."""
+        for timer in self._timers.values():
+            timer.handle.cancel()
+        self._timers.clear()
+        await self._tasks.join()
+
+    # --- flush execution ---
+
+    async def _run(self, partition: Partition, pending: _PendingFlush) -> None:
+        try:
+            while pending.target_offset != NO_FLUSH_REQUESTED:
+                target_offset, pending.target_offset = pending.target_offset, NO_FLUSH_REQUESTED
+                waiters, pending.waiters = pending.waiters, []
+                try:
+                    await self._flush(partition, target_offset)
+                finally:
+                    for waiter in waiters:
+                        if not waiter.done():
+                            waiter.set_result(None)
+        except Exception as failure:  # job boundary: fail the waiters, since the flush will never complete
+            partition.stop(failure)
+            raise
+        finally:
+            del self._pending[partition]
+        if not partition.log.is_closed:
+            self.schedule_timed_flush(partition)
+
+    async def _flush(self, partition: Partition, target_offset: int) -> None:
+        log = partition.log
+        with suppress(Exception):  # raised if the partition was stopped, in which case the log is closed
+            await partition.wait_until_written(target_offset)
+        if log.is_closed:
+            return
+        try:
+            plan = log.durability.plan_flush(target_offset)
+        except StorageFailure as failure:
+            partition.fail(failure)
+            return
+        if plan is None:
+            partition.on_flushed(log.recovery_point)
+            return
+        partition.on_flush_started(plan.target_offset)
+        if await self._runner.run(partition, log, plan, self.latency_seconds):
+            log.durability.on_flush_completed(plan)
+            self._has_flushed_sealed |= plan.has_sealed_segments
+            partition.on_flushed(plan.target_offset)
+            self._on_synced()
+        else:
+            log.durability.on_flush_failed(plan)
+
+
+class PageCacheEvictor:
+    """Evicts file ranges that exceed the page cache budget, in a dedicated executor.
+
+    Eviction is advisory, so failures are ignored.
+    """
+
+    def __init__(self, budget: PageCacheBudget, pools: Executors, drop_cached: DropCached) -> None:
+        self._budget = budget
+        self._pools = pools
+        self._drop_cached = drop_cached
+        self._tasks = TaskOwner("page-cache")
+
+    def trim(self) -> None:
+        """Start evicting the ranges that exceed the budget."""
+        evictions = self._budget.pop_evictions()
+        if evictions:
+            self._tasks.spawn("drop", self._pools.run_io(PAGE_CACHE_POOL, partial(self._evict, evictions)))
+
+    def _evict(self, evictions: Sequence[PageEviction]) -> None:
+        for eviction in evictions:
+            try:
+                self._drop_cached(eviction.path, eviction.position, eviction.size)
+            except OSError as error:
+                logger.debug("page cache eviction failed path=%s reason=%s", eviction.path, error)
+
+    async def close(self) -> None:
+        """Wait for all in-flight evictions."""
+        await self._tasks.join()
+
+
+class WritebackScheduler:
+    """Syncs a partition's `.log` file each time a writeback window fills.
+
+    At most two windows are in flight while a third fills. If the third fills too, appends are paused until a writeback
+    completes. This bounds the dirty data that a later flush or eviction has to write.
+    """
+
+    def __init__(self, runner: IoPlanRunner, monotonic_ns: Callable[[], int], on_synced: Callable[[], None]) -> None:
+        self._runner = runner
+        self._monotonic_ns = monotonic_ns
+        self._on_synced = on_synced
+        self._tasks = TaskOwner("write-back")
+        self._outstanding: dict[Partition, int] = {}
+        self._paused_since_ns: dict[Partition, int] = {}  # partitions whose third window is full
+        self.latency_seconds = Histogram()
+        self.wait_count = 0
+        self.wait_seconds = 0.0
+
+    @property
+    def running_count(self) -> int:
+        """Number of writebacks in progress."""
+        return sum(self._outstanding.values())
+
+    @property
+    def paused_count(self) -> int:
+        """Number of partitions whose appends are paused because the disk cannot keep up."""
+        return len(self._paused_since_ns)
+
+    def start(self, partition: Partition) -> None:
+        """Start syncing a full window, or pause appends if too many writebacks are in flight."""
+        if partition in self._paused_since_ns:
+            return
+        if self._outstanding.get(partition, 0) >= MAX_OUTSTANDING_WRITEBACKS:
+            self._paused_since_ns[partition] = self._monotonic_ns()
+            self.wait_count += 1
+            partition.pause_appends()
+            return
+        log = partition.log
+        try:
+            plan = log.durability.plan_writeback()
+        except StorageFailure as failure:
+            partition.fail(failure)
+            return
+        if plan is not None:
+            self._outstanding[partition] = self._outstanding.get(partition, 0) + 1
+            self._tasks.spawn(str(partition.tp), self._run(partition, log, plan))
+
+    async def _run(self, partition: Partition, log: PartitionLog, plan: WritebackPlan) -> None:
+        try:
+            if await self._runner.run(partition, log, plan, self.latency_seconds):
+                log.durability.on_writeback_completed(plan)
+                self._on_synced()
+            else:
+                plan.release()
+        finally:
+            self._on_complete(partition)
+
+    def _on_complete(self, partition: Partition) -> None:
+        remaining = self._outstanding.pop(partition) - 1
+        if remaining:
+            self._outstanding[partition] = remaining
+        since_ns = self._paused_since_ns.pop(partition, None)
+        if since_ns is None:
+            return
+        self.wait_seconds += (self._monotonic_ns() - since_ns) / 1e9
+        if not partition.log.is_closed:
+            self.start(partition)
+        partition.resume_appends()
+
+    async def drain(self, partition: Partition) -> bool:
+        """Wait for the partition's in-flight writebacks and return whether there were any."""
+        return await self._tasks.join(str(partition.tp))
+
+    async def close(self) -> None:
+        """Wait for all in-flight writebacks."""
+        await self._tasks.join()
+
+
+class DurabilityManager:
+    """Runs direct writes, flushes, writeback and page cache eviction for all partitions.
+
+    Args:
+        pools: Executors for disk I/O.
+        clock: Time source for flush.ms and latency metrics.
+        page_cache: Broker-wide limit on written data kept in the page cache.
+        drop_cached: Evicts a (path, position, size) range from the page cache.
+    """
+
+    def __init__(self, pools: Executors, clock: Clock, page_cache: PageCacheBudget, drop_cached: DropCached) -> None:
+        runner = IoPlanRunner(pools, clock.monotonic_ns)
+        self.page_cache = page_cache
+        self._evictor = PageCacheEvictor(page_cache, pools, drop_cached)
+        self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.trim)
+        self.writeback = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.trim)
+        self.direct_writes = DirectWriteScheduler(runner)
+        self.write = self.direct_writes.start
+        self.flush = self.flusher.request_flush
+        self.flush_in_time = self.flusher.schedule_timed_flush
+        self.write_back = self.writeback.start
+
+    async def drain(self, partition: Partition) -> None:
+        """Wait until the partition's log has no write, writeback or flush in flight."""
+        while any(
+            [await scheduler.drain(partition) for scheduler in (self.direct_writes, self.writeback, self.flusher)]
+        ):
+            pass
+
+    async def close(self) -> None:
+        """Wait for all in-flight I/O; an fsync cannot be cancelled."""
+        await self.direct_writes.close()
+        await self.writeback.close()
+        await self.flusher.close()
+        await self._evictor.close()
+
+
+class FsyncMetrics:
+    """Measures the latency of every fsync and fdatasync, per log directory. Thread-safe.
+
+    Args:
+        monotonic_ns: Monotonic clock.
+    """
+
+    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._lock = threading.Lock()
+        self.by_dir: dict[str, Histogram] = {}
+
+    def register_dirs(self, directories: Iterable[str]) -> None:
+        """Start recording fsync latency for `directories`, keeping any existing measurements."""
+        for directory in map(normalize_path, directories):
+            self.by_dir.setdefault(directory, Histogram())
+
+    def run(self, sync: Callable[[int], None], fd: int, path: str) -> None:
+        """Run a blocking fsync and record its latency if it succeeds. Implements `RunSync`.
+
+        Args:
+            sync: os.fsync or os.fdatasync.
+            fd: File or directory descriptor.
+            path: Path of `fd`, which selects the histogram.
+        """
+        started_ns = self._monotonic_ns()
+        sync(fd)
+        seconds = (self._monotonic_ns() - started_ns) / 1e9
+        histogram = self._find_histogram(path)
+        if histogram is not None:
+            with self._lock:
+                histogram.observe(seconds)
+
+    def _find_histogram(self, path: str) -> Histogram | None:
+        for _ in range(MAX_SYNC_PATH_DEPTH):
+            histogram = self.by_dir.get(path)
+            if histogram is not None:
+                return histogram
+            path = os.path.dirname(path)
+        return None

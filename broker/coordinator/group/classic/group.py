@@ -1,0 +1,462 @@
+"""State of a classic group and its members.
+
+A group moves from Empty through PreparingRebalance and CompletingRebalance to Stable, and back to PreparingRebalance.
+Dead is reachable from every state. A "simple" group has no protocol type or members and only stores offsets. The
+manager schedules timeouts and writes records.
+
+Invariant: `awaiting_join_count` equals the number of members with a pending JoinGroup.
+
+Mirrors Kafka's ClassicGroup and ClassicGroupMember.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container
+from enum import Enum
+from typing import ClassVar, NamedTuple
+
+from odradek.broker.coordinator.errors import (
+    CoordinatorNotAvailable,
+    FencedInstanceId,
+    GroupIdNotFound,
+    IllegalGeneration,
+    NonEmptyGroup,
+    RebalanceInProgress,
+    UnknownMemberId,
+)
+from odradek.broker.coordinator.group.classic.requests import (
+    JoinCallback,
+    JoinedMember,
+    JoinRequest,
+    JoinResult,
+    Protocols,
+    SyncCallback,
+    SyncResult,
+)
+from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_subscribed_topics
+from odradek.broker.coordinator.runtime.timers import Timer
+from odradek.protocol.errors import ErrorCode
+
+
+class ClassicGroupMember:
+    """A member of a classic group.
+
+    The member id, instance id and protocol type never change. JoinGroup updates the timeouts and protocols, and the
+    leader's SyncGroup sets the assignment.
+    """
+
+    __slots__ = (
+        "assignment",
+        "awaiting_join",
+        "awaiting_sync",
+        "client_host",
+        "client_id",
+        "group_instance_id",
+        "is_new",
+        "member_id",
+        "protocol_type",
+        "protocols",
+        "rebalance_timeout_ms",
+        "session_timeout_ms",
+        "session_timer",
+    )
+
+    def __init__(self, member_id: str, request: JoinRequest, session_timer: Timer) -> None:
+        self.member_id = member_id
+        self.group_instance_id = request.group_instance_id
+        self.protocol_type = request.protocol_type
+        self.client_id = request.client_id
+        self.client_host = request.client_host
+        self.rebalance_timeout_ms = request.rebalance_timeout_ms
+        self.session_timeout_ms = request.session_timeout_ms
+        self.protocols: Protocols = request.protocols
+        self.assignment = b""
+        # True until the member's first join completes.
+        self.is_new = False
+        # Response callbacks of pending requests. At most one is set.
+        self.awaiting_join: JoinCallback | None = None
+        self.awaiting_sync: SyncCallback | None = None
+        # Removes the member when it fires.
+        self.session_timer = session_timer
+
+    @property
+    def is_static(self) -> bool:
+        """Whether the member has a group instance id."""
+        return self.group_instance_id is not None
+
+    @property
+    def has_satisfied_heartbeat(self) -> bool:
+        """Whether to ignore a session timeout because the member is blocked in JoinGroup or SyncGroup."""
+        if self.is_new:
+            return False
+        return self.awaiting_join is not None or self.awaiting_sync is not None
+
+    def refresh_session(self) -> None:
+        """Restart the session timeout."""
+        self.session_timer.start(self.session_timeout_ms)
+
+    def metadata(self, protocol_name: str | None) -> bytes:
+        """Return the member's metadata for a protocol, or empty bytes if it is unsupported."""
+        for name, metadata in self.protocols:
+            if name == protocol_name:
+                return metadata
+        return b""
+
+    def vote(self, candidates: Container[str]) -> str:
+        """Return the member's most preferred protocol among the candidates."""
+        for name, _ in self.protocols:
+            if name in candidates:
+                return name
+        raise AssertionError(f"member {self.member_id} supports none of the candidate protocols")
+
+
+class ClassicGroupState(Enum):
+    """Classic group state. The values are the names reported to clients."""
+
+    EMPTY = "Empty"
+    PREPARING_REBALANCE = "PreparingRebalance"
+    COMPLETING_REBALANCE = "CompletingRebalance"
+    STABLE = "Stable"
+    DEAD = "Dead"
+
+
+_VALID_PREVIOUS_STATES: dict[ClassicGroupState, frozenset[ClassicGroupState]] = {
+    ClassicGroupState.EMPTY: frozenset({ClassicGroupState.PREPARING_REBALANCE}),
+    ClassicGroupState.PREPARING_REBALANCE: frozenset(
+        {ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE, ClassicGroupState.EMPTY}
+    ),
+    ClassicGroupState.COMPLETING_REBALANCE: frozenset({ClassicGroupState.PREPARING_REBALANCE}),
+    ClassicGroupState.STABLE: frozenset({ClassicGroupState.COMPLETING_REBALANCE}),
+    ClassicGroupState.DEAD: frozenset(ClassicGroupState),
+}
+
+
+class InitialRebalanceDelay(NamedTuple):
+    """The current initial rebalance delay, and the time left for extending it as members join."""
+
+    delay_ms: int
+    remaining_ms: int
+
+
+class ClassicGroup:
+    """A group that uses the classic protocol. Its methods keep the derived counts consistent."""
+
+    group_type: ClassVar[str] = "classic"
+
+    __slots__ = (
+        "awaiting_join_count",
+        "generation_id",
+        "group_id",
+        "has_new_member",
+        "initial_delay",
+        "join_timer",
+        "leader_id",
+        "members",
+        "pending_members",
+        "pending_sync_members",
+        "protocol_name",
+        "protocol_type",
+        "state",
+        "state_timestamp_ms",
+        "static_members",
+        "subscribed_topics",
+        "supported_protocols",
+        "sync_timer",
+    )
+
+    def __init__(self, group_id: str, *, now_ms: int, join_timer: Timer, sync_timer: Timer) -> None:
+        self.group_id = group_id
+        self.join_timer = join_timer
+        self.sync_timer = sync_timer
+        self.state = ClassicGroupState.EMPTY
+        # Epoch milliseconds, or None if the record predates the field. Offset retention of an empty group starts here.
+        self.state_timestamp_ms: int | None = now_ms
+        self.generation_id = 0
+        self.protocol_type: str | None = None
+        self.protocol_name: str | None = None
+        self.leader_id: str | None = None
+        # In join order; the first member becomes the leader.
+        self.members: dict[str, ClassicGroupMember] = {}
+        self.static_members: dict[str, str] = {}
+        # Ids issued with MEMBER_ID_REQUIRED but not yet used, with their expiration timers.
+        self.pending_members: dict[str, Timer] = {}
+        self.pending_sync_members: set[str] = set()
+        self.supported_protocols: Counter[str] = Counter()
+        self.awaiting_join_count = 0
+        # Set by joins during the initial rebalance delay, cleared when the delay is extended for them.
+        self.has_new_member = False
+        # Set while the first rebalance of a previously empty group waits for more members.
+        self.initial_delay: InitialRebalanceDelay | None = None
+        # None if unknown: the protocol type is not "consumer", or a subscription could not be parsed.
+        self.subscribed_topics: frozenset[str] | None = None
+
+    def __repr__(self) -> str:
+        return (
+            f"ClassicGroup({self.group_id!r}, {self.state.value}, generation={self.generation_id}, "
+            f"members={len(self.members)}, awaiting_join={self.awaiting_join_count})"
+        )
+
+    # -- state ------------------------------------------------------------------------------------------------------
+
+    def transition_to(self, state: ClassicGroupState, *, now_ms: int) -> None:
+        """Change state, asserting that the transition is valid."""
+        assert self.state in _VALID_PREVIOUS_STATES[state], f"{self!r} cannot become {state.value}"
+        self.state = state
+        self.state_timestamp_ms = now_ms
+
+    @property
+    def can_rebalance(self) -> bool:
+        """Whether a rebalance can start from the current state."""
+        return self.state in _VALID_PREVIOUS_STATES[ClassicGroupState.PREPARING_REBALANCE]
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the group is in the Empty state."""
+        return self.state is ClassicGroupState.EMPTY
+
+    @property
+    def is_simple(self) -> bool:
+        """Whether the group is used only to store offsets."""
+        return self.protocol_type is None and self.is_empty and not self.pending_members
+
+    @property
+    def uses_consumer_protocol(self) -> bool:
+        """Whether member metadata uses the embedded consumer protocol."""
+        return self.protocol_type == CONSUMER_PROTOCOL_TYPE
+
+    @property
+    def has_all_members_joined(self) -> bool:
+        """Whether all members, including pending ones, have joined."""
+        return len(self.members) == self.awaiting_join_count and not self.pending_members
+
+    @property
+    def rebalance_timeout_ms(self) -> int:
+        """The largest rebalance timeout of any member."""
+        return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
+
+    def init_next_generation(self, *, now_ms: int) -> None:
+        """Start the next generation and select its protocol, or become Empty if there are no members."""
+        self.generation_id += 1
+        self.protocol_name = self.select_protocol() if self.members else None
+        self.subscribed_topics = self.compute_subscribed_topics()
+        self.pending_sync_members.clear()
+        self.transition_to(
+            ClassicGroupState.COMPLETING_REBALANCE if self.members else ClassicGroupState.EMPTY, now_ms=now_ms
+        )
+
+    # -- membership -------------------------------------------------------------------------------------------------
+
+    def add(self, member: ClassicGroupMember, respond: JoinCallback | None) -> None:
+        """Add a member. If `respond` is given, the member awaits a JoinGroup response."""
+        assert member.member_id not in self.members
+        if member.group_instance_id is not None:
+            assert member.group_instance_id not in self.static_members
+            self.static_members[member.group_instance_id] = member.member_id
+        if not self.members:
+            self.protocol_type = member.protocol_type
+        assert self.protocol_type == member.protocol_type
+        if self.leader_id is None:
+            self.leader_id = member.member_id
+        self.members[member.member_id] = member
+        self._update_protocol_counts(member, 1)
+        self.set_awaiting_join(member, respond)
+        self.remove_pending_member(member.member_id)
+
+    def remove(self, member_id: str) -> None:
+        """Remove a member or pending member and fail its pending requests with UNKNOWN_MEMBER_ID."""
+        member = self.members.pop(member_id, None)
+        if member is not None:
+            self._update_protocol_counts(member, -1)
+            if member.awaiting_join is not None:
+                self.complete_join(member, JoinResult(ErrorCode.UNKNOWN_MEMBER_ID, ""))
+            self.complete_sync(member, SyncResult(ErrorCode.UNKNOWN_MEMBER_ID))
+            member.session_timer.cancel()
+            if member.group_instance_id is not None:
+                del self.static_members[member.group_instance_id]
+        if self.leader_id == member_id:
+            self.leader_id = next(iter(self.members), None)
+        self.remove_pending_member(member_id)
+        self.pending_sync_members.discard(member_id)
+
+    def add_pending_member(self, member_id: str, timer: Timer) -> None:
+        """Track a member id that was issued with MEMBER_ID_REQUIRED."""
+        assert member_id not in self.members
+        self.pending_members[member_id] = timer
+
+    def remove_pending_member(self, member_id: str) -> None:
+        """Remove a pending member, if present, and cancel its timer."""
+        timer = self.pending_members.pop(member_id, None)
+        if timer is not None:
+            timer.cancel()
+
+    def replace_static_member(self, old_id: str, replacement: ClassicGroupMember) -> None:
+        """Transfer an instance id and any leadership to a new member, fencing the old member's requests."""
+        old = self.members.pop(old_id)
+        instance_id = old.group_instance_id
+        assert instance_id is not None and instance_id == replacement.group_instance_id
+        self.complete_join(old, JoinResult(ErrorCode.FENCED_INSTANCE_ID, old_id))
+        self.complete_sync(old, SyncResult(ErrorCode.FENCED_INSTANCE_ID))
+        old.session_timer.cancel()
+        self._update_protocol_counts(old, -1)
+        self._update_protocol_counts(replacement, 1)
+        self.members[replacement.member_id] = replacement
+        self.static_members[instance_id] = replacement.member_id
+        if old_id in self.pending_sync_members:
+            self.pending_sync_members.remove(old_id)
+            self.pending_sync_members.add(replacement.member_id)
+        if self.leader_id == old_id:
+            self.leader_id = replacement.member_id
+
+    def update_member(self, member: ClassicGroupMember, request: JoinRequest, respond: JoinCallback) -> None:
+        """Update a rejoining member's protocols and timeouts and mark it as awaiting a join."""
+        self._update_protocol_counts(member, -1)
+        member.protocols = request.protocols
+        self._update_protocol_counts(member, 1)
+        member.rebalance_timeout_ms = request.rebalance_timeout_ms
+        member.session_timeout_ms = request.session_timeout_ms
+        self.set_awaiting_join(member, respond)
+
+    def elect_joined_leader(self) -> bool:
+        """Ensure that the leader is a member that has rejoined. Return False if none has."""
+        if self.leader_id is None:
+            return False
+        if self.members[self.leader_id].awaiting_join is not None:
+            return True
+        joined = next((m.member_id for m in self.members.values() if m.awaiting_join is not None), None)
+        if joined is None:
+            return False
+        self.leader_id = joined
+        return True
+
+    def validate_member(self, member_id: str, group_instance_id: str | None) -> ClassicGroupMember:
+        """Return the member after validating its member id and instance id.
+
+        Raises:
+            UnknownMemberId: The member id or instance id is unknown.
+            FencedInstanceId: Another member owns the instance id.
+        """
+        if group_instance_id is not None:
+            static_member_id = self.static_members.get(group_instance_id)
+            if static_member_id is None:
+                raise UnknownMemberId
+            if static_member_id != member_id:
+                raise FencedInstanceId
+        member = self.members.get(member_id)
+        if member is None:
+            raise UnknownMemberId
+        return member
+
+    def members_for_leader(self) -> tuple[JoinedMember, ...]:
+        """Return all members with their metadata for the selected protocol."""
+        name = self.protocol_name
+        return tuple(JoinedMember(m.member_id, m.group_instance_id, m.metadata(name)) for m in self.members.values())
+
+    # -- protocols --------------------------------------------------------------------------------------------------
+
+    def supports_protocols(self, protocol_type: str, protocols: Protocols) -> bool:
+        """Return whether a member with these protocols is compatible with the group."""
+        if self.is_empty:
+            return bool(protocol_type) and bool(protocols)
+        count = len(self.members)
+        is_common = any(self.supported_protocols[name] == count for name, _ in protocols)
+        return self.protocol_type == protocol_type and is_common
+
+    def select_protocol(self) -> str:
+        """Choose by vote among the protocols every member supports."""
+        count = len(self.members)
+        candidates = {name for name, supporters in self.supported_protocols.items() if supporters == count}
+        votes = Counter(member.vote(candidates) for member in self.members.values())
+        return votes.most_common(1)[0][0]
+
+    def compute_subscribed_topics(self) -> frozenset[str] | None:
+        """Return the union of the members' subscriptions, or None if it cannot be determined."""
+        if not self.uses_consumer_protocol:
+            return None
+        topics: set[str] = set()
+        for member in self.members.values():
+            subscribed = parse_subscribed_topics(member.metadata(self.protocol_name))
+            if subscribed is None:
+                return None
+            topics.update(subscribed)
+        return frozenset(topics)
+
+    def is_subscribed_to(self, topic: str) -> bool:
+        """Return whether a member subscribes to the topic; True if consumer subscriptions are unknown."""
+        if self.subscribed_topics is None:
+            return self.uses_consumer_protocol
+        return topic in self.subscribed_topics
+
+    def _update_protocol_counts(self, member: ClassicGroupMember, delta: int) -> None:
+        for name, _ in member.protocols:
+            self.supported_protocols[name] += delta
+            if not self.supported_protocols[name]:
+                del self.supported_protocols[name]
+
+    # -- pending requests --
+
+    def set_awaiting_join(self, member: ClassicGroupMember, respond: JoinCallback | None) -> None:
+        """Register a pending JoinGroup. An earlier one, from an abandoned connection, is told to retry."""
+        self.complete_join(member, JoinResult(ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
+        member.awaiting_join = respond
+        if respond is not None:
+            self.awaiting_join_count += 1
+
+    def set_awaiting_sync(self, member: ClassicGroupMember, respond: SyncCallback) -> None:
+        """Register a pending SyncGroup. An earlier one fails with REBALANCE_IN_PROGRESS."""
+        self.complete_sync(member, SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
+        member.awaiting_sync = respond
+
+    def complete_join(self, member: ClassicGroupMember, result: JoinResult) -> None:
+        """Complete the member's pending JoinGroup, if any."""
+        respond = member.awaiting_join
+        if respond is not None:
+            member.awaiting_join = None
+            self.awaiting_join_count -= 1
+            respond(result)
+
+    def complete_sync(self, member: ClassicGroupMember, result: SyncResult) -> None:
+        """Complete the member's pending SyncGroup, if any."""
+        respond = member.awaiting_sync
+        if respond is not None:
+            member.awaiting_sync = None
+            respond(result)
+
+    # -- validation --
+
+    def validate_offset_commit(
+        self, *, member_id: str, group_instance_id: str | None, generation_id: int, is_transactional: bool
+    ) -> ClassicGroupMember | None:
+        """Validate the sender of an offset commit.
+
+        Returns:
+            The committing member, or None for a commit from outside the group.
+
+        Raises:
+            UnknownMemberId: The member is unknown, or is required and missing.
+            FencedInstanceId: Another member owns the instance id.
+            IllegalGeneration: The generation is not current.
+            RebalanceInProgress: A non-transactional commit arrived during CompletingRebalance.
+            CoordinatorNotAvailable: The group is Dead.
+        """
+        if self.state is ClassicGroupState.DEAD:
+            raise CoordinatorNotAvailable
+        if generation_id < 0 and self.is_empty:
+            return None
+        member = None
+        if generation_id >= 0 or member_id or group_instance_id is not None:
+            member = self.validate_member(member_id, group_instance_id)
+            if generation_id != self.generation_id:
+                raise IllegalGeneration
+        elif not is_transactional:
+            raise UnknownMemberId
+        if not is_transactional and self.state is ClassicGroupState.COMPLETING_REBALANCE:
+            raise RebalanceInProgress
+        return member
+
+    def validate_delete_group(self) -> None:
+        """Raise GroupIdNotFound if the group is Dead, or NonEmptyGroup if it is not Empty."""
+        if self.state is ClassicGroupState.DEAD:
+            raise GroupIdNotFound(self.group_id)
+        if not self.is_empty:
+            raise NonEmptyGroup

@@ -1,0 +1,590 @@
+"""JoinGroup, SyncGroup, Heartbeat and LeaveGroup handling and rebalances for classic groups.
+
+Each handler is one shard command. It validates the request in the same order as Kafka, updates the group and returns
+the records to write; no other command runs until they are written. Join and sync responses are delivered through a
+callback, either immediately or when the rebalance phase completes.
+
+Mirrors the classic group methods of Kafka's GroupMetadataManager (KIP-134, KIP-345, KIP-394, KIP-559, KIP-814).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from odradek.broker.coordinator.errors import CoordinatorError, IllegalGeneration, UnknownMemberId
+from odradek.broker.coordinator.group.classic.group import (
+    ClassicGroup,
+    ClassicGroupMember,
+    ClassicGroupState,
+    InitialRebalanceDelay,
+)
+from odradek.broker.coordinator.group.classic.requests import (
+    JoinCallback,
+    JoinRequest,
+    JoinResult,
+    LeaveResult,
+    LeavingMember,
+    SyncCallback,
+    SyncRequest,
+    SyncResult,
+)
+from odradek.broker.coordinator.group.records import group_metadata_record
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
+from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
+from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
+from odradek.config.views import GroupCoordinatorConfig
+from odradek.protocol.codec.primitives import MAX_STRING_BYTES
+from odradek.protocol.errors import ErrorCode
+
+logger = logging.getLogger(__name__)
+
+NEW_MEMBER_JOIN_TIMEOUT_MS = 5 * 60 * 1000
+"""Time after which a new member is removed if its first join is still pending.
+
+Such a member cannot heartbeat because it does not know its id yet, and its client may have exited. A live client
+retries.
+"""
+
+SubmitCommand = Callable[[Callable[[], CoordinatorResult[None]]], None]
+"""Schedules a command on this shard."""
+
+
+class Rebalancer:
+    """Drives the rebalance phases and timeouts of one shard's classic groups.
+
+    The first join moves an Empty group to PreparingRebalance for the initial delay. Later joins, leaves and session
+    timeouts move it there until all members rejoin or the rebalance timeout expires. The group then stays in
+    CompletingRebalance until the leader's SyncGroup makes it Stable.
+
+    Methods update the group immediately and return the records to write. Timers submit a command instead of modifying
+    the group, so they are ordered after any write in progress.
+    """
+
+    def __init__(
+        self,
+        groups: dict[str, ClassicGroup],
+        config: GroupCoordinatorConfig,
+        timers: TimerQueue,
+        now_ms: Callable[[], int],
+        submit: SubmitCommand,
+        has_offsets: Callable[[str], bool],
+    ) -> None:
+        self._groups = groups
+        self._has_offsets = has_offsets
+        self._config = config
+        self._timers = timers
+        self._now_ms = now_ms
+        self._submit = submit
+
+    # -- factories --
+
+    def new_group(self, group_id: str) -> ClassicGroup:
+        """Create an empty group without registering it in the shard."""
+        return ClassicGroup(
+            group_id,
+            now_ms=self._now_ms(),
+            join_timer=self._create_timer(lambda: self._expire_join(group_id)),
+            sync_timer=self._create_timer(lambda: self._expire_sync(group_id)),
+        )
+
+    def create_session_timer(self, group_id: str, member_id: str) -> Timer:
+        """Create the session timer for a member or pending member."""
+        return self._create_timer(lambda: self.expire_session(group_id, member_id))
+
+    def _create_timer(self, command: Callable[[], CoordinatorResult[None]]) -> Timer:
+        return self._timers.create_timer(partial(self._submit, command))
+
+    # -- join phase -------------------------------------------------------------------------------------------------
+
+    def maybe_prepare_rebalance(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
+        """Start a rebalance, or try to complete the join phase if one is in progress."""
+        if group.can_rebalance:
+            return self.prepare_rebalance(group, reason)
+        return self.maybe_complete_join(group)
+
+    def prepare_rebalance(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
+        """Start the join phase, in which all members must rejoin."""
+        if group.state is ClassicGroupState.COMPLETING_REBALANCE:
+            self.reset_assignment(group, ErrorCode.REBALANCE_IN_PROGRESS)
+        group.pending_sync_members.clear()
+        group.sync_timer.cancel()
+        is_initial = group.is_empty
+        group.transition_to(ClassicGroupState.PREPARING_REBALANCE, now_ms=self._now_ms())
+        logger.info(
+            "preparing to rebalance group=%s generation=%d reason=%s", group.group_id, group.generation_id, reason
+        )
+        if is_initial:
+            # Members of one application start within seconds of each other: wait for them rather than
+            # rebalance once for each.
+            delay_ms = self._config.initial_rebalance_delay_ms
+            group.has_new_member = False
+            group.initial_delay = InitialRebalanceDelay(delay_ms, max(group.rebalance_timeout_ms - delay_ms, 0))
+            group.join_timer.start(delay_ms)
+            return CoordinatorResult(None)
+        if group.has_all_members_joined:
+            return self.complete_join(group)
+        group.join_timer.start(group.rebalance_timeout_ms)
+        return CoordinatorResult(None)
+
+    def maybe_complete_join(self, group: ClassicGroup) -> CoordinatorResult[None]:
+        """Complete the join phase if all members have joined and the initial delay has elapsed."""
+        if group.state is not ClassicGroupState.PREPARING_REBALANCE or group.initial_delay is not None:
+            return CoordinatorResult(None)
+        return self.complete_join(group) if group.has_all_members_joined else CoordinatorResult(None)
+
+    def complete_join(self, group: ClassicGroup) -> CoordinatorResult[None]:
+        """Remove dynamic members that did not rejoin, start the next generation and send the responses."""
+        group.join_timer.cancel()
+        group.initial_delay = None
+        missing = [m for m in group.members.values() if m.awaiting_join is None and not m.is_static]
+        for member in missing:
+            group.remove(member.member_id)
+        if missing:
+            logger.info(
+                "removed members that did not rejoin group=%s members=%s",
+                group.group_id, ",".join(member.member_id for member in missing),
+            )  # fmt: skip
+        if group.state is ClassicGroupState.DEAD:
+            return CoordinatorResult(None)
+        if group.members and not group.elect_joined_leader():
+            # Only static members remain and none has rejoined. Wait until they do or their sessions expire.
+            group.join_timer.start(group.rebalance_timeout_ms)
+            return CoordinatorResult(None)
+        group.init_next_generation(now_ms=self._now_ms())
+        if group.is_empty:
+            logger.info("group is empty group=%s generation=%d", group.group_id, group.generation_id)
+            return CoordinatorResult(
+                None, (group_metadata_record(group),), partial(_warn_on_write_failure, group), replay_records=False
+            )
+        self._send_join_responses(group)
+        return CoordinatorResult(None)
+
+    def _send_join_responses(self, group: ClassicGroup) -> None:
+        logger.info(
+            "group stabilized group=%s generation=%d members=%d protocol=%s",
+            group.group_id, group.generation_id, len(group.members), group.protocol_name,
+        )  # fmt: skip
+        for member in group.members.values():
+            group.complete_join(member, build_join_result(group, member))
+            member.refresh_session()
+            member.is_new = False
+            group.pending_sync_members.add(member.member_id)
+        group.sync_timer.start(group.rebalance_timeout_ms)
+
+    def _expire_join(self, group_id: str) -> CoordinatorResult[None]:
+        group = self._groups.get(group_id)
+        if group is None or group.state is not ClassicGroupState.PREPARING_REBALANCE:
+            return CoordinatorResult(None)
+        delay = group.initial_delay
+        if delay is not None and group.has_new_member and delay.remaining_ms > 0:
+            group.has_new_member = False
+            delay_ms = min(self._config.initial_rebalance_delay_ms, delay.remaining_ms)
+            group.initial_delay = InitialRebalanceDelay(delay_ms, max(delay.remaining_ms - delay.delay_ms, 0))
+            group.join_timer.start(delay_ms)
+            return CoordinatorResult(None)
+        return self.complete_join(group)
+
+    # -- sync phase -------------------------------------------------------------------------------------------------
+
+    def reset_assignment(self, group: ClassicGroup, error: ErrorCode) -> None:
+        """Clear all assignments and fail the pending SyncGroup requests."""
+        for member in group.members.values():
+            member.assignment = b""
+        self._propagate(group, error)
+
+    def propagate_assignment(self, group: ClassicGroup) -> None:
+        """Complete each pending SyncGroup with the member's assignment."""
+        self._propagate(group, ErrorCode.NONE)
+
+    def _propagate(self, group: ClassicGroup, error: ErrorCode) -> None:
+        for member in group.members.values():
+            if member.awaiting_sync is None:
+                continue
+            group.complete_sync(
+                member, build_sync_result(group, member) if error is ErrorCode.NONE else SyncResult(error)
+            )
+            # Session timeouts were ignored while the member was waiting, so restart the timer.
+            member.refresh_session()
+
+    def mark_synced(self, group: ClassicGroup, member_id: str) -> None:
+        """Record that a member has sent SyncGroup for this generation."""
+        group.pending_sync_members.discard(member_id)
+        if not group.pending_sync_members:
+            group.sync_timer.cancel()
+
+    def _expire_sync(self, group_id: str) -> CoordinatorResult[None]:
+        group = self._groups.get(group_id)
+        if group is None or group.state not in (ClassicGroupState.COMPLETING_REBALANCE, ClassicGroupState.STABLE):
+            return CoordinatorResult(None)
+        pending = sorted(group.pending_sync_members)
+        if not pending:
+            return CoordinatorResult(None)
+        for member_id in pending:
+            group.remove(member_id)
+        return self.prepare_rebalance(group, f"removing {','.join(pending)} on pending sync request expiration")
+
+    # -- member removal --
+
+    def expire_session(self, group_id: str, member_id: str) -> CoordinatorResult[None]:
+        """Remove a member whose session has expired."""
+        group = self._groups.get(group_id)
+        if group is None or group.state is ClassicGroupState.DEAD:
+            return CoordinatorResult(None)
+        if member_id in group.pending_members:
+            group.remove(member_id)
+            if group.state is ClassicGroupState.PREPARING_REBALANCE and group.has_all_members_joined:
+                return self._complete_join_unless_delayed(group)
+            self._remove_group_if_unused(group)
+            return CoordinatorResult(None)
+        member = group.members.get(member_id)
+        if member is None or member.has_satisfied_heartbeat:
+            return CoordinatorResult(None)
+        logger.info("group member failed group=%s member=%s", group_id, member_id)
+        return self.remove_member(group, member, f"removing member {member_id} on heartbeat expiration")
+
+    def remove_member(self, group: ClassicGroup, member: ClassicGroupMember, reason: str) -> CoordinatorResult[None]:
+        """Remove a member. Its pending JoinGroup gets UNKNOWN_MEMBER_ID, so a live client retries."""
+        group.remove(member.member_id)
+        if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
+            return self.maybe_prepare_rebalance(group, reason)
+        if group.state is ClassicGroupState.PREPARING_REBALANCE and group.has_all_members_joined:
+            return self._complete_join_unless_delayed(group)
+        return CoordinatorResult(None)
+
+    def _remove_group_if_unused(self, group: ClassicGroup) -> None:
+        """Remove a group that only ever had pending members and was therefore never persisted."""
+        if group.is_simple and group.generation_id == 0 and not self._has_offsets(group.group_id):
+            del self._groups[group.group_id]
+
+    def _complete_join_unless_delayed(self, group: ClassicGroup) -> CoordinatorResult[None]:
+        if group.initial_delay is not None and group.members:
+            return CoordinatorResult(None)
+        return self.complete_join(group)
+
+
+def build_join_result(group: ClassicGroup, member: ClassicGroupMember, *, skip_assignment: bool = False) -> JoinResult:
+    """Build a JoinGroup response for the current generation. Only the leader gets the member list."""
+    return JoinResult(
+        ErrorCode.NONE,
+        member.member_id,
+        group.generation_id,
+        group.protocol_type,
+        group.protocol_name,
+        group.leader_id or "",
+        skip_assignment,
+        group.members_for_leader() if group.leader_id == member.member_id else (),
+    )
+
+
+def build_sync_result(group: ClassicGroup, member: ClassicGroupMember) -> SyncResult:
+    """Build a SyncGroup response with the member's assignment."""
+    return SyncResult(ErrorCode.NONE, group.protocol_type, group.protocol_name, member.assignment)
+
+
+def _warn_on_write_failure(group: ClassicGroup, code: ErrorCode) -> None:
+    # Safe to continue: a restart restores the previous generation, whose members then time out.
+    if code is not ErrorCode.NONE:
+        logger.warning("failed to write empty group metadata group=%s error=%s", group.group_id, code.name)
+
+
+class ClassicGroupManager:
+    """Handles membership requests for the classic groups of one shard."""
+
+    def __init__(
+        self,
+        groups: dict[str, ClassicGroup],
+        config: GroupCoordinatorConfig,
+        rebalancer: Rebalancer,
+        now_ms: Callable[[], int],
+        new_uuid: Callable[[], str],
+        stats: GroupCoordinatorMetrics,
+        to_error_code: Callable[[BaseException], ErrorCode],
+    ) -> None:
+        self._to_error_code = to_error_code
+        self._stats = stats
+        self._groups = groups
+        self._config = config
+        self._rebalancer = rebalancer
+        self._now_ms = now_ms
+        self._new_uuid = new_uuid
+
+    # -- join -------------------------------------------------------------------------------------------------------
+
+    def join(self, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
+        """Handle a JoinGroup request, passing the response to `respond` when it is ready."""
+        member_id = request.member_id
+        group = self._groups.get(request.group_id)
+        if group is None:
+            if member_id:
+                return _reject_join(respond, ErrorCode.UNKNOWN_MEMBER_ID, member_id)
+            group = self._rebalancer.new_group(request.group_id)
+        if not self._can_accept_member(group, member_id):
+            group.remove(member_id)
+            return _reject_join(respond, ErrorCode.GROUP_MAX_SIZE_REACHED, "")
+        if group.state is ClassicGroupState.DEAD:
+            return _reject_join(respond, ErrorCode.COORDINATOR_NOT_AVAILABLE, member_id)
+        if not group.supports_protocols(request.protocol_type, request.protocols):
+            return _reject_join(respond, ErrorCode.INCONSISTENT_GROUP_PROTOCOL, member_id)
+        # Register a new group only after the request has passed validation.
+        self._groups[request.group_id] = group
+        if not member_id:
+            return self._join_new_member(group, request, respond)
+        if member_id in group.pending_members and request.group_instance_id is None:
+            return self._add_member(group, member_id, request, respond)
+        return self._join_existing_member(group, request, respond)
+
+    def _can_accept_member(self, group: ClassicGroup, member_id: str) -> bool:
+        if group.state is ClassicGroupState.PREPARING_REBALANCE:
+            # Count only members awaiting a join, so that the last to rejoin are removed if group.max.size was lowered.
+            member = group.members.get(member_id)
+            is_awaiting_join = member is not None and member.awaiting_join is not None
+            return is_awaiting_join or group.awaiting_join_count < self._config.max_size
+        if group.state in (ClassicGroupState.COMPLETING_REBALANCE, ClassicGroupState.STABLE):
+            return member_id in group.members or len(group.members) < self._config.max_size
+        return True
+
+    def _join_new_member(
+        self, group: ClassicGroup, request: JoinRequest, respond: JoinCallback
+    ) -> CoordinatorResult[None]:
+        instance_id = request.group_instance_id
+        member_id = _generate_member_id(request.client_id if instance_id is None else instance_id, self._new_uuid())
+        if instance_id is not None:
+            old_id = group.static_members.get(instance_id)
+            if old_id is not None:
+                return self._replace_static_member(group, group.members[old_id], member_id, request, respond)
+            return self._add_member(group, member_id, request, respond)
+        if not request.requires_known_member_id:
+            return self._add_member(group, member_id, request, respond)
+        timer = self._rebalancer.create_session_timer(group.group_id, member_id)
+        timer.start(request.session_timeout_ms)
+        group.add_pending_member(member_id, timer)
+        return _reject_join(respond, ErrorCode.MEMBER_ID_REQUIRED, member_id)
+
+    def _add_member(
+        self, group: ClassicGroup, member_id: str, request: JoinRequest, respond: JoinCallback
+    ) -> CoordinatorResult[None]:
+        member = ClassicGroupMember(
+            member_id, request, self._rebalancer.create_session_timer(group.group_id, member_id)
+        )
+        member.is_new = True
+        if group.initial_delay is not None:
+            group.has_new_member = True
+        group.add(member, respond)
+        member.session_timer.start(NEW_MEMBER_JOIN_TIMEOUT_MS)
+        return self._rebalancer.maybe_prepare_rebalance(
+            group, f"adding new member {member_id}; client reason: {request.reason}"
+        )
+
+    def _join_existing_member(
+        self, group: ClassicGroup, request: JoinRequest, respond: JoinCallback
+    ) -> CoordinatorResult[None]:
+        try:
+            member = group.validate_member(request.member_id, request.group_instance_id)
+        except CoordinatorError as error:
+            return _reject_join(respond, self._to_error_code(error), request.member_id)
+        if group.is_empty:
+            return _reject_join(respond, ErrorCode.UNKNOWN_MEMBER_ID, request.member_id)
+        has_same_metadata = member.protocols == request.protocols
+        is_leader = group.leader_id == member.member_id
+        # Unchanged metadata means a lost response (CompletingRebalance) or a redundant follower join (Stable), so
+        # return the current generation. A leader rejoins a Stable group to trigger a new assignment.
+        if has_same_metadata and (
+            group.state is ClassicGroupState.COMPLETING_REBALANCE
+            or (group.state is ClassicGroupState.STABLE and not is_leader)
+        ):
+            respond(build_join_result(group, member))
+            return CoordinatorResult(None)
+        group.update_member(member, request, respond)
+        return self._rebalancer.maybe_prepare_rebalance(
+            group, f"member {member.member_id} rejoined in {group.state.value}; client reason: {request.reason}"
+        )
+
+    # -- static member replacement --
+
+    def _replace_static_member(
+        self, group: ClassicGroup, old: ClassicGroupMember, member_id: str, request: JoinRequest, respond: JoinCallback
+    ) -> CoordinatorResult[None]:
+        previous_leader = group.leader_id or ""
+        member = ClassicGroupMember(
+            member_id, request, self._rebalancer.create_session_timer(group.group_id, member_id)
+        )
+        member.assignment = old.assignment
+        group.replace_static_member(old.member_id, member)
+        member.refresh_session()
+        group.set_awaiting_join(member, respond)
+        logger.info(
+            "static member replaced group=%s instance=%s old=%s new=%s",
+            group.group_id, request.group_instance_id, old.member_id, member_id,
+        )  # fmt: skip
+        reason = f"static member {member_id} took over in {group.state.value}; client reason: {request.reason}"
+        if group.state is ClassicGroupState.STABLE:
+            if group.select_protocol() != group.protocol_name:
+                return self._rebalancer.maybe_prepare_rebalance(group, reason)
+            return self._persist_replacement(group, old, member, request, previous_leader)
+        if group.state is ClassicGroupState.COMPLETING_REBALANCE:
+            # The leader may already have assigned partitions to the old member id, so rebalance again.
+            return self._rebalancer.prepare_rebalance(group, reason)
+        return self._rebalancer.maybe_complete_join(group)
+
+    def _persist_replacement(
+        self,
+        group: ClassicGroup,
+        old: ClassicGroupMember,
+        member: ClassicGroupMember,
+        request: JoinRequest,
+        previous_leader: str,
+    ) -> CoordinatorResult[None]:
+        def on_written(code: ErrorCode) -> None:
+            if code is not ErrorCode.NONE:
+                group.complete_join(member, JoinResult(code, ""))
+                group.replace_static_member(member.member_id, old)
+                old.refresh_session()
+            elif request.supports_skipping_assignment:
+                is_leader = group.leader_id == member.member_id
+                group.complete_join(member, build_join_result(group, member, skip_assignment=is_leader))
+            else:
+                # Report the old leader id, so that a restarted leader acts as a follower and computes no assignment.
+                group.complete_join(member, replace_leader(build_join_result(group, member), previous_leader))
+
+        return CoordinatorResult(None, (group_metadata_record(group),), on_written, replay_records=False)
+
+    # -- sync -------------------------------------------------------------------------------------------------------
+
+    def sync(self, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:
+        """Handle a SyncGroup request, responding once the leader's assignment is stored."""
+        group = self._groups.get(request.group_id)
+        if group is None or group.is_empty:
+            respond(SyncResult(ErrorCode.UNKNOWN_MEMBER_ID))
+            return CoordinatorResult(None)
+        try:
+            member = self._validate_sync(group, request)
+        except CoordinatorError as error:
+            respond(SyncResult(self._to_error_code(error)))
+            return CoordinatorResult(None)
+        if _differs(request.protocol_type, group.protocol_type) or _differs(request.protocol_name, group.protocol_name):
+            respond(SyncResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL))
+        elif group.state is ClassicGroupState.PREPARING_REBALANCE:
+            respond(SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
+        elif group.state is ClassicGroupState.STABLE:
+            self._rebalancer.mark_synced(group, member.member_id)
+            respond(build_sync_result(group, member))
+        else:
+            group.set_awaiting_sync(member, respond)
+            self._rebalancer.mark_synced(group, member.member_id)
+            if group.leader_id == member.member_id:
+                return self._store_assignment(group, request)
+        return CoordinatorResult(None)
+
+    def _validate_sync(self, group: ClassicGroup, request: SyncRequest) -> ClassicGroupMember:
+        member = group.validate_member(request.member_id, request.group_instance_id)
+        if request.generation_id != group.generation_id:
+            raise IllegalGeneration
+        return member
+
+    def _store_assignment(self, group: ClassicGroup, request: SyncRequest) -> CoordinatorResult[None]:
+        assignments = {member_id: request.assignments.get(member_id, b"") for member_id in group.members}
+
+        def on_written(code: ErrorCode) -> None:
+            if (
+                group.state is not ClassicGroupState.COMPLETING_REBALANCE
+                or group.generation_id != request.generation_id
+            ):
+                return
+            if code is not ErrorCode.NONE:
+                self._rebalancer.reset_assignment(group, code)
+                self._rebalancer.prepare_rebalance(group, f"error {code.name} when storing the group assignment")
+                return
+            for member in group.members.values():
+                member.assignment = assignments.get(member.member_id, b"")
+            group.transition_to(ClassicGroupState.STABLE, now_ms=self._now_ms())
+            self._stats.rebalances["classic"] += 1
+            self._rebalancer.propagate_assignment(group)
+
+        return CoordinatorResult(None, (group_metadata_record(group, assignments),), on_written, replay_records=False)
+
+    # -- heartbeat --------------------------------------------------------------------------------------------------
+
+    def heartbeat(
+        self, group_id: str, member_id: str, group_instance_id: str | None, generation_id: int
+    ) -> CoordinatorResult[ErrorCode]:
+        """Reset a member's session timeout. The response is REBALANCE_IN_PROGRESS if it must rejoin.
+
+        Raises:
+            UnknownMemberId: The group or member does not exist.
+            FencedInstanceId: Another member owns the instance id.
+            IllegalGeneration: The generation is not current.
+        """
+        group = self._groups.get(group_id)
+        if group is None:
+            raise UnknownMemberId
+        member = group.validate_member(member_id, group_instance_id)
+        if generation_id != group.generation_id:
+            raise IllegalGeneration
+        member.refresh_session()
+        if group.state is ClassicGroupState.PREPARING_REBALANCE:
+            return CoordinatorResult(ErrorCode.REBALANCE_IN_PROGRESS)
+        return CoordinatorResult(ErrorCode.NONE)
+
+    # -- leave ------------------------------------------------------------------------------------------------------
+
+    def leave(self, group_id: str, leaving: Sequence[LeavingMember]) -> CoordinatorResult[list[LeaveResult]]:
+        """Handle a LeaveGroup request from a member or an admin client, with one result per member."""
+        group = self._groups.get(group_id)
+        if group is None:
+            return CoordinatorResult([_leave_result(entry, ErrorCode.UNKNOWN_MEMBER_ID) for entry in leaving])
+        results = [_leave_result(entry, self._remove_leaving_member(group, entry)) for entry in leaving]
+        removed_ids = [r.member_id or str(r.group_instance_id) for r in results if r.error is ErrorCode.NONE]
+        rebalance_result: CoordinatorResult[None] = CoordinatorResult(None)
+        if removed_ids:
+            rebalance_result = self._rebalance_after_leave(group, f"explicit LeaveGroup of {','.join(removed_ids)}")
+        return CoordinatorResult(results, rebalance_result.records, rebalance_result.on_written, replay_records=False)
+
+    def _remove_leaving_member(self, group: ClassicGroup, entry: LeavingMember) -> ErrorCode:
+        member_id = entry.member_id
+        if not member_id:
+            static_member_id = group.static_members.get(entry.group_instance_id or "")
+            if static_member_id is None:
+                return ErrorCode.UNKNOWN_MEMBER_ID
+            member_id = static_member_id
+        elif member_id not in group.pending_members:
+            try:
+                group.validate_member(member_id, entry.group_instance_id)
+            except CoordinatorError as error:
+                return self._to_error_code(error)
+        reason = entry.reason or "not provided"
+        logger.info("member left group=%s member=%s reason=%s", group.group_id, member_id, reason)
+        group.remove(member_id)
+        return ErrorCode.NONE
+
+    def _rebalance_after_leave(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
+        if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
+            return self._rebalancer.maybe_prepare_rebalance(group, reason)
+        return self._rebalancer.maybe_complete_join(group)
+
+
+def replace_leader(result: JoinResult, leader: str) -> JoinResult:
+    """Override the leader and clear the member list, for static members that predate KIP-814."""
+    return result._replace(leader=leader, members=())
+
+
+def _generate_member_id(prefix: str, uuid: str) -> str:
+    """Build a member id, truncating the prefix so that the id fits in a protocol string."""
+    max_prefix_bytes = MAX_STRING_BYTES - len(uuid) - 1
+    if len(prefix) * 3 > max_prefix_bytes:
+        prefix = prefix.encode()[:max_prefix_bytes].decode(errors="ignore")
+    return f"{prefix}-{uuid}"
+
+
+def _reject_join(respond: JoinCallback, error: ErrorCode, member_id: str) -> CoordinatorResult[None]:
+    respond(JoinResult(error, member_id))
+    return CoordinatorResult(None)
+
+
+def _differs(claimed: str | None, actual: str | None) -> bool:
+    return claimed is not None and actual is not None and claimed != actual
+
+
+def _leave_result(entry: LeavingMember, error: ErrorCode) -> LeaveResult:
+    return LeaveResult(entry.member_id, entry.group_instance_id, error)

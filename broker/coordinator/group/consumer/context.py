@@ -1,0 +1,43 @@
+"""Broker dependencies of the consumer group components."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCache
+from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
+from odradek.broker.coordinator.runtime.runtime import RunInExecutor
+from odradek.broker.metadata.image import MetadataImage
+from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
+from odradek.protocol.errors import ErrorCode
+
+
+class ConsumerGroupContext:
+    """Config, metadata access, caches and metrics shared by all shards of the group coordinator."""
+
+    def __init__(
+        self,
+        config: GroupCoordinatorConfig,
+        image: Callable[[], MetadataImage],
+        get_group_config: Callable[[str], PerGroupConfig],
+        run_in_executor: RunInExecutor,
+        now_ms: Callable[[], int],
+        new_uuid: Callable[[], str],
+        to_error_code: Callable[[BaseException], ErrorCode],
+    ) -> None:
+        self.to_error_code = to_error_code
+        self.classic_max_size = config.max_size
+        self.config: ConsumerGroupConfig = config.consumer
+        self.image = image
+        self.get_group_config = get_group_config
+        self.run_in_executor = run_in_executor
+        self.now_ms = now_ms
+        self.new_uuid = new_uuid
+        self.topic_hashes = TopicHashCache()
+        self.stats = GroupCoordinatorMetrics()
+        # Metadata version of the latest topic creation. Regexes resolved before it are stale.
+        self.new_topics_version = -1
+
+    def metadata_version(self) -> int:
+        """Return the offset of the last record in the current metadata image."""
+        return self.image().end_offset - 1

@@ -1,0 +1,776 @@
+"""Consumer group membership: joins, heartbeats, leaves and fencing for members of both protocols.
+
+Each handler is one shard command. It validates the request in the same order as Kafka and returns records and a
+response. Persistent state changes when the records are replayed; timers are in memory and are set immediately.
+
+Mirrors Kafka's GroupMetadataManager.consumerGroupHeartbeat, consumerGroupLeave and consumerGroupFenceMembers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from typing import Any, TypeVar
+
+from odradek.broker.coordinator.errors import (
+    CoordinatorError,
+    FencedInstanceId,
+    FencedMemberEpoch,
+    GroupIdNotFound,
+    GroupMaxSizeReached,
+    IllegalGeneration,
+    InconsistentGroupProtocol,
+    RebalanceInProgress,
+    UnknownMemberId,
+    UnreleasedInstanceId,
+)
+from odradek.broker.coordinator.group.classic.group import ClassicGroup
+from odradek.broker.coordinator.group.classic.manager import Rebalancer
+from odradek.broker.coordinator.group.classic.requests import (
+    JoinCallback,
+    JoinRequest,
+    JoinResult,
+    LeaveResult,
+    LeavingMember,
+    SyncCallback,
+    SyncRequest,
+    SyncResult,
+)
+from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
+from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import (
+    EMPTY_ASSIGNMENT,
+    LEAVE_GROUP_STATIC_MEMBER_EPOCH,
+    ClassicMemberInfo,
+    ConsumerGroupMember,
+    MemberAssignment,
+    MemberState,
+    ReconciliationTarget,
+    reconcile_member,
+    without_epochs,
+)
+from odradek.broker.coordinator.group.consumer.migration import GroupMigrator
+from odradek.broker.coordinator.group.consumer.records import (
+    current_assignment_record,
+    group_epoch_record,
+    member_metadata_record,
+    member_tombstones,
+    partition_metadata_tombstone,
+    regex_tombstone,
+    target_assignment_record,
+)
+from odradek.broker.coordinator.group.consumer.regex_resolver import RegexChange, TopicRegexResolver
+from odradek.broker.coordinator.group.consumer.requests import (
+    JOIN_GROUP_MEMBER_EPOCH,
+    ConsumerHeartbeatRequest,
+    ConsumerHeartbeatResult,
+)
+from odradek.broker.coordinator.group.consumer.target_assignment import AssignmentJob, TargetAssignmentManager
+from odradek.broker.coordinator.group.consumer.timers import MemberTimers, SubmitCommand
+from odradek.broker.coordinator.group.consumer_protocol import (
+    CONSUMER_PROTOCOL_TYPE,
+    parse_subscription,
+    serialize_assignment,
+)
+from odradek.broker.coordinator.group.records import group_tombstone
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
+from odradek.broker.coordinator.runtime.timers import TimerQueue
+from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.stored.consumer_protocol import ConsumerProtocolSubscription
+
+logger = logging.getLogger(__name__)
+
+R = TypeVar("R")
+
+SpawnTask = Callable[[str, Coroutine[Any, Any, None]], object]
+
+
+class MemberUpdate:
+    """Updates a member from `old` to `new` and collects the resulting records.
+
+    Heartbeats and classic joins both run these steps:
+
+    1. Write the member metadata if it changed.
+    2. Bump the group epoch if a subscription or the topic metadata changed.
+    3. Compute a new target assignment if the group epoch is ahead of it and the assignment interval has elapsed. The
+       interval lets one assignment cover a burst of joins (KIP-1263).
+    4. Advance the member's reconciliation by one step.
+    """
+
+    def __init__(
+        self,
+        context: ConsumerGroupContext,
+        timers: MemberTimers,
+        assignment_manager: TargetAssignmentManager,
+        group: ConsumerGroup,
+        old: ConsumerGroupMember,
+        new: ConsumerGroupMember,
+        records: list[CoordinatorRecord],
+    ) -> None:
+        self._context = context
+        self._timers = timers
+        self._assignment_manager = assignment_manager
+        self._group = group
+        self.old = old
+        self.new = new
+        self.records = records
+        self.epoch = group.epoch
+
+    def write_metadata(self) -> bool:
+        """Append a member metadata record if needed. Return whether the subscribed topic names changed."""
+        if self.new == self.old:
+            return False
+        self.records.append(member_metadata_record(self._group.group_id, self.new))
+        return self.new.topic_names != self.old.topic_names
+
+    def maybe_bump_group_epoch(self, *, has_changed: bool) -> None:
+        """Bump the group epoch if subscriptions or topic metadata changed."""
+        group = self._group
+        if not has_changed and not group.needs_metadata_refresh:
+            return
+        metadata_hash = self._context.topic_hashes.group_hash(
+            group.subscribed_topics((self.old,), self.new), self._context.image()
+        )
+        if has_changed or metadata_hash != group.metadata_hash:
+            self.epoch += 1
+            self._context.stats.rebalances["consumer"] += 1
+            self.records.append(group_epoch_record(group.group_id, self.epoch, metadata_hash))
+            logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.epoch)
+        group.refreshed_epoch = self.epoch
+        if group.has_partition_metadata_record:
+            self.records.append(partition_metadata_tombstone(group.group_id))
+
+    def maybe_update_target_assignment(self) -> tuple[int, MemberAssignment]:
+        """Return the assignment epoch and the member's target, recomputing the group's assignment if due."""
+        group = self._group
+        if (
+            group.assignment_epoch >= self.epoch
+            or not self._may_assign_now()
+            or self._assignment_manager.is_running(group.group_id)
+        ):
+            return group.assignment_epoch, group.target_assignment(self.new)
+        targets = self._assignment_manager.assign_or_offload(self._build_assignment_job(), self.records)
+        if targets is None:
+            return group.assignment_epoch, group.target_assignment(self.new)
+        return self.epoch, targets[self.new.member_id]
+
+    def _build_assignment_job(self) -> AssignmentJob:
+        group, topics = self._group, self._context.image().topics_by_id
+        name = group.preferred_assignor(self.old, self.new, self._context.config.assignors[0])
+        specs = list(self._member_specs())
+        subscribed = frozenset().union(*{spec.topic_ids for spec in specs})
+        counts = {topic_id: len(topics[topic_id].partitions) for topic_id in subscribed}
+        return AssignmentJob(group.group_id, self.epoch, name, specs, counts)
+
+    def reconcile(
+        self,
+        assignment: tuple[int, MemberAssignment],
+        owned: MemberAssignment | None,
+        *,
+        has_subscription_changed: bool,
+    ) -> ConsumerGroupMember:
+        """Advance the member by one reconciliation step and return its new state."""
+        group, new = self._group, self.new
+        epoch, target = assignment
+        if not has_subscription_changed and new.is_reconciled_to(epoch):
+            return new
+        subscribed = group.subscribed_topic_ids(new, self._context.image())
+        reconciliation_target = ReconciliationTarget(epoch, target, subscribed, has_subscription_changed)
+        reconciled_member = reconcile_member(new, reconciliation_target, owned, group.partition_epoch)
+        if reconciled_member == new:
+            return new
+        self.records.append(current_assignment_record(group.group_id, reconciled_member))
+        if reconciled_member.classic is None:
+            if reconciled_member.state is MemberState.UNREVOKED_PARTITIONS:
+                self._timers.schedule_rebalance_timeout(group.group_id, reconciled_member)
+            else:
+                self._timers.cancel_rebalance_timeout(group.group_id, reconciled_member.member_id)
+        return reconciled_member
+
+    def _may_assign_now(self) -> bool:
+        last_assignment_ms = self._group.assignment_timestamp_ms
+        interval_ms = self._context.get_group_config(self._group.group_id).assignment_interval_ms
+        # A backward clock jump must not block assignments.
+        return not last_assignment_ms or not 0 <= self._context.now_ms() - last_assignment_ms < interval_ms
+
+    def _member_specs(self) -> Iterator[AssignmentMemberSpec]:
+        """Yield assignor inputs, including the updated member and excluding any member it replaces."""
+        group, new, image = self._group, self.new, self._context.image()
+        replaced = None if new.instance_id is None else group.static_members.get(new.instance_id)
+        topic_id_cache: dict[tuple[frozenset[str], str | None], frozenset[bytes]] = {}
+
+        def spec(member: ConsumerGroupMember, previous: MemberAssignment) -> AssignmentMemberSpec:
+            has_target = member.member_id in group.target_assignments
+            subscription = member.topic_names, member.topic_regex
+            topic_ids = topic_id_cache.get(subscription)
+            if topic_ids is None:
+                topic_ids = topic_id_cache[subscription] = group.subscribed_topic_ids(member, image)
+            return AssignmentMemberSpec(member.member_id, member.instance_id, topic_ids, previous, has_target)
+
+        for member in group.members.values():
+            if member.member_id not in (new.member_id, replaced):
+                yield spec(member, group.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT))
+        yield spec(new, group.target_assignment(new))
+
+
+class ConsumerMembershipHandler:
+    """Handles ConsumerGroupHeartbeat and member fencing for one shard."""
+
+    def __init__(
+        self,
+        groups: dict[str, ConsumerGroup],
+        classic_groups: dict[str, ClassicGroup],
+        context: ConsumerGroupContext,
+        timers: MemberTimers,
+        regex_resolver: TopicRegexResolver,
+        migrator: GroupMigrator,
+        assignment_manager: TargetAssignmentManager,
+    ) -> None:
+        self.groups = groups
+        self.assignment_manager = assignment_manager
+        self._classic_groups = classic_groups
+        self._context = context
+        self.timers = timers
+        self._regex_resolver = regex_resolver
+        self._migrator = migrator
+
+    # -- heartbeat --------------------------------------------------------------------------------------------------
+
+    def heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
+        """Handle ConsumerGroupHeartbeat, responding with the member's epoch and assignment.
+
+        Raises:
+            GroupIdNotFound: The group does not exist, or is a classic group that cannot be upgraded.
+            GroupMaxSizeReached: The group is full.
+            UnknownMemberId: The member id or instance id is unknown.
+            FencedMemberEpoch: The member epoch is invalid.
+            UnreleasedInstanceId: A joining member's instance id is still in use.
+            FencedInstanceId: Another member owns the instance id.
+            InvalidRegularExpression: The subscribed regex does not compile.
+        """
+        if request.epoch < JOIN_GROUP_MEMBER_EPOCH:
+            return self._leave(request)
+        records: list[CoordinatorRecord] = []
+        group = self._get_or_create_group(request, records)
+        self.validate_capacity(group, request.member_id)
+        member_id = request.member_id or self._context.new_uuid()
+        old = self._get_or_create_member(group, member_id, request, records)
+        update = MemberUpdate(
+            self._context, self.timers, self.assignment_manager, group, old, _apply_heartbeat(old, request), records
+        )
+        names_changed = update.write_metadata()
+        regex_change = self._regex_resolver.update_subscription(group, old, update.new, records)
+        update.maybe_bump_group_epoch(has_changed=names_changed or regex_change is RegexChange.RESOLVED)
+        reconciled_member = update.reconcile(
+            update.maybe_update_target_assignment(),
+            request.owned,
+            has_subscription_changed=names_changed or regex_change is not RegexChange.NONE,
+        )
+        self._complete_upgrade(group)
+        config = self._context.get_group_config(group.group_id)
+        self.timers.schedule_session_timeout(group.group_id, member_id, config.session_timeout_ms)
+        include_assignment = (
+            request.epoch == JOIN_GROUP_MEMBER_EPOCH or request.is_full or reconciled_member.assigned != old.assigned
+        )
+        return CoordinatorResult(
+            ConsumerHeartbeatResult(
+                reconciled_member.member_id,
+                reconciled_member.epoch,
+                config.heartbeat_interval_ms,
+                without_epochs(reconciled_member.assigned) if include_assignment else None,
+            ),
+            records,
+        )
+
+    def _get_or_create_group(
+        self, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord]
+    ) -> ConsumerGroup:
+        """Return the group. A join creates it if necessary, or converts a classic group."""
+        group_id = request.group_id
+        group = self.groups.get(group_id)
+        if group is not None:
+            return group
+        classic = self._classic_groups.get(group_id)
+        is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
+        if classic is None:
+            if not is_joining:
+                raise GroupIdNotFound(group_id, f"Consumer group {group_id} not found.")
+            return ConsumerGroup(group_id)
+        if not is_joining:
+            raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
+        if classic.is_empty:
+            records.append(group_tombstone(group_id))
+            return ConsumerGroup(group_id)
+        return self._migrator.upgrade(classic, records)
+
+    def _complete_upgrade(self, group: ConsumerGroup) -> None:
+        """Notify the members of an upgraded classic group, once the heartbeat can no longer be rejected."""
+        classic = None if group.group_id in self.groups else self._classic_groups.get(group.group_id)
+        if classic is not None and group.members:
+            self._migrator.fail_pending_requests(classic)
+            for member in group.members.values():
+                if member.classic is not None:
+                    self.timers.schedule_session_timeout(
+                        group.group_id, member.member_id, member.classic.session_timeout_ms
+                    )
+
+    def validate_capacity(self, group: ConsumerGroup, member_id: str) -> None:
+        """Raise GroupMaxSizeReached if the group is full and the member is new."""
+        max_size = self._context.config.max_size
+        if len(group.members) >= max_size and member_id not in group.members:
+            raise GroupMaxSizeReached(f"The consumer group has reached its maximum capacity of {max_size} members.")
+
+    def _get_or_create_member(
+        self, group: ConsumerGroup, member_id: str, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord]
+    ) -> ConsumerGroupMember:
+        is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
+        if request.instance_id is not None:
+            if is_joining:
+                return self.join_static_member(group, member_id, request.instance_id, records, is_classic=False)
+            member = self.validate_static_member(group, member_id, request.instance_id)
+        elif is_joining:
+            return group.members.get(member_id) or new_member(group, member_id)
+        else:
+            member = group.get_member(member_id)
+        if not is_joining:
+            _validate_member_epoch(member, request.epoch, request.owned)
+        return member
+
+    # -- static members ---------------------------------------------------------------------------------------------
+
+    def join_static_member(
+        self,
+        group: ConsumerGroup,
+        member_id: str,
+        instance_id: str,
+        records: list[CoordinatorRecord],
+        *,
+        is_classic: bool,
+    ) -> ConsumerGroupMember:
+        """Return the joining static member, replacing any previous member with its instance id.
+
+        Raises:
+            UnreleasedInstanceId: Both use the consumer protocol and the previous member has not left.
+        """
+        static_member = group.static_member(instance_id)
+        if static_member is None:
+            return group.members.get(member_id) or new_member(group, member_id)
+        if not is_classic and static_member.classic is None and static_member.epoch != LEAVE_GROUP_STATIC_MEMBER_EPOCH:
+            raise UnreleasedInstanceId(
+                f"Static member {member_id} with instance id {instance_id} cannot join the group because the instance "
+                f"id is owned by {static_member.member_id} member."
+            )
+        joining_member = static_member._replace(member_id=member_id, epoch=0, previous_epoch=0)
+        group_id = group.group_id
+        records.extend(member_tombstones(group_id, static_member.member_id))
+        records.append(member_metadata_record(group_id, joining_member))
+        records.append(target_assignment_record(group_id, member_id, group.target_assignment(static_member)))
+        records.append(current_assignment_record(group_id, joining_member))
+        logger.info(
+            "static member replaced group=%s instance=%s old=%s new=%s",
+            group_id, instance_id, static_member.member_id, member_id,
+        )  # fmt: skip
+        return joining_member
+
+    def validate_static_member(self, group: ConsumerGroup, member_id: str, instance_id: str) -> ConsumerGroupMember:
+        """Return the static member with these ids, or raise UnknownMemberId or FencedInstanceId."""
+        static_member = group.static_member(instance_id)
+        if static_member is None:
+            raise UnknownMemberId(f"Instance id {instance_id} is unknown.")
+        if static_member.member_id != member_id:
+            raise FencedInstanceId(
+                f"Static member {member_id} with instance id {instance_id} was fenced by member "
+                f"{static_member.member_id}."
+            )
+        return static_member
+
+    # -- member removal --
+
+    def _leave(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
+        group = self.get_group(request.group_id)
+        result = ConsumerHeartbeatResult(request.member_id, request.epoch)
+        if request.instance_id is None:
+            return self.fence_members(group, [group.get_member(request.member_id)], "left the group", result)
+        member = self.validate_static_member(group, request.member_id, request.instance_id)
+        if request.epoch != LEAVE_GROUP_STATIC_MEMBER_EPOCH:
+            return self.fence_members(group, [member], "left the group", result)
+        logger.info("static member left temporarily group=%s member=%s", group.group_id, member.member_id)
+        return CoordinatorResult(result, [current_assignment_record(group.group_id, member.with_static_leave())])
+
+    def get_group(self, group_id: str) -> ConsumerGroup:
+        """Return a consumer group, or raise GroupIdNotFound."""
+        group = self.groups.get(group_id)
+        if group is None:
+            is_classic = group_id in self._classic_groups
+            raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group." if is_classic else None)
+        return group
+
+    def fence_members(
+        self, group: ConsumerGroup, members: Sequence[ConsumerGroupMember], reason: str, response: R
+    ) -> CoordinatorResult[R]:
+        """Remove members, and downgrade the group if only classic members remain."""
+        if not members:
+            return CoordinatorResult(response)
+        group_id = group.group_id
+        for member in members:
+            logger.info("member removed group=%s member=%s reason=%s", group_id, member.member_id, reason)
+        if self._migrator.can_downgrade(group, members):
+            records, on_written = self._migrator.downgrade(group, members)
+            return CoordinatorResult(response, records, on_written, replay_records=False)
+        records = [record for member in members for record in member_tombstones(group_id, member.member_id)]
+        remaining_regex_counts = group.regex_counts.copy()
+        remaining_regex_counts.subtract(member.topic_regex for member in members if member.topic_regex)
+        records.extend(
+            regex_tombstone(group_id, expression)
+            for expression, count in remaining_regex_counts.items()
+            if not count and group.regex_counts[expression]
+        )
+        topics = group.subscribed_topics(excluding=members)
+        metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
+        records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash))
+        self._context.stats.rebalances["consumer"] += 1
+        return CoordinatorResult(response, records)
+
+    def fence_expired_member(
+        self, group_id: str, member_id: str, reason: str, epoch: int | None
+    ) -> CoordinatorResult[None]:
+        """Remove a timed-out member if it still exists and, when `epoch` is given, still has that epoch."""
+        group = self.groups.get(group_id)
+        member = None if group is None else group.members.get(member_id)
+        if group is None or member is None:
+            self.timers.cancel_member(group_id, member_id)
+            return CoordinatorResult(None)
+        if epoch is not None and member.epoch != epoch:
+            return CoordinatorResult(None)
+        return self.fence_members(group, [member], reason, None)
+
+    # -- lifecycle --------------------------------------------------------------------------------------------------
+
+    def on_loaded(self) -> None:
+        """Start session timers for all members, and rebalance timers for those revoking partitions."""
+        for group in self.groups.values():
+            session_ms = self._context.get_group_config(group.group_id).session_timeout_ms
+            for member in group.members.values():
+                self.timers.schedule_session_timeout(group.group_id, member.member_id, session_ms)
+                if member.state is MemberState.UNREVOKED_PARTITIONS:
+                    self.timers.schedule_rebalance_timeout(group.group_id, member)
+
+    def on_topics_changed(self, names: frozenset[str]) -> None:
+        """Mark the groups that subscribe to these topics for a metadata refresh on their next heartbeat."""
+        for group in self.groups.values():
+            if any(group.is_subscribed_to(name) for name in names):
+                group.refreshed_epoch = None
+
+
+def new_member(group: ConsumerGroup, member_id: str) -> ConsumerGroupMember:
+    """Log a join and return a member with no subscription or assignment."""
+    logger.info("member joining group=%s member=%s", group.group_id, member_id)
+    return ConsumerGroupMember(member_id)
+
+
+def _validate_member_epoch(member: ConsumerGroupMember, epoch: int, owned: MemberAssignment | None) -> None:
+    """Raise FencedMemberEpoch unless the epoch is current or the member missed the last epoch bump."""
+    if epoch == member.epoch:
+        return
+    if epoch < member.epoch and epoch == member.previous_epoch and member.owns_all(owned):
+        return
+    order = "greater" if epoch > member.epoch else "smaller"
+    raise FencedMemberEpoch(
+        f"The consumer group member has a {order} member epoch ({epoch}) than the one known by the group coordinator "
+        f"({member.epoch}). The member must abandon all its partitions and rejoin."
+    )
+
+
+def _apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatRequest) -> ConsumerGroupMember:
+    """Return the member updated with the fields that are present in the heartbeat."""
+
+    def or_default(value: R | None, default: R) -> R:
+        return default if value is None else value
+
+    return member._replace(
+        instance_id=or_default(request.instance_id, member.instance_id),
+        rack_id=or_default(request.rack_id, member.rack_id),
+        rebalance_timeout_ms=or_default(request.rebalance_timeout_ms, member.rebalance_timeout_ms),
+        server_assignor=or_default(request.server_assignor, member.server_assignor),
+        topic_names=or_default(request.topic_names, member.topic_names),
+        topic_regex=or_default(request.topic_regex, member.topic_regex),
+        client_id=request.client_id,
+        client_host=request.client_host,
+        classic=None,
+    )
+
+
+class ClassicMemberHandler:
+    """Handles classic protocol requests from members of consumer groups.
+
+    There is no group leader: JoinGroup returns immediately with the member epoch as the generation, and SyncGroup
+    returns the current assignment in the embedded consumer protocol format. Members report their owned partitions in
+    the subscription when they rejoin, so they receive REBALANCE_IN_PROGRESS whenever reconciliation can advance.
+
+    Mirrors Kafka's GroupMetadataManager.classicGroupJoinToConsumerGroup and its sync, heartbeat and leave counterparts.
+    """
+
+    def __init__(
+        self,
+        membership: ConsumerMembershipHandler,
+        context: ConsumerGroupContext,
+        regex_resolver: TopicRegexResolver,
+        migrator: GroupMigrator,
+    ) -> None:
+        self._membership = membership
+        self._context = context
+        self._to_error_code = context.to_error_code
+        self._regex_resolver = regex_resolver
+        self._migrator = migrator
+
+    # -- join -------------------------------------------------------------------------------------------------------
+
+    def join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
+        """Handle JoinGroup by adding the member or advancing its reconciliation."""
+        try:
+            return self._join(group, request, respond)
+        except CoordinatorError as error:
+            respond(JoinResult(self._to_error_code(error), request.member_id))
+            return CoordinatorResult(None)
+
+    def _join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
+        config = self._context.config
+        if not config.allows_upgrade and not config.allows_downgrade:
+            raise InconsistentGroupProtocol
+        member_id = request.member_id or self._context.new_uuid()
+        self._membership.validate_capacity(group, member_id)
+        if not group.supports_classic_protocols(request.protocol_type, (name for name, _ in request.protocols)):
+            raise InconsistentGroupProtocol
+        instance_id = request.group_instance_id
+        if not request.member_id and instance_id is None and request.requires_known_member_id:
+            respond(JoinResult(ErrorCode.MEMBER_ID_REQUIRED, member_id))
+            return CoordinatorResult(None)
+        subscription = _parse_join_subscription(request)
+        records: list[CoordinatorRecord] = []
+        if instance_id is None:
+            old = group.members.get(member_id) or new_member(group, member_id)
+        elif not request.member_id:
+            old = self._membership.join_static_member(group, member_id, instance_id, records, is_classic=True)
+        else:
+            old = self._membership.validate_static_member(group, member_id, instance_id)
+        update = MemberUpdate(
+            self._context,
+            self._membership.timers,
+            self._membership.assignment_manager,
+            group,
+            old,
+            _apply_join_request(old, request, subscription),
+            records,
+        )
+        names_changed = update.write_metadata()
+        has_changed = (
+            self._regex_resolver.update_subscription(group, old, update.new, records) is not RegexChange.NONE
+            or names_changed
+        )
+        update.maybe_bump_group_epoch(has_changed=has_changed)
+        owned = self._owned_partitions(subscription)
+        replaced = group.static_member(instance_id)
+        if (
+            replaced is not None
+            and replaced.classic is None
+            and self._migrator.can_downgrade(group, [replaced], joining_count=1)
+        ):
+            return self._join_and_downgrade(group, update, owned, request, respond, has_changed=has_changed)
+        reconciled_member = update.reconcile(
+            update.maybe_update_target_assignment(), owned, has_subscription_changed=has_changed
+        )
+
+        def on_written(code: ErrorCode) -> None:
+            if code is not ErrorCode.NONE:
+                respond(JoinResult(code, request.member_id))
+                return
+            timers = self._membership.timers
+            timers.schedule_session_timeout(group.group_id, member_id, request.session_timeout_ms)
+            timers.schedule_sync_timeout(group.group_id, member_id, request.rebalance_timeout_ms)
+            respond(_build_join_result(reconciled_member))
+
+        return CoordinatorResult(None, records, on_written)
+
+    def _join_and_downgrade(
+        self,
+        group: ConsumerGroup,
+        update: MemberUpdate,
+        owned: MemberAssignment | None,
+        request: JoinRequest,
+        respond: JoinCallback,
+        *,
+        has_changed: bool,
+    ) -> CoordinatorResult[None]:
+        """Replace the last consumer protocol member by instance id and downgrade the group."""
+        is_stale = group.assignment_epoch < update.epoch
+        reconciled_member = update.new
+        if not is_stale:
+            assignment = group.assignment_epoch, group.target_assignment(update.new)
+            reconciled_member = update.reconcile(assignment, owned, has_subscription_changed=has_changed)
+        downgrade_records, apply_downgrade = self._migrator.downgrade(
+            group, (), reconciled_member, should_rebalance=is_stale
+        )
+
+        def on_written(code: ErrorCode) -> None:
+            apply_downgrade(code)
+            respond(
+                _build_join_result(reconciled_member) if code is ErrorCode.NONE else JoinResult(code, request.member_id)
+            )
+
+        return CoordinatorResult(None, [*update.records, *downgrade_records], on_written, replay_records=False)
+
+    def _owned_partitions(self, subscription: ConsumerProtocolSubscription) -> MemberAssignment:
+        topics = self._context.image().topics_by_name
+        return {
+            topics[entry.topic].topic_id: frozenset(entry.partitions)
+            for entry in subscription.owned_partitions
+            if entry.topic in topics
+        }
+
+    # -- sync -------------------------------------------------------------------------------------------------------
+
+    def sync(self, group: ConsumerGroup, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:
+        """Handle SyncGroup by returning the member's current assignment."""
+        try:
+            member = self._validate_member(group, request.member_id, request.group_instance_id, request.generation_id)
+            respond(self._sync_member(group, member, request))
+        except CoordinatorError as error:
+            respond(SyncResult(self._to_error_code(error)))
+        return CoordinatorResult(None)
+
+    def _sync_member(self, group: ConsumerGroup, member: ConsumerGroupMember, request: SyncRequest) -> SyncResult:
+        assert member.classic is not None
+        timers, group_id = self._membership.timers, group.group_id
+        name, metadata = member.classic.protocols[0]
+        if request.protocol_type not in (None, CONSUMER_PROTOCOL_TYPE) or request.protocol_name not in (None, name):
+            raise InconsistentGroupProtocol
+        if group.assignment_epoch > member.epoch and member.state is not MemberState.UNREVOKED_PARTITIONS:
+            timers.schedule_join_timeout_if_absent(group_id, member)
+            raise RebalanceInProgress
+        timers.cancel_sync_timeout(group_id, member.member_id)
+        timers.schedule_session_timeout(group_id, member.member_id, member.classic.session_timeout_ms)
+        topics = self._context.image().topics_by_id
+        assigned = {topics[t].name: sorted(epochs) for t, epochs in member.assigned.items() if t in topics}
+        return SyncResult(
+            ErrorCode.NONE,
+            request.protocol_type,
+            request.protocol_name,
+            serialize_assignment(assigned, subscription=metadata),
+        )
+
+    # -- heartbeat --------------------------------------------------------------------------------------------------
+
+    def heartbeat(
+        self, group: ConsumerGroup, member_id: str, group_instance_id: str | None, generation_id: int
+    ) -> CoordinatorResult[ErrorCode]:
+        """Handle Heartbeat, with the same response and errors as `ClassicGroupManager.heartbeat`."""
+        member = self._validate_member(group, member_id, group_instance_id, generation_id)
+        assert member.classic is not None
+        timers = self._membership.timers
+        timers.schedule_session_timeout(group.group_id, member_id, member.classic.session_timeout_ms)
+        must_rejoin = (
+            member.epoch < group.assignment_epoch
+            or member.state is MemberState.UNREVOKED_PARTITIONS
+            or (
+                member.state is MemberState.UNRELEASED_PARTITIONS
+                and not group.is_waiting_on_unreleased_partition(member)
+            )
+        )
+        if not must_rejoin:
+            return CoordinatorResult(ErrorCode.NONE)
+        timers.schedule_join_timeout_if_absent(group.group_id, member)
+        return CoordinatorResult(ErrorCode.REBALANCE_IN_PROGRESS)
+
+    def _validate_member(
+        self, group: ConsumerGroup, member_id: str, instance_id: str | None, generation_id: int
+    ) -> ConsumerGroupMember:
+        if instance_id is None:
+            member = group.get_member(member_id)
+        else:
+            member = self._membership.validate_static_member(group, member_id, instance_id)
+        if member.classic is None:
+            raise UnknownMemberId(f"Member {member_id} does not use the classic protocol.")
+        if member.epoch != generation_id:
+            raise IllegalGeneration
+        return member
+
+    # -- leave ------------------------------------------------------------------------------------------------------
+
+    def leave(self, group: ConsumerGroup, leaving: Sequence[LeavingMember]) -> CoordinatorResult[list[LeaveResult]]:
+        """Handle LeaveGroup from a member or an admin client, with one result per member."""
+        results: list[LeaveResult] = []
+        members: dict[str, ConsumerGroupMember] = {}
+        for entry in leaving:
+            code = ErrorCode.NONE
+            try:
+                member = self._get_leaving_member(group, entry)
+                members[member.member_id] = member
+            except CoordinatorError as error:
+                code = self._to_error_code(error)
+            results.append(LeaveResult(entry.member_id, entry.group_instance_id, code))
+        return self._membership.fence_members(group, list(members.values()), "left the group", results)
+
+    def _get_leaving_member(self, group: ConsumerGroup, entry: LeavingMember) -> ConsumerGroupMember:
+        if entry.group_instance_id is None:
+            return group.get_member(entry.member_id)
+        static_member = group.static_member(entry.group_instance_id)
+        if static_member is None:
+            raise UnknownMemberId
+        if entry.member_id and static_member.member_id != entry.member_id:
+            raise FencedInstanceId
+        return static_member
+
+
+def _parse_join_subscription(request: JoinRequest) -> ConsumerProtocolSubscription:
+    """Decode the subscription that all protocols share, or raise InconsistentGroupProtocol."""
+    try:
+        return parse_subscription(request.protocols[0][1])
+    except ProtocolError:
+        raise InconsistentGroupProtocol from None
+
+
+def _apply_join_request(
+    member: ConsumerGroupMember, request: JoinRequest, subscription: ConsumerProtocolSubscription
+) -> ConsumerGroupMember:
+    has_timeout = request.rebalance_timeout_ms != -1
+    return member._replace(
+        instance_id=member.instance_id if request.group_instance_id is None else request.group_instance_id,
+        rack_id=subscription.rack_id or member.rack_id,
+        rebalance_timeout_ms=request.rebalance_timeout_ms if has_timeout else member.rebalance_timeout_ms,
+        topic_names=frozenset(subscription.topics),
+        topic_regex="",
+        client_id=request.client_id,
+        client_host=request.client_host,
+        classic=ClassicMemberInfo(request.session_timeout_ms, request.protocols),
+    )
+
+
+def _build_join_result(member: ConsumerGroupMember) -> JoinResult:
+    assert member.classic is not None
+    return JoinResult(
+        ErrorCode.NONE, member.member_id, member.epoch, CONSUMER_PROTOCOL_TYPE, member.classic.protocols[0][0]
+    )
+
+
+class ConsumerGroupManager:
+    """Wires together the consumer group handlers and timers of one shard."""
+
+    def __init__(
+        self,
+        groups: dict[str, ConsumerGroup],
+        classic_groups: dict[str, ClassicGroup],
+        context: ConsumerGroupContext,
+        timers: TimerQueue,
+        submit: SubmitCommand,
+        spawn: SpawnTask,
+        rebalancer: Rebalancer,
+    ) -> None:
+        self.timers = MemberTimers(timers, submit, lambda *expired: self.membership.fence_expired_member(*expired))
+        regex_resolver = TopicRegexResolver(groups, context, spawn, submit)
+        assignment_manager = TargetAssignmentManager(groups, context, spawn, submit)
+        migrator = GroupMigrator(groups, classic_groups, context, self.timers, rebalancer)
+        self.membership = ConsumerMembershipHandler(
+            groups, classic_groups, context, self.timers, regex_resolver, migrator, assignment_manager
+        )
+        self.classic_members = ClassicMemberHandler(self.membership, context, regex_resolver, migrator)

@@ -1,0 +1,94 @@
+"""Version-independent ConsumerGroupHeartbeat request and result, and request validation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from odradek.broker.coordinator.errors import InvalidRequest, UnsupportedAssignor
+from odradek.broker.coordinator.group.consumer.member import (
+    LEAVE_GROUP_MEMBER_EPOCH,
+    LEAVE_GROUP_STATIC_MEMBER_EPOCH,
+    MemberAssignment,
+)
+
+JOIN_GROUP_MEMBER_EPOCH = 0
+"""Member epoch sent to join a group, or to rejoin after being fenced."""
+
+
+class ConsumerHeartbeatRequest(NamedTuple):
+    """A ConsumerGroupHeartbeat request. None means unchanged since the previous heartbeat."""
+
+    group_id: str
+    member_id: str
+    epoch: int
+    instance_id: str | None = None
+    rack_id: str | None = None
+    rebalance_timeout_ms: int | None = None
+    topic_names: frozenset[str] | None = None
+    topic_regex: str | None = None
+    server_assignor: str | None = None
+    owned: MemberAssignment | None = None
+    client_id: str = ""
+    client_host: str = ""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether this is a full request, which a member sends after a lost response."""
+        is_subscribing = self.topic_names is not None or self.topic_regex is not None
+        return self.rebalance_timeout_ms is not None and is_subscribing and self.owned is not None
+
+
+class ConsumerHeartbeatResult(NamedTuple):
+    """A ConsumerGroupHeartbeat response. `assignment` is None if it is unchanged."""
+
+    member_id: str
+    epoch: int
+    heartbeat_interval_ms: int = 0
+    assignment: MemberAssignment | None = None
+
+
+def validate_heartbeat(
+    request: ConsumerHeartbeatRequest, assignors: Sequence[str], *, requires_member_id: bool
+) -> None:
+    """Validate a heartbeat before its group is looked up.
+
+    The check order and messages match Kafka's GroupCoordinatorService.throwIfConsumerGroupHeartbeatRequestIsInvalid.
+
+    Args:
+        request: The heartbeat.
+        assignors: Names of the enabled server-side assignors.
+        requires_member_id: True since v1, in which clients generate their own member ids.
+
+    Raises:
+        InvalidRequest: A field is missing or invalid.
+        UnsupportedAssignor: The requested assignor is not enabled.
+    """
+    if requires_member_id or request.epoch > JOIN_GROUP_MEMBER_EPOCH or request.epoch == LEAVE_GROUP_MEMBER_EPOCH:
+        _ensure_not_blank(request.member_id, "MemberId can't be empty.")
+    _ensure_not_blank(request.group_id, "GroupId can't be empty.")
+    _ensure_not_blank(request.instance_id, "InstanceId can't be empty.")
+    _ensure_not_blank(request.rack_id, "RackId can't be empty.")
+    if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
+        if request.rebalance_timeout_ms is None:
+            raise InvalidRequest("RebalanceTimeoutMs must be provided in first request.")
+        if request.owned is None or request.owned:
+            raise InvalidRequest("TopicPartitions must be empty when (re-)joining.")
+        if request.topic_names is None and request.topic_regex is None:
+            raise InvalidRequest(
+                "Either SubscribedTopicNames or SubscribedTopicRegex must be non-null when (re-)joining."
+            )
+    elif request.epoch == LEAVE_GROUP_STATIC_MEMBER_EPOCH:
+        if request.instance_id is None:
+            raise InvalidRequest("InstanceId can't be null.")
+    elif request.epoch < LEAVE_GROUP_STATIC_MEMBER_EPOCH:
+        raise InvalidRequest("MemberEpoch is invalid.")
+    if request.server_assignor is not None and request.server_assignor not in assignors:
+        raise UnsupportedAssignor(
+            f"ServerAssignor {request.server_assignor} is not supported. Supported assignors: {', '.join(assignors)}."
+        )
+
+
+def _ensure_not_blank(text: str | None, reason: str) -> None:
+    if text is not None and not text.strip():
+        raise InvalidRequest(reason)

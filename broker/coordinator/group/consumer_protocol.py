@@ -1,0 +1,79 @@
+"""The consumer protocol embedded in classic members' metadata and assignments.
+
+Each payload is an int16 version followed by a subscription or an assignment. Classic groups need only the subscribed
+topics, which come first in every version. Groups with members of both protocols need the full payload.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.stored.consumer_protocol import (
+    ConsumerProtocolAssignment,
+    ConsumerProtocolAssignmentTopicPartition,
+    ConsumerProtocolSubscription,
+)
+from odradek.protocol.stored.framing import encode_versioned
+
+CONSUMER_PROTOCOL_TYPE = "consumer"
+
+_VERSION_SIZE = 2
+
+
+def parse_subscribed_topics(metadata: bytes) -> frozenset[str] | None:
+    """Return the topics in a serialized subscription, or None if it is malformed."""
+    try:
+        subscription = decode(ConsumerProtocolSubscription, 0, metadata, _VERSION_SIZE)
+    except ProtocolError:
+        return None
+    return frozenset(subscription.topics)
+
+
+def parse_subscription(metadata: bytes) -> ConsumerProtocolSubscription:
+    """Decode a subscription, treating newer versions as the latest known one.
+
+    Raises:
+        ProtocolError: The subscription is malformed.
+    """
+    return decode(ConsumerProtocolSubscription, _parse_version(metadata), metadata, _VERSION_SIZE)
+
+
+def parse_assignment(data: bytes) -> ConsumerProtocolAssignment:
+    """Decode a member assignment, treating newer versions as the latest known one.
+
+    Args:
+        data: Assignment bytes from the leader's SyncGroup request.
+
+    Returns:
+        The assigned partitions and user data.
+
+    Raises:
+        ProtocolError: The assignment is malformed.
+    """
+    return decode(ConsumerProtocolAssignment, _parse_version(data), data, _VERSION_SIZE)
+
+
+def serialize_assignment(partitions: Mapping[str, Sequence[int]], *, subscription: bytes) -> bytes:
+    """Encode an assignment with the same version as the member's serialized subscription.
+
+    Raises:
+        ProtocolError: The subscription has no valid version.
+    """
+    assignment = ConsumerProtocolAssignment(
+        assigned_partitions=[
+            ConsumerProtocolAssignmentTopicPartition(topic=topic, partitions=list(partition_ids))
+            for topic, partition_ids in sorted(partitions.items())
+        ]
+    )
+    return encode_versioned(assignment, _parse_version(subscription))
+
+
+def _parse_version(data: bytes) -> int:
+    if len(data) < _VERSION_SIZE:
+        raise ProtocolError("consumer protocol data is too short to contain a version")
+    version = int.from_bytes(data[:_VERSION_SIZE], "big", signed=True)
+    if version < 0:
+        raise ProtocolError(f"invalid consumer protocol version {version}")
+    return min(version, ConsumerProtocolSubscription.MAX_VERSION)

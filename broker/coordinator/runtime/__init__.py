@@ -1,0 +1,1 @@
+"""Infrastructure shared by all coordinators: shard loading, writes, timers and internal topics."""

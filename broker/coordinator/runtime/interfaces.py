@@ -1,0 +1,98 @@
+"""Interfaces between the coordinator runtime, its shards and the internal topic.
+
+A shard is the state machine for one partition of an internal topic. A command reads the shard and returns the records
+to write and the response. Only `replay` changes persistent state, and it runs after the append, so a failed write needs
+no rollback. A command may change in-memory state (pending requests, timers) immediately; `on_written` receives the
+status of its write.
+
+Mirrors Kafka's CoordinatorShard and CoordinatorResult.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.producers.verification import VerificationGuard
+
+R = TypeVar("R")
+
+WriteCallback = Callable[[ErrorCode], None]
+"""Called after a write with NONE if it was committed, otherwise with the error for the client."""
+
+
+class CoordinatorLog(Protocol):
+    """Read and write access to the partitions of a coordinator's internal topic."""
+
+    async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
+        """Append a batch and wait until the high watermark passes it.
+
+        Args:
+            partition: Partition of the internal topic.
+            batch: Encoded record batch.
+            verification: Guard that lets a transaction start on the partition, or None if none is needed.
+
+        Returns:
+            The offset after the last appended record.
+        """
+
+    async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
+        """Append a transaction marker and return the next offset once it is committed."""
+
+    def scan(self, partition: int) -> AsyncIterator[memoryview]:
+        """Iterate over the stored batches, one at a time, from the log start."""
+
+    def leader_epoch(self, partition: int) -> int:
+        """Return the partition's current leader epoch."""
+
+
+class CoordinatorRecord(NamedTuple):
+    """A record in an internal topic.
+
+    Attributes:
+        key: Serialized key, including its type prefix.
+        value: Serialized value, including its version prefix, or None for a tombstone.
+        parsed: The deserialized form if the writer has it, so that replay can skip decoding.
+    """
+
+    key: bytes
+    value: bytes | None
+    parsed: Any = None
+
+
+@dataclass(slots=True)
+class CoordinatorResult(Generic[R]):
+    """The result of a command.
+
+    Attributes:
+        response: Returned to the caller once the records are committed.
+        records: Records to append.
+        on_written: Called with the status of the write.
+        replay_records: False if the command updates the state itself, through `on_written`.
+        is_atomic: False if the records may be split across batches, as in bulk deletions.
+    """
+
+    response: R
+    records: Sequence[CoordinatorRecord] = ()
+    on_written: WriteCallback | None = None
+    replay_records: bool = True
+    is_atomic: bool = True
+
+
+class CoordinatorShard(Protocol):
+    """The state machine for one partition of an internal topic."""
+
+    def replay(self, record: CoordinatorRecord, *, offset: int, producer_id: int) -> None:
+        """Apply a committed record; `producer_id` is -1 outside transactions."""
+
+    def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
+        """Apply a commit or abort marker to a producer's open transaction."""
+
+    def on_loaded(self) -> None:
+        """Start timers. Called after the whole partition has been replayed."""
+
+    def on_unloaded(self) -> None:
+        """Fail pending requests and cancel timers. Called when the shard is unloaded."""

@@ -1,0 +1,107 @@
+"""Internal topic names, key-to-partition mapping and on-demand topic creation."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.runtime.errors import exc_info_if_unexpected
+
+logger = logging.getLogger(__name__)
+
+GROUP_METADATA_TOPIC = "__consumer_offsets"
+TRANSACTION_STATE_TOPIC = "__transaction_state"
+SHARE_GROUP_STATE_TOPIC = "__share_group_state"
+
+MAX_CACHED_KEY_LENGTH = 256
+"""Longest group id or transactional id used as a cache key. Ids can reach 32K characters."""
+
+INTERNAL_TOPICS = frozenset({GROUP_METADATA_TOPIC, TRANSACTION_STATE_TOPIC, SHARE_GROUP_STATE_TOPIC})
+
+
+def java_string_hash(text: str) -> int:
+    """Compute Java's String.hashCode, a signed 32-bit hash of the UTF-16 code units."""
+    result = 0
+    units = text.encode("utf-16-be", "surrogatepass")
+    for position in range(0, len(units), 2):
+        result = (31 * result + (units[position] << 8 | units[position + 1])) & 0xFFFFFFFF
+    return result - (1 << 32) if result >= 1 << 31 else result
+
+
+def partition_for(key: str, partition_count: int) -> int:
+    """Map a coordinator key to a partition of its internal topic.
+
+    As in Kafka's Utils.abs, a hash of Integer.MIN_VALUE is treated as 0.
+
+    Args:
+        key: Group id or transactional id.
+        partition_count: Partition count of the internal topic; must be positive.
+
+    Returns:
+        The partition that stores the key's state.
+    """
+    return (_cached_partition_for if len(key) <= MAX_CACHED_KEY_LENGTH else _partition_for)(key, partition_count)
+
+
+def _partition_for(key: str, partition_count: int) -> int:
+    absolute = abs(java_string_hash(key))
+    return (absolute if absolute < 1 << 31 else 0) % partition_count
+
+
+_cached_partition_for = lru_cache(maxsize=16_384)(_partition_for)
+
+
+def leaders_if_changed(delta: MetadataDelta, image: MetadataImage, topic: str) -> list[int] | None:
+    """Return the topic's leader ids in partition order, or None if the delta changes no partition of it."""
+    changed = (*delta.created_partitions, *delta.changed_partitions)
+    if all(entry.topic.name != topic for entry in changed):
+        return None
+    return [partition.leader for partition in image.topics_by_name[topic].partitions]
+
+
+class InternalTopicCreator:
+    """Creates internal topics on demand, with at most one attempt in flight per topic.
+
+    Args:
+        exists: Returns whether a topic exists.
+        create: Creates a topic.
+    """
+
+    def __init__(self, exists: Callable[[str], bool], create: Callable[[str], Awaitable[object]]) -> None:
+        self._exists = exists
+        self._create = create
+        # In-flight creations. Concurrent callers wait on the future.
+        self._attempts: dict[str, asyncio.Future[None]] = {}
+
+    async def ensure_exists(self, topic: str) -> bool:
+        """Create a topic if it does not exist.
+
+        Args:
+            topic: Name of the internal topic.
+
+        Returns:
+            True if the topic exists now. False if creation failed; the caller may retry later.
+        """
+        if self._exists(topic):
+            return True
+        attempt = self._attempts.get(topic)
+        if attempt is not None:
+            await asyncio.shield(attempt)
+            return self._exists(topic)
+        attempt = self._attempts[topic] = asyncio.get_running_loop().create_future()
+        try:
+            await self._create(topic)
+        except Exception as error:
+            logger.error(
+                "failed to create internal topic topic=%s reason=%s",
+                topic,
+                error,
+                exc_info=exc_info_if_unexpected(error),
+            )
+        finally:
+            del self._attempts[topic]
+            attempt.set_result(None)
+        return self._exists(topic)

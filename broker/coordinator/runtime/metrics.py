@@ -1,0 +1,37 @@
+"""Coordinator counters and histograms, read when metrics are scraped."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from odradek.broker.runtime.instruments import Histogram
+
+
+class CoordinatorRuntimeMetrics:
+    """Load, queue and write metrics for one coordinator.
+
+    Unlike Kafka's CoordinatorRuntimeMetricsImpl, queue time is recorded only for operations that had to queue.
+    """
+
+    __slots__ = ("failed_loads", "load_seconds", "queue_seconds", "write_seconds")
+
+    def __init__(self) -> None:
+        self.load_seconds = Histogram()
+        # Time that a command waits for a busy shard.
+        self.queue_seconds = Histogram()
+        # Time to build, append and replay a batch.
+        self.write_seconds = Histogram()
+        self.failed_loads = 0
+
+
+class GroupCoordinatorMetrics:
+    """Rebalance and offset counters across all groups. Mirrors Kafka's class of the same name."""
+
+    __slots__ = ("commits", "deletions", "expirations", "rebalances")
+
+    def __init__(self) -> None:
+        # New generations or group epoch bumps, by group type.
+        self.rebalances: Counter[str] = Counter(classic=0, consumer=0)
+        self.commits = 0
+        self.expirations = 0
+        self.deletions = 0

@@ -1,0 +1,698 @@
+"""Coordinator runtime: loads shards, serializes their commands and writes their records.
+
+There is one shard per partition of the internal topic. An idle shard runs a command and appends its records
+synchronously, unless the log has to wait for disk I/O. Other operations on the shard queue meanwhile, so a command
+never sees the partial effects of another.
+
+Batchable commands, such as offset commits, share a record batch when they queue behind a write or follow another
+batchable command in the same event loop iteration. In the second case they linger until the iteration ends.
+
+Mirrors org.apache.kafka.coordinator.common.runtime.CoordinatorRuntime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from enum import Enum
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from odradek.broker.coordinator.errors import (
+    CoordinatorError,
+    CoordinatorLoadInProgress,
+    NotCoordinator,
+    WriteFailed,
+    map_append_error,
+)
+from odradek.broker.coordinator.runtime.interfaces import (
+    CoordinatorLog,
+    CoordinatorRecord,
+    CoordinatorResult,
+    CoordinatorShard,
+)
+from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.tasks import start_inline
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.records.batch import NO_PRODUCER_ID, parse_header
+from odradek.protocol.records.builder import build_key_value_batch
+from odradek.protocol.records.control import ControlRecordType
+from odradek.protocol.records.record import iter_records
+from odradek.storage.producers.verification import VerificationGuard
+
+S = TypeVar("S", bound=CoordinatorShard)
+
+logger = logging.getLogger(__name__)
+
+LOAD_RECORDS_PER_YIELD = 2_000
+"""Records to replay before yielding to the event loop during a load (about 10 ms)."""
+
+RECORD_OVERHEAD_BYTES = 32
+"""Upper bound on per-record overhead: varints, attributes and timestamp delta."""
+
+MAX_SHARED_BATCH_BYTES = 256 * 1024
+"""Size limit for a shared batch. A larger one saves nothing and delays the first response."""
+
+LINGER_BACKOFF_WRITES = 32
+"""Writes that skip lingering after a linger collected only one operation.
+
+A single pipelining client gains nothing from lingering: its next commit is handled only after the previous response.
+"""
+R = TypeVar("R")
+
+
+class CoordinatorState(Enum):
+    """Lifecycle state of a shard."""
+
+    LOADING = "loading"
+    ACTIVE = "active"
+    FAILED = "failed"
+    CLOSED = "closed"
+
+
+class TransactionalWrite(NamedTuple):
+    """Producer of a transactional write, with the verification guard if it starts the transaction here."""
+
+    producer_id: int
+    producer_epoch: int
+    verification: VerificationGuard | None
+
+
+class CoordinatorOperation(Generic[S]):
+    """A queued command or transaction marker and its completion state.
+
+    The future is allocated only if the caller has to wait.
+    """
+
+    __slots__ = (
+        "_future",
+        "command",
+        "error",
+        "is_batchable",
+        "is_done",
+        "marker",
+        "queued_ms",
+        "result",
+        "transaction",
+    )
+
+    def __init__(
+        self,
+        command: Callable[[S], CoordinatorResult[Any]],
+        *,
+        is_batchable: bool = False,
+        transaction: TransactionalWrite | None = None,
+        marker: TransactionMarker | None = None,
+    ) -> None:
+        self.command = command
+        self.is_batchable = is_batchable
+        self.transaction = transaction
+        self.marker = marker
+        self.result: CoordinatorResult[Any] | None = None
+        # Once done, the operation has either a response in `result` or an error.
+        self.is_done = False
+        self.error: Exception | None = None
+        self._future: asyncio.Future[Any] | None = None
+        # Monotonic enqueue time, or None if the operation ran immediately.
+        self.queued_ms: float | None = None
+
+    def run(self, shard: S) -> bool:
+        """Run the command. If it raises, fail the operation and return False."""
+        try:
+            self.result = self.command(shard)
+        except Exception as error:
+            self.fail(error)
+            return False
+        return True
+
+    def complete(self, code: ErrorCode) -> None:
+        """Report the write status to the command's callback, then to the caller."""
+        result = self.result
+        if result is not None and result.on_written is not None:
+            result.on_written(code)
+        if code is not ErrorCode.NONE:
+            self.fail(WriteFailed(code))
+            return
+        self.is_done = True
+        future = self._future
+        if future is not None and not future.done():
+            future.set_result(None if result is None else result.response)
+
+    def fail(self, error: Exception) -> None:
+        """Complete the operation with an exception."""
+        self.is_done = True
+        self.error = error
+        future = self._future
+        if future is not None and not future.done():
+            future.set_exception(error)
+            # Mark the exception as retrieved, so that asyncio does not log it if the client has disconnected.
+            future.exception()
+
+    def response(self) -> Any:
+        """Return the response of a completed operation, or raise its error."""
+        if self.error is not None:
+            raise self.error
+        return None if self.result is None else self.result.response
+
+    def future(self) -> asyncio.Future[Any]:
+        """Return the future for a pending operation, creating it on first use."""
+        if self._future is None:
+            self._future = asyncio.get_running_loop().create_future()
+        return self._future
+
+
+class CoordinatorContext(Generic[S]):
+    """A shard with its lifecycle state and operation queue."""
+
+    __slots__ = (
+        "is_busy",
+        "is_lingering",
+        "is_writing",
+        "partition",
+        "queue",
+        "remaining_unbatched_writes",
+        "shard",
+        "state",
+    )
+
+    def __init__(self, partition: int, shard: S) -> None:
+        self.partition = partition
+        self.shard = shard
+        self.state = CoordinatorState.LOADING
+        self.queue: deque[CoordinatorOperation[S]] = deque()
+        # True while operations are queued or being written. New operations must queue.
+        self.is_busy = False
+        # True while the queue is being drained. A lingering shard can be busy without writing.
+        self.is_writing = False
+        # True from a batchable write until the end of the event loop iteration. Further batchable writes accumulate
+        # meanwhile.
+        self.is_lingering = False
+        # Number of upcoming batchable writes that skip lingering, because it recently batched nothing.
+        self.remaining_unbatched_writes = 0
+
+    def fail_queued(self, error_factory: Callable[[], Exception]) -> None:
+        """Fail all queued operations."""
+        while self.queue:
+            self.queue.popleft().fail(error_factory())
+
+
+def noop_command(shard: object) -> CoordinatorResult[None]:
+    """Return an empty result. Used as the command of a marker operation."""
+    return CoordinatorResult(None)
+
+
+class CoordinatorLoader(Generic[S]):
+    """Replays partitions into their shards, yielding to the event loop periodically."""
+
+    def __init__(
+        self, name: str, log: CoordinatorLog, monotonic_ms: Callable[[], float], stats: CoordinatorRuntimeMetrics
+    ) -> None:
+        self._name = name
+        self._log = log
+        self._monotonic_ms = monotonic_ms
+        self._stats = stats
+
+    async def load_all(self, contexts: Sequence[CoordinatorContext[S]]) -> None:
+        """Load shards sequentially, marking any that cannot be read as FAILED."""
+        for context in contexts:
+            try:
+                await self._load(context)
+            except Exception as error:  # Job boundary: fail this partition and continue with the others.
+                logger.error(
+                    "coordinator load failed coordinator=%s partition=%d reason=%s",
+                    self._name, context.partition, error, exc_info=exc_info_if_unexpected(error),
+                )  # fmt: skip
+                self._stats.failed_loads += 1
+                if context.state is not CoordinatorState.CLOSED:
+                    context.state = CoordinatorState.FAILED
+
+    async def _load(self, context: CoordinatorContext[S]) -> None:
+        started_ms = self._monotonic_ms()
+        replayed = 0
+        records_since_yield = 0
+        async for batch in self._log.scan(context.partition):
+            if context.state is not CoordinatorState.LOADING:
+                return
+            count = _replay_batch(context.shard, batch)
+            replayed += count
+            records_since_yield += count
+            if records_since_yield >= LOAD_RECORDS_PER_YIELD:
+                records_since_yield = 0
+                await asyncio.sleep(0)
+        if context.state is not CoordinatorState.LOADING:
+            return
+        context.state = CoordinatorState.ACTIVE
+        context.shard.on_loaded()
+        self._stats.load_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+        if replayed:
+            logger.info(
+                "coordinator loaded coordinator=%s partition=%d records=%d", self._name, context.partition, replayed
+            )
+
+
+def _replay_batch(shard: CoordinatorShard, batch: memoryview) -> int:
+    header = parse_header(batch)
+    count = 0
+    for record in iter_records(batch):
+        count += 1
+        if header.is_control:
+            marker = record.key
+            if header.is_transactional and marker is not None and len(marker) >= 4:
+                shard.replay_end_transaction(
+                    header.producer_id, is_commit=int.from_bytes(marker[2:4], "big") == ControlRecordType.COMMIT
+                )
+        elif record.key is not None:
+            stored = CoordinatorRecord(bytes(record.key), None if record.value is None else bytes(record.value))
+            producer_id = header.producer_id if header.is_transactional else NO_PRODUCER_ID
+            shard.replay(stored, offset=record.offset, producer_id=producer_id)
+    return count
+
+
+class CoordinatorWriter(Generic[S]):
+    """Drains the operation queues of a coordinator's shards.
+
+    Adjacent batchable commands share a batch. Each batch is processed in this order:
+
+    1. Append it and wait for the high watermark, so that an acknowledged change survives a crash.
+    2. Replay it. State changes only here, so a failed append has no effect.
+    3. Respond.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        log: CoordinatorLog,
+        wall_clock_ms: Callable[[], int],
+        monotonic_ms: Callable[[], float],
+        to_error_code: Callable[[BaseException], ErrorCode],
+        max_batch_bytes: int,
+        stats: CoordinatorRuntimeMetrics,
+    ) -> None:
+        self._monotonic_ms = monotonic_ms
+        self._stats = stats
+        self._name = name
+        self._log = log
+        self._wall_clock_ms = wall_clock_ms
+        self._to_error_code = to_error_code
+        self._max_batch_bytes = max_batch_bytes
+
+    async def drain(self, context: CoordinatorContext[S]) -> None:
+        """Run and write all queued operations. Suspends only if an append does."""
+        operations: list[CoordinatorOperation[S]] = []
+        context.is_writing = True
+        try:
+            while context.queue:
+                if context.queue[0].marker is not None:
+                    operations = [context.queue.popleft()]
+                    await self._write_marker(context, operations[0])
+                elif operations := self._collect_batch(context):
+                    await self._write_operations(context, operations)
+        except Exception:  # Job boundary: the state may be inconsistent, so fail the shard.
+            logger.exception("coordinator shard failed coordinator=%s partition=%d", self._name, context.partition)
+            context.state = CoordinatorState.FAILED
+            self._unload_failed_shard(context)
+        finally:
+            context.is_busy = context.is_writing = False
+            for operation in operations:
+                if not operation.is_done:
+                    operation.fail(NotCoordinator())
+            context.fail_queued(NotCoordinator)
+
+    def _unload_failed_shard(self, context: CoordinatorContext[S]) -> None:
+        try:
+            context.shard.on_unloaded()
+        except Exception:  # Same inconsistent state. Pending requests still have their own timeouts.
+            logger.exception(
+                "failed to unload coordinator shard coordinator=%s partition=%d", self._name, context.partition
+            )
+
+    def _collect_batch(self, context: CoordinatorContext[S]) -> list[CoordinatorOperation[S]]:
+        """Run queued commands and return the first that has records, plus batchable ones after it."""
+        operations: list[CoordinatorOperation[S]] = []
+        size_bytes = 0
+        queue = context.queue
+        while queue:
+            operation = queue[0]
+            if operation.marker is not None or (
+                operations and not (operation.is_batchable and operations[0].is_batchable)
+            ):
+                break
+            if operation.result is None and not operation.run(context.shard):
+                queue.popleft()
+                continue
+            result = operation.result
+            assert result is not None
+            if operation.is_batchable:
+                operation_bytes = estimate_size(result.records)
+                if operations and size_bytes + operation_bytes > min(MAX_SHARED_BATCH_BYTES, self._max_batch_bytes):
+                    break
+                size_bytes += operation_bytes
+            queue.popleft()
+            if operation.queued_ms is not None:
+                self._stats.queue_seconds.observe((self._monotonic_ms() - operation.queued_ms) / 1000)
+            if result.records:
+                operations.append(operation)
+            else:
+                operation.complete(ErrorCode.NONE)
+        return operations
+
+    async def _write_marker(self, context: CoordinatorContext[S], operation: CoordinatorOperation[S]) -> None:
+        marker = operation.marker
+        assert marker is not None
+        try:
+            await self._log.append_marker(context.partition, marker)
+        except Exception as error:  # Job boundary: the sender of the marker handles the error.
+            operation.fail(error)
+            return
+        if context.state is CoordinatorState.ACTIVE:
+            context.shard.replay_end_transaction(marker.producer_id, is_commit=marker.is_commit)
+        operation.complete(ErrorCode.NONE)
+
+    async def _write_operations(
+        self, context: CoordinatorContext[S], operations: list[CoordinatorOperation[S]]
+    ) -> None:
+        first = operations[0].result
+        assert first is not None
+        records, is_atomic = first.records, first.is_atomic
+        if len(operations) > 1:
+            results = [operation.result for operation in operations if operation.result is not None]
+            records = [record for result in results for record in result.records]
+            is_atomic = all(result.is_atomic for result in results)
+        transaction = operations[0].transaction
+        verification = None if transaction is None else transaction.verification
+        producer_id = NO_PRODUCER_ID if transaction is None else transaction.producer_id
+        code = ErrorCode.NONE
+        started_ms = self._monotonic_ms()
+        for chunk in self._split_records(records, is_atomic=is_atomic):
+            try:
+                batch = self._build_batch(chunk, context.partition, transaction)
+                next_offset = await self._log.append(context.partition, batch, verification)
+            except Exception as error:  # Job boundary: the command fails but the shard stays active.
+                cause = self._to_error_code(error)
+                code = map_append_error(cause)
+                logger.warning(
+                    "coordinator append failed coordinator=%s partition=%d error=%s records=%d reason=%s",
+                    self._name, context.partition, code.name, len(chunk), error,
+                    exc_info=error if cause is ErrorCode.UNKNOWN_SERVER_ERROR else None,
+                )  # fmt: skip
+                break
+            if context.state is not CoordinatorState.ACTIVE:
+                code = ErrorCode.NOT_COORDINATOR
+                break
+            if first.replay_records:
+                replay = context.shard.replay
+                for index, record in enumerate(chunk, start=next_offset - len(chunk)):
+                    replay(record, offset=index, producer_id=producer_id)
+        self._stats.write_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+        for operation in operations:
+            operation.complete(code)
+
+    def _split_records(
+        self, records: Sequence[CoordinatorRecord], *, is_atomic: bool
+    ) -> Iterator[Sequence[CoordinatorRecord]]:
+        if is_atomic or estimate_size(records) <= self._max_batch_bytes:
+            yield records
+            return
+        chunk: list[CoordinatorRecord] = []
+        size_bytes = 0
+        for record in records:
+            record_bytes = estimate_size((record,))
+            if chunk and size_bytes + record_bytes > self._max_batch_bytes:
+                yield chunk
+                chunk, size_bytes = [], 0
+            chunk.append(record)
+            size_bytes += record_bytes
+        yield chunk
+
+    def _build_batch(
+        self, records: Sequence[CoordinatorRecord], partition: int, transaction: TransactionalWrite | None
+    ) -> bytearray:
+        timestamp, leader_epoch = self._wall_clock_ms(), self._log.leader_epoch(partition)
+        if transaction is None:
+            return build_key_value_batch(records, timestamp=timestamp, leader_epoch=leader_epoch)
+        return build_key_value_batch(
+            records,
+            timestamp=timestamp,
+            leader_epoch=leader_epoch,
+            producer_id=transaction.producer_id,
+            producer_epoch=transaction.producer_epoch,
+            base_sequence=0,  # As in Kafka, sequence numbers of coordinator writes are not checked.
+            is_transactional=True,
+        )
+
+
+def estimate_size(records: Sequence[CoordinatorRecord]) -> int:
+    """Return an upper bound on the encoded size of the records, in bytes."""
+    return sum([len(record[0]) + len(record[1] or b"") + RECORD_OVERHEAD_BYTES for record in records])
+
+
+class TaskSpawner(Protocol):
+    """Starts background tasks. Implemented by `TaskOwner`."""
+
+    def spawn(self, name: str, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine as a named task."""
+
+
+RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs a blocking call in an executor."""
+
+
+class CoordinatorRuntime(Generic[S]):
+    """Owns the shards of one coordinator and schedules operations on them.
+
+    Args:
+        name: Coordinator name for logs and task names.
+        log: Access to the internal topic.
+        tasks: Runs loads and writes that cannot finish synchronously.
+        wall_clock_ms: Returns epoch milliseconds, for record timestamps.
+        monotonic_ms: Returns monotonic milliseconds, for latency metrics.
+        to_error_code: Maps an exception to its Kafka error code.
+        shard_factory: Creates the empty shard for a partition.
+        max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        log: CoordinatorLog,
+        tasks: TaskSpawner,
+        wall_clock_ms: Callable[[], int],
+        monotonic_ms: Callable[[], float],
+        to_error_code: Callable[[BaseException], ErrorCode],
+        shard_factory: Callable[[int], S],
+        *,
+        max_batch_bytes: int,
+    ) -> None:
+        self._name = name
+        self._tasks = tasks
+        self._shard_factory = shard_factory
+        self.stats = CoordinatorRuntimeMetrics()
+        self._monotonic_ms = monotonic_ms
+        self._writer: CoordinatorWriter[S] = CoordinatorWriter(
+            name, log, wall_clock_ms, monotonic_ms, to_error_code, max_batch_bytes, self.stats
+        )
+        self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, monotonic_ms, self.stats)
+        # Updated by load and unload.
+        self._contexts: dict[int, CoordinatorContext[S]] = {}
+        # Shards that accepted a batchable write in the current event loop iteration.
+        self._lingering: list[CoordinatorContext[S]] = []
+
+    # -- partitions -------------------------------------------------------------------------------------------------
+
+    def partitions(self) -> set[int]:
+        """Return all partitions that have a shard, in any state."""
+        return set(self._contexts)
+
+    def set_partitions(self, partitions: Collection[int]) -> None:
+        """Load the given partitions and unload all others."""
+        for partition in self.partitions() - set(partitions):
+            self.unload(partition)
+        self.load(sorted(partitions))
+
+    def load(self, partitions: Sequence[int]) -> None:
+        """Start loading the given partitions, skipping any that already have a shard."""
+        new_contexts = [CoordinatorContext(p, self._shard_factory(p)) for p in partitions if p not in self._contexts]
+        for context in new_contexts:
+            self._contexts[context.partition] = context
+        # Run inline until the first suspension, so that small partitions are active on return.
+        is_done, continuation = start_inline(self._loader.load_all(new_contexts))
+        if not is_done:
+            self._tasks.spawn(f"{self._name}-load", continuation)
+
+    def unload(self, partition: int) -> None:
+        """Unload a partition and fail its pending and queued requests with NOT_COORDINATOR."""
+        context = self._contexts.pop(partition, None)
+        if context is None:
+            return
+        was_active = context.state is CoordinatorState.ACTIVE
+        context.state = CoordinatorState.CLOSED
+        if was_active:
+            context.shard.on_unloaded()
+        context.fail_queued(NotCoordinator)
+
+    def unload_all(self) -> None:
+        """Unload all partitions."""
+        for partition in list(self._contexts):
+            self.unload(partition)
+
+    def count_by_state(self) -> Counter[str]:
+        """Count the partitions in each state, for metrics."""
+        return Counter(context.state.value for context in self._contexts.values())
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether any partition is still being replayed."""
+        return any(context.state is CoordinatorState.LOADING for context in self._contexts.values())
+
+    def active_partitions(self) -> list[int]:
+        """Return the active partitions in ascending order."""
+        return sorted(p for p, context in self._contexts.items() if context.state is CoordinatorState.ACTIVE)
+
+    def get_shard(self, partition: int) -> S:
+        """Return a partition's shard for reading committed state.
+
+        Raises:
+            CoordinatorLoadInProgress: The shard is still loading.
+            NotCoordinator: The partition has no active shard.
+        """
+        return self._get_active_context(partition).shard
+
+    def _get_active_context(self, partition: int) -> CoordinatorContext[S]:
+        context = self._contexts.get(partition)
+        if context is None:
+            raise NotCoordinator
+        if context.state is not CoordinatorState.ACTIVE:
+            raise CoordinatorLoadInProgress if context.state is CoordinatorState.LOADING else NotCoordinator
+        return context
+
+    # -- commands ---------------------------------------------------------------------------------------------------
+
+    def schedule(
+        self, partition: int, command: Callable[[S], CoordinatorResult[R]], *, is_batchable: bool = False
+    ) -> R | asyncio.Future[R]:
+        """Run a command immediately if the shard is idle, otherwise queue it.
+
+        Args:
+            partition: Partition of the internal topic.
+            command: Computes records and a response from the shard. Its exceptions reach the caller.
+            is_batchable: Whether the command may share a batch with adjacent commands. Such commands must not depend on
+                each other's records.
+
+        Returns:
+            The response, or a future of it if the command is queued or its write is in progress.
+
+        Raises:
+            CoordinatorLoadInProgress: The shard is still loading.
+            NotCoordinator: The partition has no active shard.
+            WriteFailed: The records could not be appended.
+        """
+        context = self._get_active_context(partition)
+        operation: CoordinatorOperation[S] = CoordinatorOperation(command, is_batchable=is_batchable)
+        if not context.is_busy and not (is_batchable and context.is_lingering):
+            result = command(context.shard)
+            if not result.records:
+                if result.on_written is not None:
+                    result.on_written(ErrorCode.NONE)
+                return result.response
+            operation.result = result
+        return self._run(context, operation)  # type: ignore[no-any-return]
+
+    async def execute(
+        self, partition: int, command: Callable[[S], CoordinatorResult[R]], *, is_batchable: bool = False
+    ) -> R:
+        """Run a command and return its response once its records are committed.
+
+        Suspends only when queued or waiting for disk I/O. See `schedule` for arguments and exceptions.
+        """
+        result = self.schedule(partition, command, is_batchable=is_batchable)
+        if isinstance(result, asyncio.Future):
+            return await result
+        return result
+
+    async def execute_in_transaction(
+        self, partition: int, command: Callable[[S], CoordinatorResult[R]], transaction: TransactionalWrite
+    ) -> R:
+        """Run a command like `execute`, writing its records in a producer's transaction."""
+        result = self._run(self._get_active_context(partition), CoordinatorOperation(command, transaction=transaction))
+        return await result if isinstance(result, asyncio.Future) else result  # type: ignore[no-any-return]
+
+    async def end_transaction(self, partition: int, marker: TransactionMarker) -> None:
+        """Append a transaction marker and apply it to the shard. Append errors propagate unchanged.
+
+        Raises:
+            CoordinatorLoadInProgress: The shard is still loading.
+            NotCoordinator: The partition has no active shard.
+        """
+        result = self._run(self._get_active_context(partition), CoordinatorOperation(noop_command, marker=marker))
+        if isinstance(result, asyncio.Future):
+            await result
+
+    def submit(self, partition: int, command: Callable[[S], CoordinatorResult[None]]) -> None:
+        """Run a fire-and-forget command, such as a timeout or cleanup, and log any failure."""
+        context = self._contexts.get(partition)
+        if context is None or context.state is not CoordinatorState.ACTIVE:
+            return
+        try:
+            result = self.schedule(partition, command)
+        except CoordinatorError as error:
+            self._warn(error)
+            return
+        except Exception:
+            logger.exception("coordinator command failed coordinator=%s partition=%d", self._name, partition)
+            return
+        if isinstance(result, asyncio.Future):
+            result.add_done_callback(self._log_failure)
+
+    def _log_failure(self, future: asyncio.Future[Any]) -> None:
+        error = None if future.cancelled() else future.exception()
+        if error is not None:
+            self._warn(error)
+
+    def _warn(self, error: BaseException) -> None:
+        logger.warning("coordinator command failed coordinator=%s error=%r", self._name, error)
+
+    # -- running ----------------------------------------------------------------------------------------------------
+
+    def _run(self, context: CoordinatorContext[S], operation: CoordinatorOperation[S]) -> Any:
+        """Write or queue an operation. Return its response if it completed, otherwise a future."""
+        context.queue.append(operation)
+        if context.is_busy:
+            operation.queued_ms = self._monotonic_ms()
+            return operation.future()
+        context.is_busy = True
+        if operation.is_batchable:
+            if context.is_lingering:
+                operation.queued_ms = self._monotonic_ms()
+                return operation.future()
+            if context.remaining_unbatched_writes:
+                context.remaining_unbatched_writes -= 1
+            else:
+                self._start_linger(context)
+        self._drain(context)
+        return operation.response() if operation.is_done else operation.future()
+
+    def _start_linger(self, context: CoordinatorContext[S]) -> None:
+        """Accumulate the shard's batchable operations until the end of this event loop iteration."""
+        if not self._lingering:
+            asyncio.get_running_loop().call_soon(self._flush_lingering)
+        self._lingering.append(context)
+        context.is_lingering = True
+
+    def _flush_lingering(self) -> None:
+        contexts, self._lingering = self._lingering, []
+        for context in contexts:
+            context.is_lingering = False
+            # Flush the operations that no other write has picked up.
+            if context.queue and not context.is_writing:
+                if len(context.queue) == 1:
+                    context.remaining_unbatched_writes = LINGER_BACKOFF_WRITES
+                self._drain(context)
+
+    def _drain(self, context: CoordinatorContext[S]) -> None:
+        # Spawn a task only if the append suspends.
+        is_done, continuation = start_inline(self._writer.drain(context))
+        if not is_done:
+            self._tasks.spawn(f"{self._name}-write-{context.partition}", continuation)

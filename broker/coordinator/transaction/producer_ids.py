@@ -1,0 +1,56 @@
+"""Producer id allocation. Only the end of each block is persisted, and no id is ever reused.
+
+Mirrors Kafka's ProducerIdManager (KIP-730).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from odradek.broker.coordinator.errors import CoordinatorNotAvailable
+from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock
+from odradek.broker.metadata.errors import ControllerClosed
+
+
+class ProducerIdManager:
+    """Generates producer ids for idempotent and transactional producers.
+
+    Args:
+        allocate: Reserves the next block of ids from the controller.
+    """
+
+    def __init__(self, allocate: Callable[[], Awaitable[ProducerIdBlock]]) -> None:
+        self._allocate = allocate
+        # Unused ids of the current block: [_next, _end).
+        self._next = 0
+        self._end = 0
+        # Not None while a block is being allocated. Concurrent callers wait on it.
+        self._refill: asyncio.Event | None = None
+
+    async def generate_producer_id(self) -> int:
+        """Return a producer id that has never been used.
+
+        Raises:
+            CoordinatorNotAvailable: A new block is needed and the controller is closed.
+        """
+        while self._next >= self._end:
+            if self._refill is not None:
+                await self._refill.wait()
+            else:
+                await self._fetch_block()
+        producer_id = self._next
+        self._next += 1
+        return producer_id
+
+    async def _fetch_block(self) -> None:
+        refill = self._refill = asyncio.Event()
+        try:
+            block = await self._allocate()
+            self._next, self._end = block.first, block.first + block.size
+        except ControllerClosed:
+            raise CoordinatorNotAvailable from None
+        finally:
+            # Waiters check again and request a block themselves if this attempt failed.
+            self._refill = None
+            refill.set()

@@ -1,1 +1,0 @@
-"""Where each row of the metrics catalog is read from in this broker."""

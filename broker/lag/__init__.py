@@ -1,1 +1,0 @@
-"""How far groups are behind, in records and in seconds: looked at when somebody asks, in slices."""

@@ -1,0 +1,547 @@
+"""The controller, which serializes metadata commands, commits them and publishes the results.
+
+A command is planned on the pending image. Its records are appended and replayed synchronously, so the next command sees
+them. One flush runs at a time, and commands that arrive meanwhile share the next one. After the flush, in log order,
+each command's image becomes visible, is published, and its caller is resumed. A command without records also waits for
+earlier commands, because it may have read uncommitted state.
+
+A failed append or flush is fatal. Nothing more is written, and all pending and future commands fail.
+
+Source: QuorumController, DeferredEventQueue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller.brokers import BrokerRegistration, broker_record, new_broker_image, plan_fencing
+from odradek.broker.metadata.controller.configs import AlterConfigResult, ResourceChange, plan_alter_configs
+from odradek.broker.metadata.controller.directories import (
+    DirectoryAssignments,
+    plan_assign_directories,
+    plan_cordon_directories,
+    plan_dirs_offline,
+    plan_startup_elections,
+)
+from odradek.broker.metadata.controller.features import METADATA_VERSION, bootstrap_records, check_metadata_version
+from odradek.broker.metadata.controller.partitions import CreatePartitionsResult, NewPartitions, plan_create_partitions
+from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock, plan_allocate_block
+from odradek.broker.metadata.controller.reassignments import Reassignment, plan_reassignments
+from odradek.broker.metadata.controller.result import (
+    MAX_RECORDS_PER_COMMAND,
+    ChargeMutationQuota,
+    ControllerResult,
+    unlimited_quota,
+)
+from odradek.broker.metadata.controller.topics import (
+    CreateTopicResult,
+    DeleteTopicResult,
+    NewTopic,
+    TopicPolicy,
+    TopicToDelete,
+    internal_topic,
+    plan_create_topics,
+    plan_delete_topics,
+)
+from odradek.broker.metadata.errors import ControllerClosed, MetadataError, TopicDeletionDisabled
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.log import MetadataLog, Voter
+from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
+from odradek.broker.metadata.snapshot import UNLIMITED_RETENTION, MetadataRetention, snapshot_deletion_reason
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.protocol.stored.cluster import AbortTransactionRecord, BeginTransactionRecord, EndTransactionRecord
+from odradek.protocol.uuids import random_uuid
+from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.errors import StorageError, StorageFailure
+
+logger = logging.getLogger(__name__)
+
+R = TypeVar("R")
+
+RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs blocking metadata log I/O in an executor."""
+
+MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
+"""Replaying this many takes a fraction of a second; below it a snapshot is not worth its write."""
+
+BOOTSTRAP_TRANSACTION = "Bootstrap records"
+
+
+class _PendingCommand(NamedTuple):
+    """A command that is applied but not yet durable."""
+
+    end_offset: int
+    image: MetadataImage
+    delta: MetadataDelta | None
+    committed: asyncio.Future[None]
+
+
+class SnapshotPolicy(NamedTuple):
+    """When to create and delete metadata snapshots."""
+
+    max_bytes: int
+    """`metadata.log.max.record.bytes.between.snapshots`."""
+    max_interval_ms: int = 0
+    """`metadata.log.max.snapshot.interval.ms`. 0 disables time-based snapshots."""
+    min_records: int = MIN_RECORDS_BETWEEN_SNAPSHOTS
+    retention: MetadataRetention = UNLIMITED_RETENTION
+    """Retention of snapshots and of the log segments they cover."""
+
+
+class Controller:
+    """The single writer of cluster metadata.
+
+    Commands return after their changes are committed and published. They raise ControllerClosed if the controller has
+    stopped or its log has failed, and PolicyViolation if their records do not fit in one batch.
+
+    Args:
+        log: The open metadata log, which the controller closes.
+        topic_policy: Defaults and constraints for topics.
+        snapshot_policy: Snapshot frequency and retention.
+        clock: Wall and monotonic time.
+        rng: Generates topic ids.
+        run_in_executor: Runs blocking metadata log I/O.
+        tasks: Owns the background tasks and receives their failures.
+    """
+
+    def __init__(
+        self,
+        log: MetadataLog,
+        topic_policy: TopicPolicy,
+        snapshot_policy: SnapshotPolicy,
+        clock: Clock,
+        rng: Rng,
+        run_in_executor: RunInExecutor,
+        tasks: TaskOwner,
+    ) -> None:
+        self._log = log
+        self._topic_policy = topic_policy
+        self._snapshot_policy = snapshot_policy
+        self._clock = clock
+        self._rng = rng
+        self._run_in_executor = run_in_executor
+        self._tasks = tasks
+        self._node_id = topic_policy.broker.node_id
+        self._publishers = MetadataPublishers()
+        # The committed image, visible to the rest of the broker. Replaced after each flush.
+        self.image = MetadataImage("")
+        # The image that the next command is planned on. Replaced by every command.
+        self._pending_image = self.image
+        # Whether the log ends inside a transaction. Set by load.
+        self._has_open_transaction = False
+        # Commands between the committed and the pending image, in log order.
+        self._pending_commands: deque[_PendingCommand] = deque()
+        self._flush_task: asyncio.Task[None] | None = None
+        # Set while a snapshot is being written. Stays set after a failure, which prevents retries.
+        self._snapshot_task: asyncio.Task[None] | None = None
+        self._last_snapshot_ns = clock.monotonic_ns()
+        # Set while old snapshots are being deleted.
+        self._retention_task: asyncio.Task[None] | None = None
+        self._failure: BaseException | None = None
+        self._started = False
+
+    @property
+    def epoch(self) -> int:
+        """The current quorum epoch."""
+        return self._log.epoch
+
+    @property
+    def voter(self) -> Voter:
+        """This node, the quorum's only voter."""
+        return self._log.voter
+
+    def subscribe(self, publisher: MetadataPublisher, prepare: PrePublishHook | None = None) -> None:
+        """Register a publisher. Must be called before `start`, which publishes the initial image.
+
+        Args:
+            publisher: Called with each committed delta and image.
+            prepare: Awaited before each later delta becomes visible.
+        """
+        assert not self._started, "subscribe before start"
+        self._publishers.subscribe(publisher, prepare)
+
+    def load(self) -> MetadataImage:
+        """Replay the metadata log without appending or publishing anything. Blocks on disk I/O.
+
+        Returns:
+            The image at the log end.
+
+        Raises:
+            MetadataError: The log is corrupt or unsupported.
+            StorageError: The log cannot be read.
+        """
+        self._pending_image, self._has_open_transaction = self._log.load()
+        check_metadata_version(self._pending_image.features)
+        self.image = self._pending_image
+        return self.image
+
+    async def start(self, registration: BrokerRegistration, assignments: DirectoryAssignments) -> MetadataImage:
+        """Begin a quorum epoch, register this broker and elect it leader of its partitions.
+
+        Call after `load` and before serving requests, since it blocks on disk I/O.
+
+        Args:
+            registration: This broker's registration.
+            assignments: The actual log directory of each local partition.
+
+        Returns:
+            The first published image.
+
+        Raises:
+            StorageError: The metadata log cannot be written.
+        """
+        self._log.begin_epoch()
+        self._pending_image = replace(self._pending_image, kraft_version=self._log.kraft_version)
+        if self._has_open_transaction:
+            self._apply([AbortTransactionRecord(reason="Controller failover")])
+        if METADATA_VERSION not in self._pending_image.features:
+            self._apply(
+                [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION), *bootstrap_records(), EndTransactionRecord()]
+            )
+        self._apply([broker_record(new_broker_image(registration, self._log.end_offset))])
+        changes = [
+            *plan_fencing(self._pending_image, self._node_id),
+            *plan_startup_elections(self._pending_image, self._node_id, assignments),
+        ]
+        for first in range(0, len(changes), MAX_RECORDS_PER_COMMAND):
+            self._apply(changes[first : first + MAX_RECORDS_PER_COMMAND])
+        await self._commit()
+        self.image = self._pending_image
+        self._started = True
+        self._publishers.publish_initial(self.image)
+        self._maybe_snapshot()
+        return self.image
+
+    def fail(self, failure: StorageFailure) -> None:
+        """Stop writing and fail all pending commands.
+
+        Args:
+            failure: The error that took the metadata log directory offline.
+        """
+        self._fail(failure)
+
+    async def close(self) -> None:
+        """Wait for pending commands and close the log.
+
+        Raises:
+            StorageFailure: Closing failed, or the log had failed earlier. A failed log is not flushed again, because a
+                second fsync could falsely report success.
+        """
+        running = [task for task in (self._flush_task, self._snapshot_task, self._retention_task) if task is not None]
+        if running:
+            await asyncio.wait(running)
+        self._fail(ControllerClosed("the controller is closed"))
+        if isinstance(self._failure, StorageFailure):
+            self._log.fail()
+            raise self._failure
+        self._log.close()
+
+    async def create_topics(
+        self,
+        topics: Sequence[NewTopic],
+        *,
+        validate_only: bool = False,
+        charge_quota: ChargeMutationQuota = unlimited_quota,
+    ) -> list[CreateTopicResult]:
+        """Create topics.
+
+        Args:
+            topics: The topics to create.
+            validate_only: Validate without writing records.
+            charge_quota: Charges the new partitions to the client's mutation quota.
+
+        Returns:
+            One result per distinct name, in request order.
+        """
+        plan = plan_create_topics(self._pending_image, topics, self._topic_policy, self._new_topic_id, charge_quota)
+        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+
+    async def delete_topics(
+        self, topics: Sequence[TopicToDelete], *, charge_quota: ChargeMutationQuota = unlimited_quota
+    ) -> list[DeleteTopicResult]:
+        """Delete topics.
+
+        Args:
+            topics: The topics, each identified by name or id.
+            charge_quota: Charges the deleted partitions to the client's mutation quota.
+
+        Returns:
+            One result per distinct entry.
+
+        Raises:
+            TopicDeletionDisabled: `delete.topic.enable` is false.
+        """
+        if not self._topic_policy.broker.delete_topic_enable:
+            raise TopicDeletionDisabled("Topic deletion is disabled.")
+        return await self._execute(plan_delete_topics(self._pending_image, topics, charge_quota))
+
+    async def create_partitions(
+        self,
+        topics: Sequence[NewPartitions],
+        *,
+        validate_only: bool = False,
+        charge_quota: ChargeMutationQuota = unlimited_quota,
+    ) -> list[CreatePartitionsResult]:
+        """Add partitions to existing topics.
+
+        Args:
+            topics: The topics and their new partition counts.
+            validate_only: Validate without writing records.
+            charge_quota: Charges the new partitions to the client's mutation quota.
+
+        Returns:
+            One result per distinct name, in request order.
+        """
+        image = self._pending_image
+        plan = plan_create_partitions(image, topics, self._topic_policy.cordoned_brokers(image), charge_quota)
+        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+
+    async def alter_partition_reassignments(
+        self, targets: Sequence[Reassignment], *, allow_replication_factor_change: bool
+    ) -> list[MetadataError | None]:
+        """Reassign partitions. The reassignments are complete on return.
+
+        Args:
+            targets: The target replicas of each partition.
+            allow_replication_factor_change: Whether the replica count may change (KIP-860).
+
+        Returns:
+            An error or None per target, in request order.
+        """
+        return await self._execute(
+            plan_reassignments(
+                self._pending_image, targets, allow_replication_factor_change=allow_replication_factor_change
+            )
+        )
+
+    async def alter_configs(
+        self, entries: Sequence[ResourceChange], *, validate_only: bool = False
+    ) -> list[AlterConfigResult]:
+        """Alter dynamic configs.
+
+        Args:
+            entries: The changes for each resource.
+            validate_only: Validate without writing records.
+
+        Returns:
+            One result per entry, in request order.
+        """
+        image = self._pending_image
+        plan = plan_alter_configs(image, entries, self._topic_policy.resolver(image), self._node_id)
+        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+
+    async def auto_create_topics(
+        self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota
+    ) -> list[CreateTopicResult]:
+        """Create missing topics with the broker defaults, or with the fixed configs of an internal topic.
+
+        If several callers request the same topic, the first creates it and all wait for the commit.
+
+        Args:
+            names: Topic names. Existing topics are skipped.
+            charge_quota: Charges the new partitions to the client's mutation quota.
+
+        Returns:
+            One result per missing topic.
+        """
+        missing = [
+            internal_topic(name, self._topic_policy) or NewTopic(name)
+            for name in dict.fromkeys(names)
+            if name not in self._pending_image.topics_by_name
+        ]
+        return await self.create_topics(missing, charge_quota=charge_quota)
+
+    async def assign_directories(self, directories: DirectoryAssignments) -> None:
+        """Record the log directories of this broker's replicas.
+
+        Args:
+            directories: Directory id by partition.
+        """
+        await self._execute(plan_assign_directories(self._pending_image, self._node_id, directories))
+
+    async def handle_directories_offline(self, offline: Collection[bytes], assignments: DirectoryAssignments) -> None:
+        """Record log directory failures and leave the affected partitions without a leader.
+
+        Args:
+            offline: Ids of the failed directories.
+            assignments: The actual directory of every local partition, including the failed ones.
+        """
+        records = plan_dirs_offline(self._pending_image, self._node_id, offline, assignments).records
+        batch_starts = range(0, len(records), MAX_RECORDS_PER_COMMAND)
+        futures = [self._submit(records[first : first + MAX_RECORDS_PER_COMMAND]) for first in batch_starts]
+        await asyncio.gather(*(committed for committed in futures if committed is not None))
+
+    async def cordon_directories(self, cordoned: Collection[bytes]) -> None:
+        """Record which log directories accept no new replicas, if `metadata.version` supports it.
+
+        Args:
+            cordoned: Ids of all cordoned directories.
+        """
+        await self._execute(plan_cordon_directories(self._pending_image, self._node_id, cordoned))
+
+    async def allocate_producer_ids(self) -> ProducerIdBlock:
+        """Allocate and return a block of producer ids that have never been used."""
+        return await self._execute(plan_allocate_block(self._pending_image, self._node_id))
+
+    async def execute(
+        self, planner: Callable[[MetadataImage], ControllerResult[R]], *, validate_only: bool = False
+    ) -> R:
+        """Run an arbitrary command.
+
+        Args:
+            planner: Computes the records and result from the pending image. Its exceptions propagate.
+            validate_only: Discard the records.
+
+        Returns:
+            The planner's result.
+        """
+        plan = planner(self._pending_image)
+        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+
+    def run_maintenance(self) -> None:
+        """Start a snapshot if one is due, and apply metadata retention in the background."""
+        if self._failure is None:
+            self._maybe_snapshot()
+            if self._retention_task is None:
+                self._retention_task = self._tasks.spawn("clean", self._apply_retention())
+
+    async def _execute(self, plan: ControllerResult[R]) -> R:
+        """Append and replay the records, then wait until they and all earlier records are durable."""
+        committed = self._submit(plan.records)
+        if committed is not None:
+            await committed
+        return plan.result
+
+    def _submit(self, records: Sequence[object]) -> asyncio.Future[None] | None:
+        """Append and replay records. Return a future for their commit, or None if nothing is pending."""
+        if self._failure is not None:
+            raise ControllerClosed(f"the controller stopped: {self._failure}") from self._failure
+        delta = self._apply(records) if records else None
+        if delta is None and not self._pending_commands:
+            return None
+        committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._pending_commands.append(_PendingCommand(self._log.end_offset, self._pending_image, delta, committed))
+        if self._flush_task is None:
+            self._flush_task = self._tasks.spawn("flush", self._flush_pending())
+        return committed
+
+    def _apply(self, records: Sequence[object]) -> MetadataDelta:
+        """Append records as one batch and replay them on the pending image. A write error is fatal."""
+        try:
+            base_offset = self._log.append(records)
+        except StorageError as failure:
+            self._fail(failure)
+            self._tasks.report_failure("append", failure)
+            raise ControllerClosed(f"the controller stopped: {failure}") from failure
+        builder = MetadataImageBuilder(self._pending_image)
+        for offset, record in enumerate(records, base_offset):
+            builder.replay(record, offset)
+        self._pending_image, delta = builder.build(
+            end_offset=base_offset + len(records), epoch=self._log.epoch, timestamp_ms=self._clock.now_ms()
+        )
+        return delta
+
+    async def _flush_pending(self) -> None:
+        """Flush until no commands are pending. At most one such task runs at a time."""
+        try:
+            while self._pending_commands:
+                await self._flush_once()
+        except BaseException as failure:
+            self._fail(failure)
+            raise
+        finally:
+            self._flush_task = None
+        self._maybe_snapshot()
+
+    async def _flush_once(self) -> None:
+        end_offset = await self._commit()
+        while self._pending_commands and self._pending_commands[0].end_offset <= end_offset:
+            command = self._pending_commands[0]
+            if command.delta is not None:
+                await self._publishers.prepare(command.delta, command.image)
+                if self._failure is not None:
+                    return  # an append failed meanwhile, which failed all pending commands
+            self._pending_commands.popleft()
+            self.image = command.image
+            if command.delta is not None:
+                self._publishers.publish(command.delta, command.image)
+            if not command.committed.done():
+                command.committed.set_result(None)
+
+    async def _commit(self) -> int:
+        """Flush all appended records and return the committed end offset."""
+        end_offset = self._log.end_offset
+        plan = self._log.plan_flush()
+        if plan is not None:
+            try:
+                await self._run_in_executor(plan.run)
+            except BaseException:
+                self._log.on_commit_failed(plan)
+                raise
+        self._log.on_committed(plan, end_offset)
+        return end_offset
+
+    def _maybe_snapshot(self) -> None:
+        if self._snapshot_task is None and self._is_snapshot_due():
+            self._snapshot_task = self._tasks.spawn("snapshot", self._write_snapshot())
+
+    def _is_snapshot_due(self) -> bool:
+        policy, elapsed_ns = self._snapshot_policy, self._clock.monotonic_ns() - self._last_snapshot_ns
+        if self._log.bytes_since_snapshot >= policy.max_bytes:
+            return True
+        if 0 < policy.max_interval_ms * 1_000_000 <= elapsed_ns and self._log.records_since_snapshot:
+            return True
+        return self._log.records_since_snapshot >= max(policy.min_records, 2 * _estimate_record_count(self.image))
+
+    async def _write_snapshot(self) -> None:
+        image = self.image
+        await self._run_in_executor(lambda: self._log.create_snapshot(image))
+        self._log.on_snapshot_created(image)
+        self._last_snapshot_ns = self._clock.monotonic_ns()
+        self._snapshot_task = None
+
+    async def _apply_retention(self) -> None:
+        """Delete snapshots that breach retention, and the segments before the oldest remaining snapshot."""
+        log = self._log
+        unlink = log.take_due_deletions()
+        if unlink is not None:
+            await self._run_in_executor(unlink)
+        snapshots = await self._run_in_executor(log.list_snapshot_files)
+        while reason := snapshot_deletion_reason(
+            snapshots, self._snapshot_policy.retention, log_size_bytes=log.size_bytes, now_ms=self._clock.now_ms()
+        ):
+            snapshot_id = snapshots.pop(0).id
+            logger.info("deleting metadata snapshot snapshot=%s reason=%s", snapshot_id.file_name, reason)
+            # Delete the snapshot first. One that ends before the log start is useless as a fallback for a corrupt newer
+            # one.
+            await self._run_in_executor(partial(log.delete_snapshot, snapshot_id))
+            log.advance_log_start(snapshots[0].id)
+            while (removal := log.delete_old_segments()) is not None:
+                await self._run_in_executor(removal.rename)
+                log.on_segments_renamed(removal)
+        self._retention_task = None
+
+    def _fail(self, failure: BaseException) -> None:
+        """Stop permanently and fail all pending commands. The committed image is unchanged."""
+        if self._failure is None:
+            self._failure = failure
+        while self._pending_commands:
+            committed = self._pending_commands.popleft().committed
+            if not committed.done():
+                committed.set_exception(ControllerClosed(f"the controller stopped: {self._failure}"))
+                committed.exception()  # mark as retrieved: a caller with several futures sees only one failure
+
+    def _new_topic_id(self) -> bytes:
+        return random_uuid(self._rng.random_bytes)
+
+
+def _estimate_record_count(image: MetadataImage) -> int:
+    """Estimate the number of records in a snapshot of the image."""
+    return len(image.topics_by_id) + sum(len(topic.partitions) for topic in image.topics_by_id.values())

@@ -1,0 +1,26 @@
+"""Types and limits shared by all controller commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, NamedTuple, TypeVar
+
+R = TypeVar("R")
+
+MAX_RECORDS_PER_COMMAND = 10_000
+"""Kafka's limit on the records of one command, which are written atomically in a single batch."""
+
+ChargeMutationQuota = Callable[[int], bool]
+"""Charges a partition count to the client's controller mutation quota. Returns False if it is exceeded."""
+
+
+def unlimited_quota(partitions: int) -> bool:
+    """Accept any number of partition mutations."""
+    return True
+
+
+class ControllerResult(NamedTuple, Generic[R]):
+    """The records that a command will append, and the result to return once they are committed."""
+
+    records: list[object]
+    result: R

@@ -1,0 +1,106 @@
+"""The effective config for a metadata image.
+
+Dynamic broker configs and topic overrides are stored in the image and layered over the static config. Callers pass the
+image explicitly, so that a controller command can be validated against an uncommitted image.
+
+Source: DynamicBrokerConfig, DynamicConfigPublisher.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
+
+from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.validation import filter_valid_configs
+from odradek.config.views import LogConfig, apply_topic_overrides, build_log_config
+
+V = TypeVar("V")
+
+_EMPTY: Mapping[str, str] = {}
+
+
+class DynamicBrokerConfig:
+    """Resolves broker and topic configs against a metadata image.
+
+    Args:
+        static: The static broker config.
+        node_id: This broker's id, which selects its per-broker overrides.
+    """
+
+    def __init__(self, static: ConfigResolver, node_id: int) -> None:
+        self._static = static
+        self._resource_name = str(node_id)
+        # Cache for the most recent layers. Images share unchanged mappings, so identity comparison is enough.
+        self._layers: tuple[Mapping[str, str], Mapping[str, str]] = (_EMPTY, _EMPTY)
+        self._resolver = static
+        self._default_log_config = build_log_config(static, {})
+
+    def resolver(self, image: MetadataImage) -> ConfigResolver:
+        """Layer the dynamic broker configs over the static config.
+
+        Args:
+            image: Source of the per-broker and cluster-wide configs.
+
+        Returns:
+            The resolver, which stays the same object until those configs change.
+        """
+        broker_layer = image.configs.get((BROKER_RESOURCE, self._resource_name), _EMPTY)
+        default_layer = image.configs.get((BROKER_RESOURCE, ""), _EMPTY)
+        if broker_layer is not self._layers[0] or default_layer is not self._layers[1]:
+            self._layers = broker_layer, default_layer
+            self._resolver = self._static.with_layers(
+                {
+                    ConfigSource.DYNAMIC_BROKER: filter_valid_configs(broker_layer, is_default=False),
+                    ConfigSource.DYNAMIC_DEFAULT_BROKER: filter_valid_configs(default_layer, is_default=True),
+                }
+            )
+            default_log_config = build_log_config(self._resolver, {})
+            if default_log_config != self._default_log_config:
+                self._default_log_config = default_log_config
+        return self._resolver
+
+    def log_config(self, topic: str, image: MetadataImage) -> LogConfig:
+        """Resolve a topic's log config.
+
+        Args:
+            topic: Topic name.
+            image: Source of the dynamic configs and topic overrides.
+
+        Returns:
+            The effective config. Topics without overrides share one instance.
+        """
+        resolver = self.resolver(image)
+        overrides = image.topic_config(topic)
+        return apply_topic_overrides(self._default_log_config, resolver, overrides)
+
+
+class DynamicConfigView(Generic[V]):
+    """A cached, typed config view that is rebuilt when the dynamic broker config changes.
+
+    Args:
+        dynamic_config: Resolves the effective config.
+        image: Returns the current metadata image.
+        build: Builds the view from a resolver.
+    """
+
+    def __init__(
+        self,
+        dynamic_config: DynamicBrokerConfig,
+        image: Callable[[], MetadataImage],
+        build: Callable[[ConfigResolver], V],
+    ) -> None:
+        self._dynamic_config = dynamic_config
+        self._image = image
+        self._build = build
+        self._resolver = dynamic_config.resolver(image())
+        self._view = build(self._resolver)
+
+    def __call__(self) -> V:
+        """Return the view for the current image."""
+        resolver = self._dynamic_config.resolver(self._image())
+        if resolver is not self._resolver:
+            self._view = self._build(resolver)
+            self._resolver = resolver
+        return self._view

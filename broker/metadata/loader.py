@@ -1,0 +1,260 @@
+"""Opens the metadata log at startup, after checking its integrity.
+
+The check runs before log recovery, which would truncate at the first corrupt byte. Commands are flushed before they are
+acknowledged, so a crash can only tear the unacknowledged tail. Corruption followed by a valid batch, or an empty log
+after the first epoch, means that committed metadata was lost. Continuing would drop topics and treat their logs as
+strays, so startup fails and an operator must intervene.
+"""
+
+from __future__ import annotations
+
+import os.path
+from collections.abc import Callable
+
+from odradek.broker.metadata.controller.quorum_controller import SnapshotPolicy
+from odradek.broker.metadata.controller.topics import TopicPolicy
+from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.log import MetadataLog, QuorumState, Voter, format_metadata_dir, read_quorum_state
+from odradek.broker.metadata.snapshot import MetadataRetention, list_snapshots
+from odradek.config.builders import build_group_coordinator_config, build_transaction_config
+from odradek.config.resolver import ConfigResolver
+from odradek.config.views import BrokerConfig, LogConfig
+from odradek.protocol.records.batch import HEADER_SIZE, MAGIC_V2, has_valid_crc, parse_header
+from odradek.protocol.records.errors import RecordsError
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import LOG_SUFFIX, parse_segment_file
+from odradek.storage.stats import StorageStats
+from odradek.storage.types import TopicPartition
+
+_MAGIC_OFFSET = 16
+_MAX_SCAN_BYTES = 64 * 1024 * 1024
+"""How far past a corruption to search for a valid batch. Far larger than any unacknowledged tail."""
+
+METADATA_PARTITION = TopicPartition("__cluster_metadata", 0)
+METADATA_LOG = "metadata log"
+MAX_METADATA_BATCH_BYTES = 16 * 1024 * 1024
+"""A sanity limit for the log. Commands are limited to half of this."""
+
+
+def check_log_integrity(fs: FileSystem, directory: str) -> bool:
+    """Read the unopened log and return whether it or a snapshot has records, or raise CorruptMetadata."""
+    segments = _list_segments(fs, directory)
+    has_batches = False
+    for name in segments:
+        path = os.path.join(directory, name)
+        file = fs.open(path, writable=False)
+        try:
+            end, size = _count_valid_bytes(file), file.size()
+            has_batches = has_batches or end > 0
+            if end < size and (name != segments[-1] or _has_valid_batch(file, end + 1)):
+                raise CorruptMetadata(
+                    f"{path} is corrupt at byte {end}, before committed records; "
+                    "restore the file or the directory from a backup"
+                )
+        finally:
+            file.close()
+    if has_batches or any(snapshot.end_offset for snapshot in list_snapshots(fs, directory)):
+        return True
+    state = read_quorum_state(fs, directory)
+    if state is not None and state.leader_epoch > 1:
+        raise _lost_log_error(directory, state)
+    return False
+
+
+def check_log_not_lost(fs: FileSystem, directory: str, *, has_logs: bool) -> None:
+    """Raise CorruptMetadata if partition logs exist although the metadata log is empty.
+
+    The cause may be just a missing mount, and continuing would treat every log as a stray. Blocks on disk I/O.
+    """
+    if not has_logs:
+        return
+    state = read_quorum_state(fs, directory)
+    if state is not None:
+        raise _lost_log_error(directory, state)
+    raise CorruptMetadata(
+        f"{directory} has no topic metadata, but log.dirs contain partition logs; "
+        "mount or restore the metadata directory, or remove these logs"
+    )
+
+
+def _lost_log_error(directory: str, state: QuorumState) -> CorruptMetadata:
+    return CorruptMetadata(
+        f"{directory} holds no records, but its quorum-state is at epoch {state.leader_epoch}; restore the metadata log"
+    )
+
+
+def _list_segments(fs: FileSystem, directory: str) -> list[str]:
+    names = []
+    for entry in fs.list_dir(directory):
+        parsed = parse_segment_file(entry.name)
+        if parsed is not None and parsed.extension == LOG_SUFFIX and not parsed.suffix:
+            names.append(entry.name)
+    return sorted(names)
+
+
+def _count_valid_bytes(file: File) -> int:
+    position, size = 0, file.size()
+    while position < size:
+        batch_size = _parse_batch_size(file.read_at(HEADER_SIZE, position))
+        if not batch_size or not _is_valid_batch(file.read_at(batch_size, position), batch_size):
+            break
+        position += batch_size
+    return position
+
+
+def _has_valid_batch(file: File, start: int) -> bool:
+    """Search for a valid batch at any position from `start`. Runs only on a corrupt log."""
+    data = file.read_at(_MAX_SCAN_BYTES, start)
+    magic_position = data.find(MAGIC_V2, _MAGIC_OFFSET)
+    while magic_position >= 0:
+        position = magic_position - _MAGIC_OFFSET
+        size = _parse_batch_size(data[position : position + HEADER_SIZE])
+        if size and _is_valid_batch(data[position : position + size], size):
+            return True
+        magic_position = data.find(MAGIC_V2, magic_position + 1)
+    return False
+
+
+def _parse_batch_size(header: bytes) -> int:
+    """Return the batch size declared in a header, or 0 if the header is invalid."""
+    try:
+        return parse_header(header).size_bytes if len(header) == HEADER_SIZE else 0
+    except RecordsError:
+        return 0
+
+
+def _is_valid_batch(batch: bytes, size: int) -> bool:
+    return len(batch) == size and has_valid_crc(batch, 0, parse_header(batch))
+
+
+def open_metadata_dir(fs: FileSystem, rng: Rng, logs: LogManager, config: BrokerConfig, cluster_id: str) -> LogDir:
+    """Open the log directory that holds the metadata log. Blocks on disk I/O.
+
+    Args:
+        fs: File system.
+        rng: Generates the id of a new directory.
+        logs: Log manager whose directories are already open.
+        config: Supplies the directory path and node id.
+        cluster_id: The cluster that the directory must belong to.
+
+    Returns:
+        One of `log.dirs`, or a newly locked dedicated directory that the caller must release.
+
+    Raises:
+        DirLocked: Another process holds the lock.
+        StorageFailure: An I/O error occurred.
+        CorruptCheckpoint: A metadata file in the directory cannot be parsed.
+    """
+    directory = logs.dir_for_path(config.metadata_log_dir)
+    if directory is not None:
+        directory.register_component(METADATA_LOG)
+    else:
+        directory = LogDir(fs, config.metadata_log_dir, METADATA_LOG)
+        directory.open()
+        directory.assign_identity(cluster_id, config.node_id, rng)
+    return directory
+
+
+def metadata_log_path(directory: LogDir) -> str:
+    """Return the path of the metadata partition within a log directory."""
+    return os.path.join(directory.path, str(METADATA_PARTITION))
+
+
+def open_metadata_log(
+    fs: FileSystem,
+    clock: Clock,
+    rng: Rng,
+    directory: LogDir,
+    cluster_id: str,
+    config: BrokerConfig,
+    stats: StorageStats,
+    has_logs: Callable[[], bool],
+) -> MetadataLog:
+    """Verify and open the metadata log, formatting it if it is new. Blocks while reading the whole log.
+
+    Args:
+        fs: File system.
+        clock: Source of record timestamps.
+        rng: Randomness for the underlying partition log.
+        directory: The result of `open_metadata_dir`.
+        cluster_id: Cluster id for the metadata image.
+        config: Supplies the node id and the segment configs.
+        stats: Storage counters to update.
+        has_logs: Returns whether partition logs exist, in which case an empty metadata log is an error.
+
+    Returns:
+        The open log, not yet replayed.
+
+    Raises:
+        CorruptMetadata: Committed metadata is corrupt or missing.
+        StorageError: The log cannot be opened.
+    """
+    voter = Voter(config.node_id, directory.directory_id)
+    path = metadata_log_path(directory)
+    is_new = not fs.exists(path)
+    if is_new or not check_log_integrity(fs, path):
+        check_log_not_lost(fs, path, has_logs=has_logs())
+    directory.begin_loading(METADATA_LOG)
+    if is_new:
+        directory.write_identity()
+        format_metadata_dir(fs, clock, directory.path, path, voter)
+    log = PartitionLog.open(
+        fs,
+        clock,
+        rng,
+        path,
+        METADATA_PARTITION,
+        LogConfig(
+            validate_on_open=False,  # every batch has just been checked
+            segment_bytes=config.metadata_log_segment_bytes,
+            segment_ms=config.metadata_log_segment_ms,
+            max_message_bytes=MAX_METADATA_BATCH_BYTES,
+            # Segments are deleted only when a snapshot covers them, never by age or size alone.
+            retention_ms=-1,
+            retention_bytes=-1,
+            file_delete_delay_ms=config.metadata_delete_delay_ms,
+        ),
+        clean=directory.had_clean_shutdown,
+        stats=stats,
+    )
+    return MetadataLog(fs, clock, log, voter, cluster_id)
+
+
+def build_snapshot_policy(config: BrokerConfig) -> SnapshotPolicy:
+    """Return the snapshot frequency and retention defined by the broker config."""
+    return SnapshotPolicy(
+        config.metadata_log_max_record_bytes_between_snapshots,
+        config.metadata_log_max_snapshot_interval_ms,
+        retention=MetadataRetention(config.metadata_max_retention_bytes, config.metadata_max_retention_ms),
+    )
+
+
+def build_topic_policy(
+    resolver: ConfigResolver,
+    config: BrokerConfig,
+    effective_config: Callable[[MetadataImage], ConfigResolver],
+    accepts_replicas: Callable[[MetadataImage], bool],
+) -> TopicPolicy:
+    """Collect the config that governs topic creation.
+
+    Args:
+        resolver: Static config, for the internal topics.
+        config: Broker config with the topic defaults.
+        effective_config: Returns the config that topics inherit in a given image.
+        accepts_replicas: Returns whether an uncordoned log directory exists in a given image.
+
+    Returns:
+        The policy to pass to the controller.
+    """
+    return TopicPolicy(
+        config,
+        build_group_coordinator_config(resolver),
+        effective_config,
+        accepts_replicas,
+        build_transaction_config(resolver),
+    )

@@ -1,0 +1,51 @@
+"""Topic name validation, collision detection and internal topic names.
+
+Names that differ only in '.' versus '_' collide because they produce the same metric names.
+
+Source: org.apache.kafka.common.internals.Topic.
+"""
+
+from __future__ import annotations
+
+from odradek.broker.metadata.errors import InvalidTopic
+from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, MAX_TOPIC_LENGTH, is_valid_topic_name
+
+CONSUMER_OFFSETS = "__consumer_offsets"
+TRANSACTION_STATE = "__transaction_state"
+SHARE_GROUP_STATE = "__share_group_state"
+CLUSTER_METADATA = CLUSTER_METADATA_TOPIC
+
+INTERNAL_TOPICS = frozenset({CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE})
+"""Topics that Metadata responses mark as internal."""
+
+
+def check_topic_name(name: str) -> None:
+    """Validate a topic name.
+
+    Args:
+        name: The name as sent by the client.
+
+    Raises:
+        InvalidTopic: The name is empty, reserved, too long or contains illegal characters.
+    """
+    if is_valid_topic_name(name):
+        return
+    if not name:
+        reason = "it is empty"
+    elif name in (".", ".."):
+        reason = f"'{name}' is not allowed"
+    elif len(name) > MAX_TOPIC_LENGTH:
+        reason = f"'{name}' is longer than {MAX_TOPIC_LENGTH} characters"
+    else:
+        reason = f"'{name}' contains characters other than ASCII letters, digits, '.', '_' and '-'"
+    raise InvalidTopic(f"Topic name is invalid: {reason}")
+
+
+def collision_key(name: str) -> str:
+    """Normalize a name so that colliding names compare equal."""
+    return name.replace(".", "_")
+
+
+def has_collision_chars(name: str) -> bool:
+    """Return whether `name` contains characters that can cause a collision."""
+    return "." in name or "_" in name

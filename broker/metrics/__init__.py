@@ -1,1 +1,0 @@
-"""The metrics catalog and how it is exported."""

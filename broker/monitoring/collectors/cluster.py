@@ -1,0 +1,122 @@
+"""Collectors for cluster metadata: controller metrics and kafka_exporter's broker and topic metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage, TopicImage
+from odradek.broker.monitoring.collectors.coordinators import CoordinatorsSupplier
+from odradek.broker.monitoring.metrics.catalog import jmx
+from odradek.broker.monitoring.metrics.catalog import kafka_exporter as rows
+from odradek.broker.monitoring.metrics.catalog.definition import Metric
+from odradek.broker.monitoring.metrics.sources import (
+    AnySource,
+    MetricSource,
+    Sample,
+    TableRow,
+    TableSource,
+    scalar_source,
+)
+from odradek.broker.partition.manager import PartitionManager
+
+ALWAYS_ZERO_METRICS = (
+    *(jmx.UNCLEAN_ELECTIONS, jmx.METADATA_ERRORS, jmx.ISR_SHRINKS, jmx.ISR_EXPANDS, jmx.FAILED_ISR_UPDATES),
+    *(jmx.REASSIGNING_PARTITIONS,),
+)
+TOPICS_PER_YIELD = 16
+
+
+def controller_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[AnySource]:
+    """Yield the sources for controller metrics. Replication metrics are always 0 on a single broker."""
+
+    def get_image() -> MetadataImage | None:
+        started_coordinators = get_coordinators()
+        return None if started_coordinators is None else started_coordinators.image
+
+    def brokers() -> Iterable[TableRow]:
+        if (current_image := get_image()) is not None:
+            active = len(current_image.active_brokers())
+            yield (), (1, active, len(current_image.brokers) - active, len(current_image.topics_by_name))
+
+    def partitions() -> Iterable[TableRow | None]:
+        return () if (current_image := get_image()) is None else _partition_counts(current_image)
+
+    yield TableSource((jmx.ACTIVE_CONTROLLERS, jmx.ACTIVE_BROKERS, jmx.FENCED_BROKERS, jmx.TOPICS), brokers)
+    yield TableSource((jmx.ALL_PARTITIONS, jmx.OFFLINE_PARTITIONS, jmx.PREFERRED_IMBALANCE), partitions)
+    for metric in ALWAYS_ZERO_METRICS:
+        yield scalar_source(metric, lambda: 0)
+    yield MetricSource(
+        jmx.CONTROLLER_OFFSET, lambda: (((), current_image.end_offset - 1),) if (current_image := get_image()) else ()
+    )
+
+
+def _partition_counts(image: MetadataImage) -> Iterable[TableRow | None]:
+    count = offline = imbalanced = 0
+    for index, topic in enumerate(image.topics_by_name.values()):
+        if not index % TOPICS_PER_YIELD:
+            yield None
+        for partition in topic.partitions:
+            count += 1
+            offline += partition.leader == NO_LEADER
+            imbalanced += partition.leader != partition.replicas[0]
+    yield (), (count, offline, imbalanced)
+
+
+def topic_sources(get_coordinators: CoordinatorsSupplier, partitions: PartitionManager) -> Iterator[AnySource]:
+    """Yield the kafka_exporter metrics that a client could derive from Metadata and ListOffsets."""
+
+    def image_source(metric: Metric, samples: Callable[[MetadataImage], Iterable[Sample]]) -> MetricSource:
+        return MetricSource(
+            metric, lambda: () if (coordinators := get_coordinators()) is None else samples(coordinators.image)
+        )
+
+    yield image_source(rows.BROKERS, lambda image: (((), len(image.active_brokers())),))
+    yield image_source(rows.BROKER_INFO, _broker_address_samples)
+    yield image_source(
+        rows.TOPIC_PARTITIONS,
+        lambda image: (((topic.name,), len(topic.partitions)) for topic in image.topics_by_name.values()),
+    )
+
+    def read_rows() -> Iterator[TableRow]:
+        coordinators = get_coordinators()
+        if coordinators is not None:
+            for topic in coordinators.image.topics_by_name.values():
+                yield from _partition_rows(topic, partitions)
+
+    yield TableSource(
+        (
+            rows.CURRENT_OFFSET,
+            rows.OLDEST_OFFSET,
+            rows.LEADER,
+            rows.REPLICAS,
+            rows.IN_SYNC_REPLICAS,
+            rows.LEADER_IS_PREFERRED,
+            rows.UNDER_REPLICATED,
+        ),
+        read_rows,
+    )
+
+
+def _broker_address_samples(image: MetadataImage) -> Iterator[Sample]:
+    for broker in image.active_brokers():
+        if broker.endpoints:
+            yield (str(broker.broker_id), f"{broker.endpoints[0].host}:{broker.endpoints[0].port}"), 1
+
+
+def _partition_rows(topic: TopicImage, partitions: PartitionManager) -> Iterator[TableRow]:
+    find, name = partitions.find, topic.name
+    for index, (leader, _, _, replicas, isr, *_) in enumerate(topic.partitions):
+        partition = find((name, index))
+        log = partition.log if partition is not None and partition.is_leader else None
+        yield (
+            (name, str(index)),
+            (
+                None if log is None else log.released_end_offset,
+                None if log is None else log.log_start_offset,
+                None if leader == NO_LEADER else leader,
+                len(replicas),
+                len(isr),
+                int(leader == replicas[0]),
+                int(len(isr) < len(replicas)),
+            ),
+        )

@@ -1,0 +1,185 @@
+"""Collectors for the group and transaction coordinators, group state and consumer lag."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
+from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
+from odradek.broker.monitoring.lag.monitor import LagMonitor
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.monitoring.metrics.catalog import custom, jmx, kafka_exporter
+from odradek.broker.monitoring.metrics.catalog import groups as rows
+from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
+from odradek.broker.monitoring.metrics.catalog.definition import Metric
+from odradek.broker.monitoring.metrics.sources import (
+    AnySource,
+    HistogramSource,
+    Labels,
+    MetricSource,
+    Sample,
+    TableRow,
+    TableSource,
+    scalar_source,
+)
+from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.server.coordinators import Coordinators
+
+Columns = tuple[Sequence[Labels], *tuple[Sequence[float | None], ...]]
+
+CoordinatorsSupplier = Callable[[], Coordinators | None]
+"""Returns the coordinators, or None before they have started."""
+
+
+def lag_sources(lag_monitor: LagMonitor) -> Iterator[AnySource]:
+    """Yield the sources backed by the latest lag snapshot: group metrics and oldest record timestamps."""
+
+    def table(columns: Callable[[LagSnapshot], Columns], *metrics: Metric) -> TableSource:
+        def read_rows() -> Iterable[TableRow]:
+            labels, *values = columns(lag_monitor.latest)
+            return zip(labels, zip(*values, strict=True), strict=True)
+
+        return TableSource(metrics, read_rows)
+
+    yield table(
+        lambda snapshot: (snapshot.partition_labels, snapshot.committed, snapshot.lags, snapshot.lag_seconds),
+        kafka_exporter.GROUP_OFFSET,
+        kafka_exporter.GROUP_LAG,
+        rows.LAG_SECONDS,
+    )
+    yield table(
+        lambda snapshot: (snapshot.topic_labels, snapshot.topic_committed, snapshot.topic_lags),
+        kafka_exporter.GROUP_OFFSET_SUM,
+        kafka_exporter.GROUP_LAG_SUM,
+    )
+    yield table(
+        lambda snapshot: (
+            snapshot.group_labels,
+            snapshot.member_counts,
+            snapshot.epochs,
+            snapshot.max_lags,
+            snapshot.max_lag_seconds,
+            snapshot.last_commit_seconds,
+        ),
+        kafka_exporter.GROUP_MEMBERS,
+        rows.EPOCH,
+        rows.MAX_LAG,
+        rows.MAX_LAG_SECONDS,
+        rows.LAST_COMMIT,
+    )
+    yield MetricSource(jmx.GROUP_COUNT, lambda: lag_monitor.latest.group_counts.items())
+    yield MetricSource(jmx.GROUPS, lambda: _group_state_samples(lag_monitor.latest.group_counts))
+    yield MetricSource(rows.STATE, lambda: ((labels, 1) for labels in lag_monitor.latest.state_labels))
+    yield MetricSource(
+        rows.OMITTED_SERIES, lambda: (((kind,), count) for kind, count in lag_monitor.latest.omitted_counts.items())
+    )
+    yield table(lambda snapshot: (snapshot.oldest_labels, snapshot.oldest_timestamp_seconds), OLDEST_TIMESTAMP)
+
+
+def _group_state_samples(counts: Mapping[tuple[str, str], int]) -> Iterable[Sample]:
+    states: Counter[str] = Counter()
+    for (_, state), count in counts.items():
+        states[state] += count
+    return (((state,), count) for state, count in states.items())
+
+
+def coordinator_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[AnySource]:
+    """Yield the sources for group and transaction coordinator metrics."""
+    yield from _group_coordinator_sources(get_coordinators)
+    yield from _transaction_sources(get_coordinators)
+    yield MetricSource(custom.COORDINATOR_PARTITIONS, lambda: _partition_state_samples(get_coordinators()))
+    yield _histogram_per_coordinator(
+        custom.COORDINATOR_LOAD_SECONDS, get_coordinators, lambda stats: stats.load_seconds
+    )
+    yield _histogram_per_coordinator(
+        custom.COORDINATOR_QUEUE_SECONDS, get_coordinators, lambda stats: stats.queue_seconds
+    )
+    yield _histogram_per_coordinator(
+        custom.COORDINATOR_WRITE_SECONDS, get_coordinators, lambda stats: stats.write_seconds
+    )
+    yield MetricSource(
+        custom.COORDINATOR_FAILED_LOADS,
+        lambda: (((name,), stats.failed_loads) for name, stats in _runtime_stats(get_coordinators())),
+    )
+
+
+def _group_coordinator_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[MetricSource]:
+    def group_samples(extract: Callable[[Coordinators], Iterable[Sample]]) -> Iterable[Sample]:
+        coordinators = get_coordinators()
+        return () if coordinators is None else extract(coordinators)
+
+    yield MetricSource(
+        jmx.GROUP_REBALANCES,
+        lambda: group_samples(lambda coordinators: _count_samples(coordinators.groups.group_stats.rebalances)),
+    )
+    yield MetricSource(
+        jmx.OFFSET_COMMITS, lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.commits),))
+    )
+    yield MetricSource(
+        jmx.OFFSET_EXPIRATIONS,
+        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.expirations),)),
+    )
+    yield MetricSource(
+        jmx.OFFSET_DELETIONS,
+        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.deletions),)),
+    )
+
+
+def _transaction_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[AnySource]:
+    def transaction_value(extract: Callable[[TransactionCoordinator], int]) -> int:
+        coordinators = get_coordinators()
+        return 0 if coordinators is None else extract(coordinators.transactions)
+
+    def states() -> Iterable[Sample]:
+        coordinators = get_coordinators()
+        return () if coordinators is None else _count_samples(coordinators.transactions.count_by_state())
+
+    def verification_seconds() -> Iterable[tuple[tuple[str, ...], Histogram]]:
+        coordinators = get_coordinators()
+        return () if coordinators is None else (((), coordinators.verifier.latency_seconds),)
+
+    def verification_failures() -> int:
+        coordinators = get_coordinators()
+        return 0 if coordinators is None else coordinators.verifier.failure_count
+
+    yield MetricSource(custom.TRANSACTIONAL_IDS, states)
+    yield scalar_source(
+        custom.TRANSACTIONS_COMPLETING, lambda: transaction_value(lambda coordinators: coordinators.completing_count)
+    )
+    yield scalar_source(
+        custom.TRANSACTION_MARKERS_WAITING, lambda: transaction_value(lambda coordinators: coordinators.retrying_count)
+    )
+    yield scalar_source(
+        custom.TRANSACTIONS_TIMED_OUT, lambda: transaction_value(lambda coordinators: coordinators.timed_out_count)
+    )
+    yield HistogramSource(custom.VERIFICATION_SECONDS, verification_seconds)
+    yield scalar_source(custom.VERIFICATION_FAILURES, verification_failures)
+
+
+def _histogram_per_coordinator(
+    metric: Metric, get_coordinators: CoordinatorsSupplier, extract: Callable[[CoordinatorRuntimeMetrics], Histogram]
+) -> HistogramSource:
+    return HistogramSource(
+        metric, lambda: [((name,), extract(stats)) for name, stats in _runtime_stats(get_coordinators())]
+    )
+
+
+def _runtime_stats(coordinators: Coordinators | None) -> Iterable[tuple[str, CoordinatorRuntimeMetrics]]:
+    return (
+        ()
+        if coordinators is None
+        else (("group", coordinators.groups.stats), ("transaction", coordinators.transactions.stats))
+    )
+
+
+def _partition_state_samples(coordinators: Coordinators | None) -> Iterator[Sample]:
+    if coordinators is not None:
+        for name, coordinator in (("group", coordinators.groups), ("transaction", coordinators.transactions)):
+            counts = coordinator.count_partitions()
+            for state in ("loading", "active", "failed"):
+                yield (name, state), counts[state]
+
+
+def _count_samples(counts: Mapping[str, int]) -> Iterable[Sample]:
+    return (((state,), count) for state, count in counts.items())

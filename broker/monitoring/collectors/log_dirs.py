@@ -1,0 +1,188 @@
+"""Collectors for log directories: disk space, recovery, retention, cleaning, moves and flushes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from odradek.broker.background.cleaner.log_cleaner import LogCleaner
+from odradek.broker.background.dir_monitor import LogDirMonitor
+from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.background.moves.manager import AlterLogDirsManager
+from odradek.broker.background.moves.move import LogDirMove
+from odradek.broker.background.recovery import LogRecoveryManager
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.metrics.catalog import custom, jmx
+from odradek.broker.monitoring.metrics.sources import (
+    ITEMS_PER_YIELD,
+    AnySource,
+    HistogramSource,
+    MetricSource,
+    Sample,
+    TableRow,
+    TableSource,
+    histogram_source,
+    scalar_source,
+)
+from odradek.storage.dirs.loader import LogDirLoader
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.fs import DiskSpace
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.retention import SegmentDeletionReason
+
+
+def log_dir_sources(components: MonitoredComponents, retention_seconds: Callable[[], float]) -> Iterator[AnySource]:
+    """Yield the sources for log directory and log maintenance metrics."""
+    yield scalar_source(custom.RETENTION_SECONDS, retention_seconds)
+    yield MetricSource(
+        custom.DELETED_SEGMENTS, lambda: _deletion_reason_samples(components.storage_stats.deleted_segments)
+    )
+    yield MetricSource(custom.DELETED_BYTES, lambda: _deletion_reason_samples(components.storage_stats.deleted_bytes))
+    yield from _disk_io_sources(components.disk_io)
+    yield HistogramSource(
+        custom.SYNC_SECONDS,
+        lambda: (((directory,), histogram) for directory, histogram in components.fsync_stats.by_dir.items()),
+    )
+    yield from _recovery_sources(components.recovery)
+    yield from _dir_status_sources(components.log_manager, components.log_dir_monitor)
+    yield from _cleaner_sources(components.cleaner)
+    yield from _move_sources(components.log_dir_moves)
+
+
+def _recovery_sources(recovery: LogRecoveryManager) -> Iterator[MetricSource]:
+    yield scalar_source(custom.RECOVERY_SECONDS, lambda: recovery.elapsed_seconds)
+    yield MetricSource(
+        jmx.LOGS_TO_LOAD, lambda: _recovery_dir_samples(recovery, lambda progress: progress.remaining_log_count)
+    )
+    yield MetricSource(jmx.SEGMENTS_TO_RECOVER, lambda: _recovery_thread_samples(recovery))
+    yield MetricSource(
+        custom.RECOVERY_BYTES, lambda: _recovery_dir_samples(recovery, lambda progress: progress.scanned_bytes)
+    )
+    yield MetricSource(
+        custom.RECOVERY_BYTES_EXPECTED, lambda: _recovery_dir_samples(recovery, lambda progress: progress.bytes_to_scan)
+    )
+    yield MetricSource(
+        custom.RECOVERY_TRUNCATED_BYTES,
+        lambda: _recovery_dir_samples(recovery, lambda progress: progress.truncated_bytes),
+    )
+
+
+def _dir_status_sources(logs: LogManager, monitor: LogDirMonitor) -> Iterator[AnySource]:
+    yield scalar_source(jmx.OFFLINE_DIRS, lambda: sum(not log_dir.is_online for log_dir in logs.dirs))
+    yield MetricSource(
+        jmx.DIR_OFFLINE, lambda: (((log_dir.path,), int(not log_dir.is_online)) for log_dir in logs.dirs)
+    )
+    yield MetricSource(
+        custom.DIR_CORDONED, lambda: (((log_dir.path,), int(log_dir.path in logs.cordoned)) for log_dir in logs.dirs)
+    )
+    yield TableSource((custom.DIR_LOGS, custom.DIR_SIZE), lambda: _dir_usage_rows(logs))
+    yield MetricSource(custom.DIR_TOTAL, lambda: _disk_space_samples(monitor, lambda space: space.total_bytes))
+    yield MetricSource(custom.DIR_USABLE, lambda: _disk_space_samples(monitor, lambda space: space.usable_bytes))
+
+
+def _dir_usage_rows(logs: LogManager) -> Iterable[TableRow | None]:
+    counts: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    for index, (path, size_bytes) in enumerate(logs.log_sizes()):
+        counts[path] += 1
+        sizes[path] += size_bytes
+        if not index % ITEMS_PER_YIELD:
+            yield None
+    for log_dir in logs.online_dirs():
+        yield (log_dir.path,), (counts[log_dir.path], sizes[log_dir.path])
+
+
+def _disk_space_samples(monitor: LogDirMonitor, extract: Callable[[DiskSpace], int]) -> Iterable[Sample]:
+    return (((log_dir.path,), extract(space)) for log_dir, space in monitor.disk_space.items())
+
+
+def _move_sources(moves: AlterLogDirsManager) -> Iterator[MetricSource]:
+    yield scalar_source(jmx.MOVES_MAX_LAG, lambda: max((move.lag for move in moves.active_moves()), default=0))
+    yield scalar_source(jmx.MOVES_FAILING, lambda: moves.failing_count)
+    yield scalar_source(custom.MOVES_RUNNING, lambda: len(moves.active_moves()))
+    yield scalar_source(custom.MOVES_COMPLETED, lambda: moves.completed_count)
+    yield scalar_source(custom.MOVES_COPIED_BYTES, lambda: moves.copied_bytes)
+    yield scalar_source(custom.MOVES_LIMIT, lambda: moves.throttle.limit)
+    yield MetricSource(custom.MOVE_DONE_BYTES, lambda: _move_samples(moves, lambda move, _: move.completed_bytes))
+    yield MetricSource(custom.MOVE_REMAINING_BYTES, lambda: _move_samples(moves, lambda move, _: move.remaining_bytes))
+    yield MetricSource(custom.MOVE_LAG, lambda: _move_samples(moves, lambda move, _: move.lag))
+    yield MetricSource(custom.MOVE_RATE, lambda: _move_samples(moves, lambda move, now_ns: move.rate(now_ns)))
+    yield MetricSource(
+        custom.MOVE_REMAINING_SECONDS, lambda: _move_samples(moves, lambda move, now_ns: move.remaining_seconds(now_ns))
+    )
+
+
+def _move_samples(moves: AlterLogDirsManager, extract: Callable[[LogDirMove, int], float | None]) -> Iterable[Sample]:
+    now_ns = moves.now_ns()
+    for move in moves.active_moves():
+        sample_value = extract(move, now_ns)
+        if sample_value is not None:
+            yield (move.tp.topic, str(move.tp.partition), move.source.path, move.destination.path), sample_value
+
+
+def _cleaner_sources(cleaner: LogCleaner) -> Iterator[AnySource]:
+    stats = cleaner.stats
+    yield scalar_source(jmx.CLEANER_DEAD_THREADS, lambda: int(cleaner.is_failing))
+    yield scalar_source(
+        jmx.CLEANER_RECOPY_PERCENT,
+        lambda: 100 * stats.last_pass.written_bytes // max(stats.last_pass.copy_read_bytes, 1),
+    )
+    yield scalar_source(jmx.CLEANER_MAX_CLEAN_SECONDS, lambda: int(stats.last_pass.seconds))
+    yield scalar_source(jmx.CLEANER_BUFFER_UTILIZATION, lambda: round(100 * stats.last_pass.map_utilization))
+    yield scalar_source(jmx.CLEANER_MAX_DELAY_SECONDS, lambda: stats.max_compaction_delay_ms // 1000)
+    yield scalar_source(jmx.CLEANER_MAX_DIRTY_PERCENT, lambda: int(100 * stats.max_dirty_ratio))
+    yield scalar_source(jmx.CLEANER_SINCE_LAST_RUN, lambda: cleaner.time_since_last_run_ms)
+    yield MetricSource(jmx.UNCLEANABLE_PARTITIONS, lambda: _uncleanable_samples(cleaner, lambda log: 1))
+    yield MetricSource(jmx.UNCLEANABLE_BYTES, lambda: _uncleanable_samples(cleaner, lambda log: log.size_bytes))
+    yield scalar_source(custom.CLEANER_RUNNING, lambda: cleaner.running_count)
+    yield TableSource(
+        (custom.CLEANING_READ_BYTES, custom.CLEANING_REMAINING_BYTES), lambda: _cleaning_progress_rows(cleaner)
+    )
+    yield scalar_source(custom.CLEANER_WAITING, lambda: cleaner.waiting_count)
+    yield scalar_source(custom.CLEANER_OLDEST_WAITING, lambda: cleaner.oldest_waiting_seconds)
+    yield scalar_source(custom.CLEANER_PASSES, lambda: stats.passes)
+    yield scalar_source(custom.CLEANER_FAILURES, lambda: stats.failures)
+    yield scalar_source(custom.CLEANER_ABORTED, lambda: stats.aborted)
+    yield scalar_source(custom.CLEANER_READ_BYTES, lambda: stats.read_bytes)
+    yield scalar_source(custom.CLEANER_WRITTEN_BYTES, lambda: stats.written_bytes)
+    yield scalar_source(custom.CLEANER_REMOVED_RECORDS, lambda: stats.removed_records)
+    yield scalar_source(custom.CLEANER_SECONDS, lambda: stats.seconds)
+
+
+def _cleaning_progress_rows(cleaner: LogCleaner) -> Iterable[TableRow]:
+    return (
+        ((cleaning.tp.topic, str(cleaning.tp.partition)), (cleaning.read_bytes, cleaning.remaining_bytes))
+        for cleaning in cleaner.active_passes()
+    )
+
+
+def _uncleanable_samples(cleaner: LogCleaner, extract: Callable[[PartitionLog], int]) -> Iterable[Sample]:
+    return (((path,), sum(map(extract, logs))) for path, logs in cleaner.uncleanable_by_dir().items())
+
+
+def _deletion_reason_samples(counts: Mapping[str, int]) -> Iterable[Sample]:
+    return (((reason.value,), counts.get(reason.value, 0)) for reason in SegmentDeletionReason)
+
+
+def _recovery_dir_samples(recovery: LogRecoveryManager, extract: Callable[[LogDirLoader], int]) -> Iterable[Sample]:
+    return (((progress.log_dir.path,), extract(progress)) for progress in recovery.loaders)
+
+
+def _recovery_thread_samples(recovery: LogRecoveryManager) -> Iterable[Sample]:
+    return (
+        ((progress.log_dir.path, str(index)), worker.remaining_segments)
+        for progress in recovery.loaders
+        for index, worker in enumerate(progress.workers)
+    )
+
+
+def _disk_io_sources(disk_io: DurabilityManager) -> Iterator[AnySource]:
+    writeback, page_cache = disk_io.writeback, disk_io.page_cache
+    yield histogram_source(custom.FLUSH_SECONDS, disk_io.flusher.latency_seconds)
+    yield histogram_source(custom.DIRECT_WRITE_SECONDS, disk_io.direct_writes.latency_seconds)
+    yield histogram_source(custom.WRITEBACK_SECONDS, writeback.latency_seconds)
+    yield scalar_source(custom.WRITEBACKS_RUNNING, lambda: writeback.running_count)
+    yield scalar_source(custom.WRITEBACK_WAITS, lambda: writeback.wait_count)
+    yield scalar_source(custom.WRITEBACK_WAIT_SECONDS, lambda: writeback.wait_seconds)
+    yield scalar_source(custom.PAGE_CACHE_BYTES, lambda: page_cache.size_bytes)
+    yield scalar_source(custom.PAGE_CACHE_DROPPED, lambda: page_cache.dropped_bytes)

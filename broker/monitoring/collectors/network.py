@@ -1,0 +1,242 @@
+"""Collectors for requests, connections, fetch sessions, quotas, client telemetry and scrapes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from odradek.broker.api.fetch.sessions import FetchSessionCache
+from odradek.broker.api.telemetry.store import ClientMetricsStore
+from odradek.broker.monitoring.collectors.quantiles import QUANTILES, WindowedQuantiles
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.metrics.catalog import custom, jmx
+from odradek.broker.monitoring.metrics.sources import (
+    AnySource,
+    HistogramSource,
+    Labels,
+    MetricSource,
+    Sample,
+    Summary,
+    SummarySource,
+    TableRow,
+    TableSource,
+    histogram_source,
+    scalar_source,
+)
+from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.network.stats import count_connections_by_listener, count_pending_requests, measure_buffer_usage
+from odradek.broker.quota.manager import QuotaSensor
+from odradek.broker.runtime.instruments import BrokerStats, Histogram, RequestStats, ScrapeStats
+from odradek.broker.server.publishers import ClientQuotaPublisher
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+
+MAX_QUOTA_SERIES = 200
+"""Limit per quota type. Clients choose their own ids, so the label is otherwise unbounded."""
+
+_CODE_NAMES = {int(code): code.name for code in ErrorCode}
+_EMPTY_HISTOGRAM = Histogram()
+_ZERO_SUMMARY = Summary(tuple((quantile, 0) for quantile in QUANTILES), 0, 0)
+PURGATORIES = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "DeleteRecords": ApiKey.DELETE_RECORDS}
+
+
+def client_sources(components: MonitoredComponents) -> Iterator[AnySource]:
+    """Yield the sources for connection, scrape, fetch session, quota and client telemetry metrics."""
+    yield from _connection_sources(components.connections)
+    yield from _scrape_sources(components.stats.scrapes)
+    yield from _session_sources(components.fetch_sessions)
+    yield from _quota_sources(components.quotas)
+    yield from _telemetry_sources(components.client_metrics)
+
+
+def _connection_sources(connections: SocketServer) -> Iterator[AnySource]:
+    def per_listener() -> Iterable[Sample | None]:
+        for counts in count_connections_by_listener(connections):
+            if counts is None:
+                yield None
+            else:
+                yield from (((listener,), count) for listener, count in counts.items())
+
+    def buffered_bytes() -> Iterable[TableRow | None]:
+        for totals in measure_buffer_usage(connections):
+            yield None if totals is None else ((), totals)
+
+    yield MetricSource(jmx.CONNECTIONS, per_listener)
+    yield MetricSource(jmx.CONNECTIONS_STRIMZI, per_listener)
+    yield scalar_source(jmx.CONNECTIONS_ACCEPTED, lambda: connections.accepted_count)
+    yield TableSource((custom.BUFFERED_REQUEST_BYTES, custom.RECEIVE_BUFFER_BYTES, custom.UNSENT_BYTES), buffered_bytes)
+
+
+def _scrape_sources(stats: ScrapeStats) -> Iterator[AnySource]:
+    yield histogram_source(custom.SCRAPE_SECONDS, stats.seconds)
+    yield scalar_source(custom.SCRAPE_BUSY_SECONDS, lambda: stats.busy_ns / 1e9)
+    yield scalar_source(custom.SCRAPE_LONGEST_SLICE_SECONDS, lambda: stats.longest_slice_ns / 1e9)
+
+
+def _session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
+    yield scalar_source(jmx.FETCH_SESSIONS, lambda: len(sessions))
+    yield scalar_source(jmx.FETCH_SESSION_PARTITIONS, lambda: sessions.partition_count)
+    yield scalar_source(jmx.FETCH_SESSION_EVICTIONS, lambda: sessions.evicted_count)
+
+
+def _quota_sources(quotas: ClientQuotaPublisher) -> Iterator[MetricSource]:
+    clients, connections = quotas.clients, quotas.connections
+
+    def per_quota_key(value: Callable[[QuotaSensor[Any], int], float]) -> Iterable[Sample]:
+        now_ms = clients.now_ms()
+        for quota_type in clients.managers:
+            for quota_key, usage in quota_type.most_throttled(MAX_QUOTA_SERIES):
+                yield (quota_type.name, quota_key.user, quota_key.client_id), value(usage, now_ms)
+
+    yield MetricSource(
+        custom.QUOTA_LEVEL, lambda: per_quota_key(lambda usage, now_ms: usage.stat.level(usage.limit, now_ms))
+    )
+    yield MetricSource(custom.QUOTA_LIMIT, lambda: per_quota_key(lambda usage, _: usage.limit))
+    yield MetricSource(custom.QUOTA_THROTTLED, lambda: per_quota_key(lambda usage, _: usage.throttled_count))
+    yield MetricSource(custom.QUOTA_THROTTLE_SECONDS, lambda: per_quota_key(lambda usage, _: usage.throttled_ms / 1000))
+    yield MetricSource(
+        custom.QUOTA_ENTITIES,
+        lambda: (((quota_type.name,), quota_type.sensor_count) for quota_type in clients.managers),
+    )
+    yield MetricSource(
+        custom.CONNECTION_THROTTLE_SECONDS,
+        lambda: ((labels, throttled_ms / 1000) for labels, throttled_ms in connections.throttled_ms.items()),
+    )
+
+
+def _telemetry_sources(store: ClientMetricsStore) -> Iterator[MetricSource]:
+    yield MetricSource(custom.CLIENT_METRIC, lambda: ((sample[:4], sample.value) for sample in store.samples()))
+    yield scalar_source(custom.CLIENT_METRICS_CLIENTS, lambda: len(store))
+    yield scalar_source(custom.CLIENT_METRICS_PUSHES, lambda: store.push_count)
+    yield scalar_source(custom.CLIENT_METRICS_DROPPED, lambda: store.dropped_count)
+
+
+def request_sources(
+    stats: BrokerStats, connections: SocketServer, monotonic_ns: Callable[[], int]
+) -> Iterator[AnySource]:
+    """Yield the sources for request metrics. APIs that have received no requests have no series."""
+
+    def active_apis() -> list[tuple[str, RequestStats]]:
+        return [
+            (api, api_stats)
+            for api, api_stats in stats.requests.items()
+            if api_stats.received_bytes or api_stats.errors
+        ]
+
+    def per_api(value: Callable[[RequestStats], int]) -> Iterable[Sample]:
+        return (((api,), value(api_stats)) for api, api_stats in active_apis())
+
+    yield HistogramSource(
+        custom.REQUEST_SECONDS, lambda: (((api,), api_stats.latency) for api, api_stats in active_apis())
+    )
+    yield HistogramSource(
+        custom.REQUEST_WAIT_SECONDS,
+        lambda: (
+            ((api,), api_stats.delayed.wait_time) for api, api_stats in active_apis() if api_stats.delayed is not None
+        ),
+    )
+    yield MetricSource(custom.REQUEST_BYTES, lambda: per_api(lambda api_stats: api_stats.received_bytes))
+    yield MetricSource(custom.REQUEST_FAILURES, lambda: per_api(lambda api_stats: api_stats.failed))
+    yield MetricSource(custom.REQUEST_MALFORMED, lambda: per_api(lambda api_stats: api_stats.malformed))
+    yield scalar_source(custom.REJECTED_FRAMES, lambda: stats.rejected_frames)
+    yield MetricSource(custom.NETWORK_ERRORS, lambda: _error_samples(active_apis()))
+    yield MetricSource(custom.DELAYED_REQUESTS, lambda: _delayed_request_samples(connections))
+    yield from _jmx_request_sources(active_apis, connections, monotonic_ns)
+
+
+def _error_samples(active_apis: Iterable[tuple[str, RequestStats]]) -> Iterable[Sample]:
+    for api, api_stats in active_apis:
+        for code, count in tuple(api_stats.errors.items()):
+            yield (api, _CODE_NAMES.get(code, str(code))), count
+
+
+def _delayed_request_samples(connections: SocketServer) -> Iterable[Sample | None]:
+    for counts in count_pending_requests(connections):
+        if counts is None:
+            yield None
+        else:
+            yield from (((ApiKey(key).name.lower(),), count) for key, count in counts.items())
+
+
+# --- JMX-compatible request metrics ---
+
+
+def jmx_request_name(api: str) -> str:
+    """Convert an API name to the spelling in Kafka's MBeans, e.g. OffsetCommit."""
+    return "".join(word.capitalize() for word in api.split("_"))
+
+
+def _jmx_request_sources(
+    active_apis: Callable[[], list[tuple[str, RequestStats]]],
+    connections: SocketServer,
+    monotonic_ns: Callable[[], int],
+) -> Iterator[AnySource]:
+    def labeled_stats() -> Iterator[tuple[Labels, str, RequestStats]]:
+        for api, api_stats in active_apis():
+            yield (jmx_request_name(api),), api, api_stats
+            if api == "fetch":
+                yield ("FetchConsumer",), api, api_stats
+
+    def errors() -> Iterable[Sample]:
+        for labels, api, api_stats in labeled_stats():
+            yield from (((*labels, code), count) for (_, code), count in _error_samples([(api, api_stats)]))
+
+    def zero_summaries() -> Iterable[tuple[Labels, Summary]]:
+        return (
+            (labels, _ZERO_SUMMARY._replace(observation_count=api_stats.latency.count))
+            for labels, _, api_stats in labeled_stats()
+        )
+
+    def summary_reader(
+        histograms: Callable[[RequestStats], tuple[Histogram, ...]],
+    ) -> Callable[[], Iterable[tuple[Labels, Summary]]]:
+        windows: dict[str, WindowedQuantiles] = {}
+
+        def summaries() -> Iterable[tuple[Labels, Summary]]:
+            now_ns = monotonic_ns()
+            for labels, api, api_stats in labeled_stats():
+                window = windows.setdefault(api, WindowedQuantiles())
+                yield labels, window.summarize(now_ns, *histograms(api_stats))
+
+        return summaries
+
+    yield MetricSource(
+        jmx.REQUESTS, lambda: ((labels, api_stats.latency.count) for labels, _, api_stats in labeled_stats())
+    )
+    yield MetricSource(jmx.ERRORS, errors)
+    yield SummarySource(jmx.TOTAL_TIME, summary_reader(lambda api_stats: (api_stats.latency,)))
+    yield SummarySource(jmx.LOCAL_TIME, summary_reader(_local_time_histograms))
+    yield SummarySource(jmx.REMOTE_TIME, summary_reader(_remote_time_histograms))
+    yield SummarySource(jmx.REQUEST_QUEUE_TIME, zero_summaries)
+    yield SummarySource(jmx.RESPONSE_QUEUE_TIME, zero_summaries)
+    yield scalar_source(jmx.REQUEST_QUEUE_SIZE, lambda: 0)
+    yield scalar_source(jmx.RESPONSE_QUEUE_SIZE, lambda: 0)
+    yield MetricSource(jmx.PURGATORY_SIZE, lambda: _purgatory_samples(connections))
+
+
+def _purgatory_samples(connections: SocketServer) -> Iterable[Sample | None]:
+    for counts in count_pending_requests(connections):
+        if counts is None:
+            yield None
+        else:
+            yield from (((name,), counts[key]) for name, key in PURGATORIES.items())
+
+
+def _local_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
+    """Return local time: the full latency of undelayed requests and the pre-delay time of delayed ones."""
+    if api_stats.delayed is None:
+        return (api_stats.latency,)
+    local = Histogram()
+    local.counts = [
+        total - delayed_count + local_count
+        for total, delayed_count, local_count in zip(
+            api_stats.latency.counts, api_stats.delayed.total.counts, api_stats.delayed.local_time.counts, strict=True
+        )
+    ]
+    local.total = api_stats.latency.total - api_stats.delayed.wait_time.total
+    return (local,)
+
+
+def _remote_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
+    """Return the wait times, then the histogram of all requests; undelayed requests count as zero."""
+    return (_EMPTY_HISTOGRAM if api_stats.delayed is None else api_stats.delayed.wait_time, api_stats.latency)

@@ -1,0 +1,143 @@
+"""Collectors for topic traffic, partition and log state, and scheduled delivery."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from odradek.broker.monitoring.metrics.catalog import delivery as rows
+from odradek.broker.monitoring.metrics.catalog import jmx
+from odradek.broker.monitoring.metrics.sources import (
+    ITEMS_PER_YIELD,
+    AnySource,
+    TableRow,
+    TableSource,
+    histogram_source,
+    scalar_source,
+)
+from odradek.broker.partition.delivery import DeliveryScheduler
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.topic_stats import BrokerTopicStats
+from odradek.broker.runtime.instruments import DeliveryStats, TopicStats
+
+
+def delivery_sources(
+    partitions: PartitionManager, scheduler: DeliveryScheduler, stats: DeliveryStats
+) -> Iterator[AnySource]:
+    """Yield the sources for scheduled delivery: per-partition watermarks and scheduler lateness."""
+    yield TableSource(
+        (rows.WATERMARK, rows.PENDING_RECORDS, rows.NEXT_DUE_TIMESTAMP), lambda: _delivery_rows(partitions)
+    )
+    yield histogram_source(rows.LATENESS, stats.lateness)
+    yield scalar_source(rows.WAKEUPS, lambda: stats.wakeups)
+    yield scalar_source(rows.CLOCK_UNCERTAINTY, lambda: scheduler.uncertainty_ms / 1000)
+
+
+def _delivery_rows(partitions: PartitionManager) -> Iterable[TableRow | None]:
+    for position, partition in enumerate(tuple(partitions)):
+        if not position % ITEMS_PER_YIELD:
+            yield None
+        delivery = partition.delivery
+        if delivery is not None:
+            (topic, index), due_ms = partition.tp, delivery.due_ms
+            due_seconds = None if due_ms is None else due_ms / 1000
+            yield (topic, str(index)), (delivery.watermark, delivery.pending_count, due_seconds)
+
+
+def partition_sources(partitions: PartitionManager) -> Iterator[AnySource]:
+    """Yield the sources for topic and partition metrics."""
+    yield scalar_source(jmx.PARTITIONS, lambda: len(partitions))
+    yield TableSource(
+        (
+            jmx.LEADERS,
+            jmx.UNDER_REPLICATED_PARTITIONS,
+            jmx.UNDER_MIN_ISR_PARTITIONS,
+            jmx.AT_MIN_ISR_PARTITIONS,
+        ),
+        lambda: _count_leader_partitions(partitions),
+    )
+    yield scalar_source(jmx.OFFLINE_REPLICAS, lambda: partitions.offline_count)
+    yield from _topic_traffic_sources(partitions.topic_stats)
+    yield TableSource(
+        (jmx.LOG_SIZE, jmx.LOG_SEGMENTS, jmx.LOG_START_OFFSET, jmx.LOG_END_OFFSET), lambda: _log_rows(partitions)
+    )
+    yield TableSource(
+        (
+            *(jmx.REPLICAS, jmx.IN_SYNC_REPLICAS, jmx.UNDER_REPLICATED, jmx.UNDER_MIN_ISR, jmx.AT_MIN_ISR),
+            jmx.LAST_STABLE_OFFSET_LAG,
+        ),
+        lambda: _replica_rows(partitions),
+    )
+
+
+def _topic_traffic_sources(traffic: BrokerTopicStats) -> Iterator[AnySource]:
+    invalid = traffic.invalid_records
+    yield TableSource(
+        (
+            *(jmx.BYTES_IN, jmx.MESSAGES_IN, jmx.BYTES_OUT, jmx.BYTES_REJECTED),
+            *(jmx.PRODUCE_REQUESTS, jmx.FAILED_PRODUCE_REQUESTS, jmx.FETCH_REQUESTS, jmx.FAILED_FETCH_REQUESTS),
+        ),
+        lambda: _topic_rows(traffic),
+    )
+    for metric in (
+        *(jmx.PRODUCE_CONVERSIONS, jmx.FETCH_CONVERSIONS, jmx.REPLICATION_BYTES_IN, jmx.REPLICATION_BYTES_OUT),
+    ):
+        yield scalar_source(metric, lambda: 0)
+    yield scalar_source(jmx.INVALID_MAGIC, lambda: invalid.wrong_magic)
+    yield scalar_source(jmx.INVALID_CRC, lambda: invalid.wrong_checksum)
+    yield scalar_source(jmx.INVALID_OFFSETS, lambda: invalid.wrong_offsets)
+    yield scalar_source(jmx.MISSING_KEYS, lambda: invalid.missing_key)
+
+
+def _topic_rows(traffic: BrokerTopicStats) -> Iterable[TableRow]:
+    yield (), _topic_values(traffic.total())
+    for topic, stats in tuple(traffic.topics.items()):
+        yield (topic,), _topic_values(stats)
+
+
+def _topic_values(stats: TopicStats) -> tuple[int, ...]:
+    return (
+        *(stats.bytes_in, stats.messages_in, stats.bytes_out, stats.bytes_rejected),
+        *(stats.produce_requests, stats.failed_produce_requests),
+        *(stats.fetch_requests, stats.failed_fetch_requests),
+    )
+
+
+def _log_rows(partitions: PartitionManager) -> Iterable[TableRow]:
+    for partition in tuple(partitions):
+        (topic, index), log = partition.tp, partition.log
+        yield (
+            (topic, str(index)),
+            (log.size_bytes, log.segment_count, log.log_start_offset, log.log_end_offset),
+        )
+
+
+def _replica_rows(partitions: PartitionManager) -> Iterable[TableRow]:
+    for partition in tuple(partitions):
+        if partition.is_leader:
+            (topic, index), offsets = partition.tp, partition.log.offsets
+            yield (
+                (topic, str(index)),
+                (*_replica_values(partition), offsets.high_watermark - offsets.last_stable_offset),
+            )
+
+
+def _replica_values(partition: Partition) -> tuple[int, int, int, int, int]:
+    """Return the replica count, the ISR size and the under-replicated, under-min-ISR and at-min-ISR flags."""
+    replicas, in_sync = partition.replica_count, len(partition.isr)
+    min_isr = min(partition.log.config.min_insync_replicas, replicas)
+    return replicas, in_sync, int(in_sync < replicas), int(in_sync < min_isr), int(in_sync == min_isr)
+
+
+def _count_leader_partitions(partitions: PartitionManager) -> Iterable[TableRow | None]:
+    leaders = under_replicated = under_min_isr = at_min_isr = 0
+    for index, partition in enumerate(tuple(partitions)):
+        if not index % ITEMS_PER_YIELD:
+            yield None
+        if partition.is_leader:
+            _, _, is_under_replicated, is_under_min_isr, is_at_min_isr = _replica_values(partition)
+            leaders += 1
+            under_replicated += is_under_replicated
+            under_min_isr += is_under_min_isr
+            at_min_isr += is_at_min_isr
+    yield (), (leaders, under_replicated, under_min_isr, at_min_isr)

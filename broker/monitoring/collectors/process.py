@@ -1,0 +1,45 @@
+"""Collectors for the broker process: build info, event loop load, memory limit and disk I/O."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from functools import cache
+
+from odradek import _compiled
+from odradek._version import VERSION
+from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.monitoring.metrics.catalog import custom, jmx
+from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
+from odradek.broker.monitoring.metrics.sources import AnySource, MetricSource, Sample, histogram_source, scalar_source
+from odradek.broker.runtime.limits import memory_limit_bytes, read_text
+
+PROC_SELF_IO = "/proc/self/io"
+
+
+def process_sources(loop_monitor: EventLoopMonitor, disk_io: DurabilityManager) -> Iterator[AnySource]:
+    """Yield the sources for process metrics."""
+    limit = cache(memory_limit_bytes)
+    yield MetricSource(
+        custom.BUILD_INFO, lambda: (((VERSION, _compiled.form(), ".".join(map(str, sys.version_info[:3]))), 1),)
+    )
+    yield histogram_source(custom.LOOP_LAG, loop_monitor.lag)
+    yield scalar_source(custom.LOOP_BUSY, lambda: loop_monitor.busy_ratio)
+    yield scalar_source(jmx.NETWORK_IDLE, lambda: 1 - loop_monitor.busy_ratio)
+    yield scalar_source(jmx.HANDLERS_IDLE, lambda: 1 - loop_monitor.busy_ratio)
+    yield scalar_source(custom.MEMORY_LIMIT, lambda: limit())
+    yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: disk_io.page_cache.default_bytes)
+    yield MetricSource(jmx.DISK_READ_BYTES, lambda: _read_io_counter("read_bytes"))
+    yield MetricSource(jmx.DISK_WRITE_BYTES, lambda: _read_io_counter("write_bytes"))
+
+
+def _read_io_counter(name: str) -> Iterable[Sample]:
+    """Yield a counter from /proc/self/io, or nothing if the file cannot be read."""
+    try:
+        lines = read_text(PROC_SELF_IO).splitlines()
+    except OSError:
+        return
+    for line in lines:
+        key, _, value = line.partition(": ")
+        if key == name:
+            yield (), int(value)

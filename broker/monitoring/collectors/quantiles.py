@@ -1,0 +1,69 @@
+"""Sliding-window quantiles, estimated from cumulative histograms.
+
+Kafka computes its quantiles from a reservoir that decays within minutes. To approximate that, the current bucket counts
+are compared with a snapshot taken a few minutes earlier. As in Prometheus, observations are assumed to be uniformly
+distributed within a bucket. All work happens at scrape time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+
+from odradek.broker.monitoring.metrics.sources import Summary
+from odradek.broker.runtime.instruments import Histogram
+
+QUANTILES = {"0.50": 0.5, "0.75": 0.75, "0.95": 0.95, "0.98": 0.98, "0.99": 0.99, "0.999": 0.999}
+WINDOW_NS = 300_000_000_000
+"""Minimum length of the window, once the broker has been up that long."""
+SNAPSHOT_INTERVAL_NS = 60_000_000_000
+MS_PER_S = 1000
+
+HistogramSnapshot = tuple[int, tuple[int, ...], int]
+"""Monotonic time in nanoseconds, bucket counts, and the number of zero-duration observations."""
+
+
+class WindowedQuantiles:
+    """Keeps recent snapshots of one histogram to estimate its quantiles."""
+
+    def __init__(self) -> None:
+        self._snapshots: deque[HistogramSnapshot] = deque()
+
+    def summarize(self, now_ns: int, histogram: Histogram, population: Histogram | None = None) -> Summary:
+        """Return the windowed quantiles and the cumulative count and sum, with times in milliseconds.
+
+        If `population` is given, its observations that are missing from `histogram` count as zero.
+        """
+        count = histogram.count if population is None else population.count
+        zeros = count - histogram.count
+        counts = tuple(histogram.counts)
+        snapshots = self._snapshots
+        while len(snapshots) > 1 and now_ns - snapshots[1][0] >= WINDOW_NS:
+            snapshots.popleft()
+        _, previous_counts, previous_zeros = snapshots[0] if snapshots else (0, (0,) * len(counts), 0)
+        window_counts = [current - previous for current, previous in zip(counts, previous_counts, strict=True)]
+        if not snapshots or now_ns - snapshots[-1][0] >= SNAPSHOT_INTERVAL_NS:
+            snapshots.append((now_ns, counts, zeros))
+        quantiles = tuple(
+            (name, MS_PER_S * estimate_quantile(fraction, histogram.bounds, window_counts, zeros - previous_zeros))
+            for name, fraction in QUANTILES.items()
+        )
+        return Summary(quantiles, count, MS_PER_S * histogram.total)
+
+
+def estimate_quantile(fraction: float, bounds: Sequence[float], counts: Sequence[int], zeros: int = 0) -> float:
+    """Estimate a quantile from bucket counts. Returns NaN if there are no observations."""
+    total = zeros + sum(counts)
+    if not total:
+        return math.nan
+    rank = fraction * total - zeros
+    if rank <= 0:
+        return 0.0
+    lower = 0.0
+    for upper, count in zip(bounds, counts, strict=False):
+        if rank <= count:
+            return lower + (upper - lower) * rank / count
+        rank -= count
+        lower = upper
+    return lower

@@ -1,0 +1,1 @@
+"""A minimal HTTP server and the metrics and health routes."""

@@ -1,0 +1,1 @@
+"""Consumer group lag in offsets and in seconds, computed on demand without blocking the event loop."""

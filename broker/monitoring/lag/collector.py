@@ -1,0 +1,256 @@
+"""Computes consumer lag by comparing every group's committed offsets with the partition end offsets.
+
+Each end offset is read once per collection, so all groups are measured against the same value. As in kafka_exporter and
+kafka-consumer-groups, lag is the distance from the committed offset to the end offset visible to consumers: the high
+watermark or, with scheduled delivery, the delivery watermark if that is lower. Lag is negative if a group has committed
+beyond the end. A lag of -1 marks a partition without a commit in a topic where the group has other commits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+from odradek.broker.coordinator.group.classic.group import ClassicGroup
+from odradek.broker.coordinator.group.offsets import NO_OFFSET
+from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.monitoring.lag.timestamps import PARTITIONS_PER_YIELD, PartitionTimestamps, RecordTimestampCache
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+
+MAX_GROUPS = 5_000
+"""Maximum number of groups with their own series. Groups with members take priority."""
+MAX_SERIES = 20_000
+"""Maximum number of group-topic series, and of group-partition series. Sums and maxima cover all partitions."""
+NO_LAG = -1
+NO_ROW = -1
+GROUPS_PER_YIELD = 64
+MaybeYield = Callable[[], Awaitable[None]]
+"""Yields to the event loop if the current time slice is used up."""
+
+
+class _TopicOffsets:
+    """A topic's start and end offsets, read once and shared by all groups in a collection."""
+
+    __slots__ = ("end_offsets", "partition_labels", "partitions", "start_offsets", "timestamps")
+
+    def __init__(self, partitions: list[Partition | None]) -> None:
+        self.partitions = partitions
+        self.partition_labels = [str(index) for index in range(len(partitions))]
+        self.end_offsets: list[int | None] = []  # None if this broker is not the leader
+        self.start_offsets: list[int] = []
+        for partition in partitions:
+            log = partition.log if partition is not None and partition.is_leader else None
+            self.end_offsets.append(None if log is None else log.released_end_offset)
+            self.start_offsets.append(0 if log is None else log.log_start_offset)
+        self.timestamps: list[PartitionTimestamps | None] = [None] * len(partitions)  # set for partitions with a commit
+
+
+class _LaggingPartitions:
+    """Parallel lists describing each group partition with unconsumed records, used to compute time lag."""
+
+    __slots__ = ("group_rows", "offsets", "partition_rows", "timestamps")
+
+    def __init__(self) -> None:
+        self.group_rows: list[int] = []  # indexes into the snapshot's group columns
+        self.partition_rows: list[int] = []  # indexes into the partition columns; NO_ROW beyond MAX_SERIES
+        self.timestamps: list[PartitionTimestamps] = []
+        self.offsets: list[int] = []
+
+
+class LagCollector:
+    """Builds one LagSnapshot."""
+
+    def __init__(
+        self,
+        image: MetadataImage,
+        partitions: PartitionManager,
+        timestamps: RecordTimestampCache,
+        now_ms: Callable[[], int],
+        maybe_yield: MaybeYield,
+    ) -> None:
+        self._image = image
+        self._find_partition = partitions.find
+        self._timestamp_cache = timestamps
+        self._now_ms = now_ms
+        self._maybe_yield = maybe_yield
+        self._topics: dict[str, _TopicOffsets | None] = {}
+        self._lagging = _LaggingPartitions()
+        self._oldest_records: list[tuple[PartitionTimestamps, int]] = []
+        self.snapshot = LagSnapshot()
+
+    async def collect_groups(self, shards: list[GroupCoordinatorShard]) -> None:
+        """Compute each group's offset lag and request the timestamps of its next unconsumed records."""
+        for shard, group in await self._select_groups(shards):
+            self._add_group(group)
+            offsets = shard.offsets.get_group_offsets(group.group_id)
+            if offsets:
+                await self._add_offsets(group.group_id, offsets)
+            await self._maybe_yield()
+
+    async def _select_groups(self, shards: list[GroupCoordinatorShard]) -> list[tuple[GroupCoordinatorShard, AnyGroup]]:
+        """Count all groups and select up to MAX_GROUPS to report."""
+        counts = self.snapshot.group_counts
+        active_groups: list[tuple[GroupCoordinatorShard, AnyGroup]] = []
+        empty_groups: list[tuple[GroupCoordinatorShard, AnyGroup]] = []
+        count = 0
+        for shard in shards:
+            for group in list(shard.all_groups()):
+                counts[group.group_type, group.state.value] += 1
+                bucket = active_groups if group.members else empty_groups
+                if len(bucket) < MAX_GROUPS:
+                    bucket.append((shard, group))
+                count += 1
+                if count % GROUPS_PER_YIELD == 0:
+                    await self._maybe_yield()
+        groups = (active_groups + empty_groups)[:MAX_GROUPS]
+        self.snapshot.omitted_counts["groups"] = count - len(groups)
+        return groups
+
+    async def request_oldest_timestamps(self, partitions: Iterable[Partition]) -> None:
+        """Request the timestamp of the oldest record in each partition."""
+        for index, partition in enumerate(partitions):
+            if index % PARTITIONS_PER_YIELD == 0:
+                await self._maybe_yield()
+            start_offset = partition.log.log_start_offset
+            if start_offset < partition.log.high_watermark:
+                timestamps = self._timestamp_cache.for_partition(partition)
+                timestamps.request(start_offset)
+                self._oldest_records.append((timestamps, start_offset))
+
+    async def apply_timestamps(self) -> None:
+        """Fill in time lag and oldest record timestamps from the lookups that have completed."""
+        await self._compute_time_lag()
+        snapshot = self.snapshot
+        for index, (timestamps, offset) in enumerate(self._oldest_records):
+            if index % PARTITIONS_PER_YIELD == 0:
+                await self._maybe_yield()
+            timestamp_ms = timestamps.get_timestamp(offset)
+            if timestamp_ms is not None:
+                topic, partition = timestamps.partition.tp
+                snapshot.oldest_labels.append((topic, str(partition)))
+                snapshot.oldest_timestamp_seconds.append(timestamp_ms / 1000)
+
+    async def _compute_time_lag(self) -> None:
+        snapshot, lagging, now_ms = self.snapshot, self._lagging, self._now_ms()
+        for index, (group_row, row, timestamps, offset) in enumerate(
+            zip(lagging.group_rows, lagging.partition_rows, lagging.timestamps, lagging.offsets, strict=True)
+        ):
+            if index % PARTITIONS_PER_YIELD == 0:
+                await self._maybe_yield()
+            append_time_ms = timestamps.estimate_append_time_ms(offset)
+            if append_time_ms is not None:
+                seconds = (now_ms - append_time_ms) / 1000 if now_ms > append_time_ms else 0.0
+                if row != NO_ROW:
+                    snapshot.lag_seconds[row] = seconds
+                current_max = snapshot.max_lag_seconds[group_row]
+                if current_max is None or seconds > current_max:
+                    snapshot.max_lag_seconds[group_row] = seconds
+
+    def _add_group(self, group: AnyGroup) -> None:
+        snapshot, group_id = self.snapshot, group.group_id
+        snapshot.group_labels.append((group_id,))
+        snapshot.state_labels.append((group_id, group.group_type, group.state.value))
+        snapshot.member_counts.append(len(group.members))
+        snapshot.epochs.append(group.generation_id if isinstance(group, ClassicGroup) else group.epoch)
+        snapshot.max_lags.append(None)
+        snapshot.max_lag_seconds.append(None)
+        snapshot.last_commit_seconds.append(None)
+
+    async def _add_offsets(self, group_id: str, offsets: Mapping[str, Mapping[int, CommittedOffset]]) -> None:
+        """Add the committed offsets of the most recently added group."""
+        snapshot = self.snapshot
+        last_commit_ms = 0
+        for topic_name in list(offsets):
+            topic = self._get_topic_offsets(topic_name)
+            committed = offsets.get(topic_name)
+            if topic is None or not committed:
+                continue
+            sum_committed = sum_lag = 0
+            for index, end_offset in enumerate(topic.end_offsets):
+                if index % PARTITIONS_PER_YIELD == PARTITIONS_PER_YIELD - 1:
+                    await self._maybe_yield()
+                commit = committed.get(index)
+                if commit is None:
+                    self._add_row(group_id, topic_name, topic.partition_labels[index], NO_OFFSET, NO_LAG, None)
+                    continue
+                sum_committed += commit.offset
+                if commit.commit_timestamp_ms > last_commit_ms:
+                    last_commit_ms = commit.commit_timestamp_ms
+                if end_offset is None:
+                    self._add_row(group_id, topic_name, topic.partition_labels[index], commit.offset, None, None)
+                else:
+                    sum_lag += end_offset - commit.offset
+                    self._add_lag(group_id, topic_name, topic, index, commit.offset, end_offset)
+            if len(snapshot.topic_labels) >= MAX_SERIES:
+                snapshot.omitted_counts["topics"] += 1
+                continue
+            snapshot.topic_labels.append((group_id, topic_name))
+            snapshot.topic_committed.append(sum_committed)
+            snapshot.topic_lags.append(sum_lag)
+        if last_commit_ms:
+            snapshot.last_commit_seconds[-1] = last_commit_ms / 1000
+
+    def _add_lag(
+        self, group_id: str, topic_name: str, topic: _TopicOffsets, index: int, offset: int, end_offset: int
+    ) -> None:
+        """Add one partition's lag for the most recently added group and request its next record's timestamp."""
+        snapshot, lagging = self.snapshot, self._lagging
+        group_row = len(snapshot.group_labels) - 1
+        lag = end_offset - offset
+        current_max = snapshot.max_lags[group_row]
+        if current_max is None or lag > current_max:
+            snapshot.max_lags[group_row] = lag
+        timestamps = topic.timestamps[index] or self._record_end_offset(topic, index, end_offset)
+        start_offset = topic.start_offsets[index]
+        next_offset = offset if offset > start_offset else start_offset
+        is_lagging = next_offset < end_offset  # all unconsumed records may have been deleted
+        row = self._add_row(
+            group_id, topic_name, topic.partition_labels[index], offset, lag, None if is_lagging else 0.0
+        )
+        if is_lagging:
+            timestamps.request(next_offset)
+            lagging.group_rows.append(group_row)
+            lagging.partition_rows.append(row)
+            lagging.timestamps.append(timestamps)
+            lagging.offsets.append(next_offset)
+        elif snapshot.max_lag_seconds[group_row] is None:
+            snapshot.max_lag_seconds[group_row] = 0.0
+
+    def _add_row(
+        self, group_id: str, topic: str, partition: str, committed: int, lag: int | None, seconds: float | None
+    ) -> int:
+        snapshot = self.snapshot
+        row = len(snapshot.committed)
+        if row >= MAX_SERIES:
+            snapshot.omitted_counts["partitions"] += 1
+            return NO_ROW
+        snapshot.partition_labels.append((group_id, topic, partition))
+        snapshot.committed.append(committed)
+        snapshot.lags.append(lag)
+        snapshot.lag_seconds.append(seconds)
+        return row
+
+    def _record_end_offset(self, topic: _TopicOffsets, index: int, end_offset: int) -> PartitionTimestamps:
+        """Add the partition's end offset to its history. Called once per collection."""
+        partition = topic.partitions[index]
+        assert partition is not None
+        timestamps = topic.timestamps[index] = self._timestamp_cache.for_partition(partition)
+        timestamps.record_end_offset(end_offset, self._now_ms())
+        return timestamps
+
+    def _get_topic_offsets(self, topic_name: str) -> _TopicOffsets | None:
+        """Return a topic's offsets, or None if the topic has been deleted."""
+        try:
+            return self._topics[topic_name]
+        except KeyError:
+            image = self._image.topics_by_name.get(topic_name)
+            topic = (
+                None
+                if image is None
+                else _TopicOffsets([self._find_partition((topic_name, n)) for n in range(len(image.partitions))])
+            )
+            self._topics[topic_name] = topic
+            return topic

@@ -1,0 +1,102 @@
+"""Refreshes consumer lag on each scrape. Concurrent scrapes share one collection.
+
+The collector is imported in an executor on first use, so a broker that is never scraped does not load it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.env.clock import Clock
+
+if TYPE_CHECKING:
+    from odradek.broker.monitoring.lag.collector import LagCollector
+    from odradek.broker.monitoring.lag.timestamps import RecordTimestampCache
+
+IMPORT_POOL = "lag"
+LOOKUP_TIMEOUT_SECONDS = 0.05
+"""How long a scrape waits for timestamp lookups. Later results appear in the next scrape."""
+
+
+class LagMonitor:
+    """Holds the latest consumer lag snapshot and refreshes it on demand.
+
+    Args:
+        partitions: The partitions hosted on this broker.
+        pools: Executors for timestamp lookups and the lazy import.
+        clock: Source of wall clock and monotonic time.
+    """
+
+    def __init__(self, partitions: PartitionManager, pools: Executors, clock: Clock) -> None:
+        self._partitions = partitions
+        self._clock = clock
+        self._pools = pools
+        self._collector_class: type[LagCollector]  # set by the first refresh, along with the cache
+        self._timestamp_cache: RecordTimestampCache | None = None
+        self._tasks = TaskOwner("lag")
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self.latest = LagSnapshot()
+
+    async def refresh(
+        self,
+        image: MetadataImage,
+        shards: Callable[[], list[GroupCoordinatorShard]],
+        *,
+        include_oldest_timestamps: bool,
+    ) -> None:
+        """Update `latest`, or wait for the refresh already in progress. Does nothing after `close`.
+
+        Args:
+            image: The current cluster metadata.
+            shards: Returns the group coordinator shards to scan.
+            include_oldest_timestamps: Also look up the timestamp of each partition's oldest record.
+        """
+        if self._is_closed:
+            return
+        if self._refresh_task is None or self._refresh_task.done():
+            self._refresh_task = self._tasks.spawn("refresh", self._refresh(image, shards(), include_oldest_timestamps))
+        await asyncio.wait((self._refresh_task,))
+
+    async def close(self) -> None:
+        """Cancel any refresh in progress and stop reading logs."""
+        self._is_closed = True
+        await self._tasks.close()
+        if self._timestamp_cache is not None:
+            await self._timestamp_cache.close()
+
+    async def _refresh(
+        self, image: MetadataImage, shards: list[GroupCoordinatorShard], include_oldest_timestamps: bool
+    ) -> None:
+        if self._timestamp_cache is None:
+            self._collector_class, cache_class = await self._pools.run_io(IMPORT_POOL, _import_collector)
+            self._timestamp_cache = cache_class(
+                self._pools, self._clock.monotonic_ns, self._partitions.handle_storage_failure
+            )
+        cache = self._timestamp_cache
+        maybe_yield = TimeSlice(self._clock.monotonic_ns).maybe_yield
+        collector = self._collector_class(image, self._partitions, cache, self._clock.now_ms, maybe_yield)
+        cache.begin_collection()
+        await collector.collect_groups(shards)
+        if include_oldest_timestamps:
+            await collector.request_oldest_timestamps(list(self._partitions))
+        await cache.end_collection(maybe_yield)
+        await cache.wait_for_lookups(LOOKUP_TIMEOUT_SECONDS)
+        await collector.apply_timestamps()
+        self.latest = collector.snapshot
+
+
+def _import_collector() -> tuple[type[LagCollector], type[RecordTimestampCache]]:
+    from odradek.broker.monitoring.lag.collector import LagCollector
+    from odradek.broker.monitoring.lag.timestamps import RecordTimestampCache
+
+    return LagCollector, RecordTimestampCache

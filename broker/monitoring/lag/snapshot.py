@@ -1,0 +1,62 @@
+"""The result of a lag collection, built once per scrape and shared by all collectors."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+GroupLabels = tuple[str]
+StateLabels = tuple[str, str, str]
+TopicLabels = tuple[str, str]
+PartitionLabels = tuple[str, str, str]
+
+
+class LagSnapshot:
+    """Group state and lag in columnar form.
+
+    The columns in each section have the same length. None means that a value is unknown or does not exist.
+    """
+
+    __slots__ = (
+        "committed",
+        "epochs",
+        "group_counts",
+        "group_labels",
+        "lag_seconds",
+        "lags",
+        "last_commit_seconds",
+        "max_lag_seconds",
+        "max_lags",
+        "member_counts",
+        "oldest_labels",
+        "oldest_timestamp_seconds",
+        "omitted_counts",
+        "partition_labels",
+        "state_labels",
+        "topic_committed",
+        "topic_labels",
+        "topic_lags",
+    )
+
+    def __init__(self) -> None:
+        self.group_counts: Counter[tuple[str, str]] = Counter()  # by group type and state
+        # One row per group.
+        self.group_labels: list[GroupLabels] = []
+        self.state_labels: list[StateLabels] = []  # group, type, state
+        self.member_counts: list[int] = []
+        self.epochs: list[int] = []
+        self.max_lags: list[int | None] = []
+        self.max_lag_seconds: list[float | None] = []
+        self.last_commit_seconds: list[float | None] = []  # Unix time
+        # One row per group and topic.
+        self.topic_labels: list[TopicLabels] = []  # group, topic
+        self.topic_committed: list[int] = []
+        self.topic_lags: list[int] = []
+        # One row per group and partition.
+        self.partition_labels: list[PartitionLabels] = []  # group, topic, partition
+        self.committed: list[int] = []
+        self.lags: list[int | None] = []
+        self.lag_seconds: list[float | None] = []
+        self.omitted_counts = {"groups": 0, "topics": 0, "partitions": 0}  # rows over the series limits
+        # One row per partition, independent of groups.
+        self.oldest_labels: list[TopicLabels] = []  # topic, partition
+        self.oldest_timestamp_seconds: list[float] = []  # Unix time

@@ -1,0 +1,16 @@
+"""Definitions of all exported metrics, by family. The reference docs and tests are derived from them.
+
+Label cardinality is bounded by the API names, listeners, hosted topics and the limits on client series.
+"""
+
+from __future__ import annotations
+
+from odradek.broker.monitoring.metrics.catalog import custom, delivery, groups, jmx, kafka_exporter
+from odradek.broker.monitoring.metrics.catalog.definition import Metric
+
+METRICS: tuple[Metric, ...] = tuple(
+    row
+    for module in (custom, delivery, groups, jmx, kafka_exporter)
+    for row in vars(module).values()
+    if isinstance(row, Metric)
+)

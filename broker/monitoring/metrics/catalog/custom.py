@@ -1,0 +1,367 @@
+"""The `odradek_*` family: metrics with no Kafka MBean equivalent, and Prometheus histograms."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricFamily, MetricType
+
+_metric = partial(Metric, MetricFamily.ODRADEK)
+
+REJECTED_FRAMES = _metric(
+    "odradek_network_refused_frames",
+    MetricType.COUNTER,
+    "Request frames rejected for an unknown API, unsupported version or malformed header",
+)
+DIR_LOGS = _metric(
+    "odradek_log_dir_logs", MetricType.GAUGE, "Logs in the log directory, including future logs", ("dir",)
+)
+DIR_SIZE = _metric(
+    "odradek_log_dir_size_bytes",
+    MetricType.GAUGE,
+    "Total size of the log segments in the log directory, including future logs",
+    ("dir",),
+)
+DIR_CORDONED = _metric(
+    "odradek_log_dir_cordoned",
+    MetricType.GAUGE,
+    "1 if the log directory is cordoned (accepts no new partitions), otherwise 0",
+    ("dir",),
+)
+DIR_TOTAL = _metric(
+    "odradek_log_dir_total_bytes",
+    MetricType.GAUGE,
+    "Capacity of the log directory's file system, sampled every 2 s",
+    ("dir",),
+)
+DIR_USABLE = _metric(
+    "odradek_log_dir_usable_bytes",
+    MetricType.GAUGE,
+    "Space available to the broker on the log directory's file system, sampled every 2 s",
+    ("dir",),
+)
+SYNC_SECONDS = _metric(
+    "odradek_log_dir_sync_seconds",
+    MetricType.HISTOGRAM,
+    "Duration of fsync and fdatasync calls in the log directory, excluding those of log cleaner processes",
+    ("dir",),
+)
+OLDEST_TIMESTAMP = _metric(
+    "odradek_log_oldest_timestamp_seconds",
+    MetricType.GAUGE,
+    "Timestamp of the oldest retained record in the partition, taken from its batch",
+    ("topic", "partition"),
+)
+DIRECT_WRITE_SECONDS = _metric(
+    "odradek_log_direct_write_seconds",
+    MetricType.HISTOGRAM,
+    "Duration of direct (O_DIRECT) writes to preallocated logs, excluding queue time",
+)
+WRITEBACK_SECONDS = _metric(
+    "odradek_log_writeback_seconds",
+    MetricType.HISTOGRAM,
+    "Duration of the fdatasync issued when a write-back window fills",
+)
+WRITEBACKS_RUNNING = _metric("odradek_log_writebacks_running", MetricType.GAUGE, "Write-backs in progress")
+WRITEBACK_WAITS = _metric(
+    "odradek_log_writeback_waits", MetricType.COUNTER, "Number of times appends to a partition stalled on write-back"
+)
+WRITEBACK_WAIT_SECONDS = _metric(
+    "odradek_log_writeback_wait_seconds",
+    MetricType.COUNTER,
+    "Total time that appends stalled on write-back, summed over partitions",
+)
+PAGE_CACHE_BYTES = _metric(
+    "odradek_log_page_cache_bytes", MetricType.GAUGE, "Flushed log bytes that count towards the page cache budget"
+)
+PAGE_CACHE_DROPPED = _metric(
+    "odradek_log_page_cache_dropped_bytes",
+    MetricType.COUNTER,
+    "Bytes that the broker asked the kernel to evict from the page cache",
+)
+TRANSACTIONAL_IDS = _metric(
+    "odradek_transaction_transactional_ids",
+    MetricType.GAUGE,
+    "Transactional ids by transaction state",
+    ("state",),
+)
+TRANSACTIONS_COMPLETING = _metric(
+    "odradek_transaction_completing", MetricType.GAUGE, "Transactions whose commit or abort markers are being written"
+)
+TRANSACTION_MARKERS_WAITING = _metric(
+    "odradek_transaction_markers_waiting",
+    MetricType.GAUGE,
+    "Transaction markers awaiting retry after a failed write",
+)
+TRANSACTIONS_TIMED_OUT = _metric(
+    "odradek_transaction_timed_out", MetricType.COUNTER, "Transactions aborted for exceeding their timeout"
+)
+COORDINATOR_PARTITIONS = _metric(
+    "odradek_coordinator_partitions",
+    MetricType.GAUGE,
+    "Coordinator partitions by state: loading, active or failed",
+    ("coordinator", "state"),
+)
+_COORDINATOR_LABELS = ("coordinator",)
+COORDINATOR_LOAD_SECONDS = _metric(
+    "odradek_coordinator_load_seconds",
+    MetricType.HISTOGRAM,
+    "Time taken to load a coordinator partition",
+    _COORDINATOR_LABELS,
+)
+COORDINATOR_FAILED_LOADS = _metric(
+    "odradek_coordinator_failed_loads",
+    MetricType.COUNTER,
+    "Coordinator partitions that failed to load",
+    _COORDINATOR_LABELS,
+)
+COORDINATOR_QUEUE_SECONDS = _metric(
+    "odradek_coordinator_queue_seconds",
+    MetricType.HISTOGRAM,
+    "Time that coordinator operations spent queued, excluding those that ran immediately",
+    _COORDINATOR_LABELS,
+)
+COORDINATOR_WRITE_SECONDS = _metric(
+    "odradek_coordinator_write_seconds",
+    MetricType.HISTOGRAM,
+    "Time taken to append and replay a coordinator operation's records, including any configured flush",
+    _COORDINATOR_LABELS,
+)
+RECOVERY_SECONDS = _metric(
+    "odradek_log_recovery_seconds", MetricType.GAUGE, "Time taken to load and recover the logs at startup"
+)
+RECOVERY_BYTES = _metric(
+    "odradek_log_recovery_bytes", MetricType.GAUGE, "Bytes scanned by log recovery at startup", ("dir",)
+)
+RECOVERY_BYTES_EXPECTED = _metric(
+    "odradek_log_recovery_expected_bytes",
+    MetricType.GAUGE,
+    "Bytes to scan after an unclean shutdown: the segment containing the recovery point and all later segments",
+    ("dir",),
+)
+RECOVERY_TRUNCATED_BYTES = _metric(
+    "odradek_log_recovery_cut_bytes",
+    MetricType.GAUGE,
+    "Incomplete or corrupt bytes truncated by log recovery at startup",
+    ("dir",),
+)
+DELETED_SEGMENTS = _metric(
+    "odradek_log_retention_deleted_segments",
+    MetricType.COUNTER,
+    "Segments deleted by retention, by reason: log_start, size or time",
+    ("reason",),
+)
+DELETED_BYTES = _metric(
+    "odradek_log_retention_deleted_bytes",
+    MetricType.COUNTER,
+    "Record batch bytes deleted by retention, by reason",
+    ("reason",),
+)
+RETENTION_SECONDS = _metric(
+    "odradek_log_retention_run_seconds", MetricType.GAUGE, "Time taken by the last retention pass over all logs"
+)
+CLEANER_RUNNING = _metric("odradek_log_cleaner_running", MetricType.GAUGE, "Cleaner passes in progress")
+CLEANING_READ_BYTES = _metric(
+    "odradek_log_cleaning_read_bytes",
+    MetricType.GAUGE,
+    "Bytes read so far by the current cleaner pass, for building the offset map and for copying",
+    ("topic", "partition"),
+)
+CLEANING_REMAINING_BYTES = _metric(
+    "odradek_log_cleaning_left_bytes",
+    MetricType.GAUGE,
+    "Bytes remaining to be read by the current cleaner pass",
+    ("topic", "partition"),
+)
+CLEANER_WAITING = _metric("odradek_log_cleaner_waiting", MetricType.GAUGE, "Logs queued for cleaning")
+CLEANER_OLDEST_WAITING = _metric(
+    "odradek_log_cleaner_oldest_waiting_seconds",
+    MetricType.GAUGE,
+    "Longest current wait among the logs queued for cleaning",
+)
+CLEANER_PASSES = _metric("odradek_log_cleaner_passes", MetricType.COUNTER, "Completed cleaner passes")
+CLEANER_FAILURES = _metric("odradek_log_cleaner_failures", MetricType.COUNTER, "Failed cleaner passes")
+CLEANER_ABORTED = _metric(
+    "odradek_log_cleaner_aborted",
+    MetricType.COUNTER,
+    "Cleaner passes aborted because the log or its cleanup policy changed",
+)
+CLEANER_READ_BYTES = _metric(
+    "odradek_log_cleaner_read_bytes", MetricType.COUNTER, "Bytes read by completed cleaner passes"
+)
+CLEANER_WRITTEN_BYTES = _metric(
+    "odradek_log_cleaner_written_bytes", MetricType.COUNTER, "Bytes written by completed cleaner passes"
+)
+CLEANER_REMOVED_RECORDS = _metric(
+    "odradek_log_cleaner_removed_records", MetricType.COUNTER, "Records removed by completed cleaner passes"
+)
+CLEANER_SECONDS = _metric(
+    "odradek_log_cleaner_seconds", MetricType.COUNTER, "Total duration of completed cleaner passes"
+)
+MOVES_RUNNING = _metric("odradek_log_dir_moves_running", MetricType.GAUGE, "Log directory moves in progress")
+MOVES_COMPLETED = _metric("odradek_log_dir_moves_completed", MetricType.COUNTER, "Completed log directory moves")
+MOVES_COPIED_BYTES = _metric(
+    "odradek_log_dir_moves_copied_bytes", MetricType.COUNTER, "Bytes copied by log directory moves"
+)
+MOVES_LIMIT = _metric(
+    "odradek_log_dir_moves_limit_bytes_per_second",
+    MetricType.GAUGE,
+    "Throttle rate shared by all log directory moves; 9223372036854775807 means unlimited",
+)
+_MOVE_LABELS = ("topic", "partition", "from", "to")
+MOVE_DONE_BYTES = _metric("odradek_log_dir_move_done_bytes", MetricType.GAUGE, "Size of the future log", _MOVE_LABELS)
+MOVE_REMAINING_BYTES = _metric(
+    "odradek_log_dir_move_left_bytes", MetricType.GAUGE, "Bytes remaining to be copied to the future log", _MOVE_LABELS
+)
+MOVE_LAG = _metric("odradek_log_dir_move_lag", MetricType.GAUGE, "Offset lag of the future log", _MOVE_LABELS)
+MOVE_RATE = _metric(
+    "odradek_log_dir_move_bytes_per_second",
+    MetricType.GAUGE,
+    "Recent copy rate of the log directory move",
+    _MOVE_LABELS,
+)
+MOVE_REMAINING_SECONDS = _metric(
+    "odradek_log_dir_move_left_seconds",
+    MetricType.GAUGE,
+    "Estimated time remaining at the current copy rate; absent while the move is stalled",
+    _MOVE_LABELS,
+)
+CLIENT_METRIC = _metric(
+    "odradek_client_metric",
+    MetricType.GAUGE,
+    "Latest value of a metric pushed by a client, with sums accumulated; limited to 2,000 series",
+    ("client_instance_id", "client_id", "metric", "attributes"),
+)
+CLIENT_METRICS_CLIENTS = _metric("odradek_client_metrics_clients", MetricType.GAUGE, "Clients with stored telemetry")
+CLIENT_METRICS_PUSHES = _metric(
+    "odradek_client_metrics_pushes", MetricType.COUNTER, "Telemetry pushes received from clients"
+)
+CLIENT_METRICS_DROPPED = _metric(
+    "odradek_client_metrics_dropped",
+    MetricType.COUNTER,
+    "Client telemetry data points dropped because a limit was reached",
+)
+_QUOTA_LABELS = ("kind", "user", "client_id")
+QUOTA_LEVEL = _metric(
+    "odradek_quota_level",
+    MetricType.GAUGE,
+    "Quota usage in bytes per second or percent of broker time; for controller mutations, the remaining partition "
+    "mutations. Limited to the 200 most throttled entities per quota type",
+    _QUOTA_LABELS,
+)
+QUOTA_LIMIT = _metric(
+    "odradek_quota_limit", MetricType.GAUGE, "Quota that applies to the user and client id", _QUOTA_LABELS
+)
+QUOTA_THROTTLED = _metric(
+    "odradek_quota_throttled", MetricType.COUNTER, "Requests throttled by the quota", _QUOTA_LABELS
+)
+QUOTA_THROTTLE_SECONDS = _metric(
+    "odradek_quota_throttle_seconds", MetricType.COUNTER, "Total throttle time imposed by the quota", _QUOTA_LABELS
+)
+QUOTA_ENTITIES = _metric(
+    "odradek_quota_uses",
+    MetricType.GAUGE,
+    "Users, client ids and (user, client id) pairs whose quota usage is tracked",
+    ("kind",),
+)
+CONNECTION_THROTTLE_SECONDS = _metric(
+    "odradek_connection_throttle_seconds",
+    MetricType.COUNTER,
+    "Total time that new connections were delayed, or held before being closed, by the rate limit that caused it",
+    ("listener", "cause"),
+)
+
+SCRAPE_SECONDS = _metric("odradek_metrics_scrape_seconds", MetricType.HISTOGRAM, "Duration of metrics scrapes")
+SCRAPE_BUSY_SECONDS = _metric(
+    "odradek_metrics_scrape_busy_seconds", MetricType.COUNTER, "Total event loop time spent on scrapes"
+)
+SCRAPE_LONGEST_SLICE_SECONDS = _metric(
+    "odradek_metrics_scrape_longest_slice_seconds",
+    MetricType.GAUGE,
+    "Longest time that the last scrape blocked the event loop",
+)
+REQUEST_SECONDS = _metric(
+    "odradek_network_request_seconds",
+    MetricType.HISTOGRAM,
+    "Request latency from full receipt to response, including any delay",
+    ("request",),
+)
+REQUEST_BYTES = _metric("odradek_network_request_bytes", MetricType.COUNTER, "Bytes of requests received", ("request",))
+REQUEST_FAILURES = _metric(
+    "odradek_network_failed_requests",
+    MetricType.COUNTER,
+    "Requests that failed and closed the connection",
+    ("request",),
+)
+REQUEST_MALFORMED = _metric(
+    "odradek_network_malformed_requests", MetricType.COUNTER, "Requests that could not be decoded", ("request",)
+)
+FLUSH_SECONDS = _metric(
+    "odradek_log_flush_seconds",
+    MetricType.HISTOGRAM,
+    "Duration of log flushes (segments, indexes and directory entries), excluding queue time",
+)
+VERIFICATION_SECONDS = _metric(
+    "odradek_transaction_verification_seconds",
+    MetricType.HISTOGRAM,
+    "Time taken to verify that partitions belong to a transaction",
+)
+VERIFICATION_FAILURES = _metric(
+    "odradek_transaction_verification_failures",
+    MetricType.COUNTER,
+    "Partitions that failed transaction verification",
+)
+REQUEST_WAIT_SECONDS = _metric(
+    "odradek_network_request_wait_seconds",
+    MetricType.HISTOGRAM,
+    "Time that delayed requests waited for data, a flush or other group members",
+    ("request",),
+)
+NETWORK_ERRORS = _metric(
+    "odradek_network_errors",
+    MetricType.COUNTER,
+    "Error codes returned to clients, by API and code; a response can contain several",
+    ("request", "error"),
+)
+DELAYED_REQUESTS = _metric(
+    "odradek_network_waiting_requests", MetricType.GAUGE, "Requests that are currently delayed", ("request",)
+)
+BUFFERED_REQUEST_BYTES = _metric(
+    "odradek_network_received_bytes_held",
+    MetricType.GAUGE,
+    "Buffered bytes of requests that are incomplete or queued after a delayed request",
+)
+RECEIVE_BUFFER_BYTES = _metric(
+    "odradek_network_receive_buffer_bytes",
+    MetricType.GAUGE,
+    "Size of the buffers currently allocated for receiving large requests",
+)
+UNSENT_BYTES = _metric(
+    "odradek_network_unsent_bytes",
+    MetricType.GAUGE,
+    "Response bytes not yet written to sockets, including file regions",
+)
+BUILD_INFO = _metric(
+    "odradek_build_info",
+    MetricType.GAUGE,
+    "Always 1; the labels give the broker version, build form (compiled or pure) and Python version",
+    ("version", "form", "python"),
+)
+LOOP_LAG = _metric(
+    "odradek_event_loop_lag_seconds", MetricType.HISTOGRAM, "Event loop timer delay, sampled ten times per second"
+)
+LOOP_BUSY = _metric(
+    "odradek_event_loop_busy_ratio",
+    MetricType.GAUGE,
+    "CPU utilization of the event loop thread, as a one-minute moving average",
+)
+MEMORY_LIMIT = _metric(
+    "odradek_memory_limit_bytes",
+    MetricType.GAUGE,
+    "Memory available to the process: the cgroup limit, or physical memory",
+)
+PAGE_CACHE_BUDGET = _metric(
+    "odradek_log_page_cache_budget_bytes",
+    MetricType.GAUGE,
+    "Page cache budget for logs that do not override it; -1 means unlimited",
+)

@@ -1,0 +1,147 @@
+"""The `/metrics` endpoint: reads and renders the metric sources on the event loop, in time slices.
+
+Values must be read on the event loop, which owns them, and rendering in a thread would hold the GIL for just as long.
+Both therefore run on the loop and yield regularly. Concurrent scrapes share one result. Calls into prometheus_client
+and compression run in an executor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, NamedTuple
+
+from odradek.broker.monitoring.metrics.exposition import render_exposition
+from odradek.broker.monitoring.metrics.sources import AnySource
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.instruments import ScrapeStats
+from odradek.broker.runtime.scheduler import TIME_SLICE_NS
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import MetricsConfig
+
+if TYPE_CHECKING:
+    from odradek.broker.monitoring.metrics.prometheus_adapter import ExpositionFormat
+
+CHUNKS_PER_BLOCK = 8
+"""Chunks encoded and compressed together: typically tens of KiB, at most a few hundred."""
+GZIP_LEVEL = 1
+"""Level 1 compresses about tenfold; higher levels gain little."""
+GZIP_WINDOW_BITS = 31
+
+
+class ScrapeResult(NamedTuple):
+    """The encoded response to one scrape."""
+
+    content_type: str
+    body: bytes
+    is_gzip: bool
+
+
+class MetricsEndpoint:
+    """Renders the broker's metrics.
+
+    Args:
+        sources: Metric sources in exposition order.
+        config: Returns the current metrics config.
+        run_in_executor: Runs a blocking call off the event loop.
+        monotonic_ns: Monotonic clock for time slicing.
+        stats: Receives the cost of each scrape.
+    """
+
+    def __init__(
+        self,
+        sources: Iterable[AnySource],
+        config: Callable[[], MetricsConfig],
+        run_in_executor: RunInExecutor,
+        monotonic_ns: Callable[[], int],
+        stats: ScrapeStats,
+    ) -> None:
+        self._sources = tuple(sources)
+        self._config = config
+        self._run_in_executor = run_in_executor
+        self._monotonic_ns = monotonic_ns
+        self._tasks = TaskOwner("metrics")
+        self._in_flight: dict[tuple[str, bool], asyncio.Task[ScrapeResult]] = {}
+        self._negotiate_format: Callable[[str], ExpositionFormat] | None = None  # set by the first scrape
+        self._stats = stats
+
+    async def scrape(self, accept: str, accept_encoding: str = "") -> ScrapeResult:
+        """Render all enabled metrics, or join a scrape in progress with the same format and encoding.
+
+        Args:
+            accept: The Accept header, which selects Prometheus text or OpenMetrics.
+            accept_encoding: The Accept-Encoding header. Only gzip is supported.
+
+        Returns:
+            The response body with its content type and encoding.
+        """
+        if self._negotiate_format is None:
+            self._negotiate_format = await self._run_in_executor(_import_adapter)
+        exposition_format = self._negotiate_format(accept)
+        is_gzip = accepts_gzip(accept_encoding)
+        key = exposition_format.content_type, is_gzip
+        task = self._in_flight.get(key)
+        if task is None:
+            task = self._in_flight[key] = self._tasks.spawn("scrape", self._scrape(exposition_format, is_gzip))
+            task.add_done_callback(lambda _: self._in_flight.pop(key))
+        return await asyncio.shield(task)
+
+    async def close(self) -> None:
+        """Cancel the scrapes in progress."""
+        await self._tasks.close()
+
+    async def _scrape(self, exposition_format: ExpositionFormat, is_gzip: bool) -> ScrapeResult:
+        started_ns = self._monotonic_ns()
+        blocks = await self._encode_in_time_slices(
+            render_exposition(self._sources, self._config(), is_openmetrics=exposition_format.is_openmetrics)
+        )
+        blocks.append(await self._run_in_executor(exposition_format.render_process_metrics))
+        body = await self._run_in_executor(lambda: gzip_compress(blocks)) if is_gzip else b"".join(blocks)
+        self._stats.seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
+        return ScrapeResult(exposition_format.content_type, body, is_gzip)
+
+    async def _encode_in_time_slices(self, chunks: Iterator[str]) -> list[bytes]:
+        blocks: list[bytes] = []
+        buffered: list[str] = []
+        clock = self._monotonic_ns
+        longest_ns = 0
+        slice_start_ns = clock()
+        for chunk in chunks:
+            if chunk:
+                buffered.append(chunk)
+            if len(buffered) == CHUNKS_PER_BLOCK:
+                blocks.append("".join(buffered).encode(errors="replace"))
+                buffered.clear()
+            elapsed_ns = clock() - slice_start_ns
+            if elapsed_ns >= TIME_SLICE_NS:
+                self._stats.busy_ns += elapsed_ns
+                longest_ns = max(longest_ns, elapsed_ns)
+                await asyncio.sleep(0)
+                slice_start_ns = clock()
+        blocks.append("".join(buffered).encode(errors="replace"))
+        elapsed_ns = clock() - slice_start_ns
+        self._stats.busy_ns += elapsed_ns
+        self._stats.longest_slice_ns = max(longest_ns, elapsed_ns)
+        return blocks
+
+
+def _import_adapter() -> Callable[[str], ExpositionFormat]:
+    from odradek.broker.monitoring.metrics.prometheus_adapter import negotiate_format
+
+    return negotiate_format
+
+
+def gzip_compress(blocks: Iterable[bytes]) -> bytes:
+    """Compress the blocks into one gzip stream."""
+    compressor = zlib.compressobj(GZIP_LEVEL, wbits=GZIP_WINDOW_BITS)
+    return b"".join((*map(compressor.compress, blocks), compressor.flush()))
+
+
+def accepts_gzip(accept_encoding: str) -> bool:
+    """Return whether an Accept-Encoding header lists gzip with a non-zero quality value."""
+    for coding in accept_encoding.lower().split(","):
+        name, _, weight = coding.partition(";")
+        if name.strip() in ("gzip", "x-gzip"):
+            return weight.replace(" ", "") not in ("q=0", "q=0.0", "q=0.00", "q=0.000")
+    return False

@@ -1,0 +1,142 @@
+"""Recent traffic history for the status page, sampled from existing counters every few seconds.
+
+Unlike the rest of the status page, the sampler runs before the first request. It scans the topics in chunks to avoid
+blocking the event loop and keeps state only for topics that have had traffic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
+from odradek.broker.partition.topic_stats import BrokerTopicStats
+from odradek.broker.runtime.instruments import BrokerStats
+
+SAMPLE_INTERVAL_MS = 5_000
+MAX_SAMPLES = 120
+"""Ten minutes of history."""
+TOPICS_PER_YIELD = 500
+"""An idle topic takes about 0.3 µs to sample, an active one four times as long."""
+STALL_THRESHOLD_SECONDS = 0.25
+"""Event loop lag above this threshold is noticeable to all clients."""
+
+
+class TopicRates(NamedTuple):
+    """Per-second traffic rates for one topic."""
+
+    records_in: float = 0.0
+    bytes_in: float = 0.0
+    bytes_out: float = 0.0
+
+
+class TrafficSample(NamedTuple):
+    """Broker-wide per-second rates, and the number of event loop stalls since the previous sample."""
+
+    records_in: float
+    bytes_in: float
+    bytes_out: float
+    requests: float
+    errors: float
+    """Error codes returned to clients, plus failures."""
+    failures: float
+    """Requests that were malformed or failed unexpectedly."""
+    stall_count: int
+
+
+_TopicCounters = tuple[int, int, int]
+_ZERO_COUNTERS: _TopicCounters = (0, 0, 0)
+_ZERO_RATES = TopicRates()
+
+
+class _Totals(NamedTuple):
+    requests: int = 0
+    errors: int = 0
+    failures: int = 0
+    stalls: int = 0
+
+
+class TrafficSampler:
+    """Keeps a ring buffer of recent traffic samples.
+
+    Args:
+        traffic: Per-topic traffic counters.
+        stats: Per-API request counters.
+        loop_monitor: Provides the event loop lag.
+        monotonic_ns: Monotonic clock.
+    """
+
+    def __init__(
+        self,
+        traffic: BrokerTopicStats,
+        stats: BrokerStats,
+        loop_monitor: EventLoopMonitor,
+        monotonic_ns: Callable[[], int],
+    ) -> None:
+        self._traffic = traffic
+        self._stats = stats
+        self._loop_monitor = loop_monitor
+        self._monotonic_ns = monotonic_ns
+        # Updated by take_sample().
+        self.history: deque[TrafficSample] = deque(maxlen=MAX_SAMPLES)
+        self._last_sample_ns = monotonic_ns()
+        self._topics: dict[str, _TopicCounters] = {}  # only topics that have had traffic
+        self._totals = _Totals()
+        self._topic_rates: dict[str, TopicRates] = {}  # only topics with traffic in the last interval
+
+    def topic_rates(self, topic: str) -> TopicRates | None:
+        """Return a topic's rates over the last interval, or None before the first sample."""
+        return self._topic_rates.get(topic, _ZERO_RATES) if self.history else None
+
+    async def take_sample(self) -> None:
+        """Compute the rates since the previous sample and append them to the history."""
+        now_ns = self._monotonic_ns()
+        elapsed_seconds = max((now_ns - self._last_sample_ns) / 1e9, 1e-3)
+        self._last_sample_ns = now_ns
+        topics: dict[str, _TopicCounters] = {}
+        rates_by_topic: dict[str, TopicRates] = {}
+        for index, (name, stats) in enumerate(tuple(self._traffic.topics.items()), 1):
+            if not index % TOPICS_PER_YIELD:
+                await asyncio.sleep(0)
+            counters = (stats.messages_in, stats.bytes_in, stats.bytes_out)
+            if counters == _ZERO_COUNTERS:
+                continue
+            topics[name] = counters
+            previous_counters = self._topics.get(name, _ZERO_COUNTERS)
+            if counters != previous_counters:
+                # The counters of a recreated topic restart at zero.
+                rates_by_topic[name] = TopicRates(
+                    *(
+                        max(current - previous, 0) / elapsed_seconds
+                        for current, previous in zip(counters, previous_counters, strict=True)
+                    )
+                )
+        self._topics, self._topic_rates = topics, rates_by_topic
+        previous_totals, self._totals = self._totals, self._read_totals()
+        requests, errors, failures, stalls = (
+            current - previous for current, previous in zip(self._totals, previous_totals, strict=True)
+        )
+        self.history.append(
+            TrafficSample(
+                sum(rates.records_in for rates in rates_by_topic.values()),
+                sum(rates.bytes_in for rates in rates_by_topic.values()),
+                sum(rates.bytes_out for rates in rates_by_topic.values()),
+                requests / elapsed_seconds,
+                errors / elapsed_seconds,
+                failures / elapsed_seconds,
+                stalls,
+            )
+        )
+
+    def _read_totals(self) -> _Totals:
+        all_stats = tuple(self._stats.requests.values())
+        failures = sum(api_stats.failed + api_stats.malformed for api_stats in all_stats)
+        lag = self._loop_monitor.lag
+        return _Totals(
+            sum(api_stats.latency.count for api_stats in all_stats),
+            sum(sum(api_stats.errors.values()) for api_stats in all_stats) + failures,
+            failures,
+            sum(lag.counts[lag.bounds.index(STALL_THRESHOLD_SECONDS) + 1 :]),
+        )

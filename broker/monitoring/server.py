@@ -1,0 +1,116 @@
+"""The monitoring HTTP listener: wires the metrics, health and status endpoints to the broker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
+
+from odradek.broker.monitoring.collectors.registry import broker_sources
+from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, health_routes
+from odradek.broker.monitoring.http.server import HttpServer
+from odradek.broker.monitoring.lag.monitor import LagMonitor
+from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
+from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
+from odradek.broker.monitoring.metrics.sources import is_enabled
+from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.status import lazy
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.gc_tuning import GcGuard
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.config.views import MetricsConfig
+
+HTTP_POOL = "http"
+
+
+class MonitoringServer:
+    """Serves the monitoring endpoints from before broker startup until the end of shutdown.
+
+    Args:
+        context: The broker components to report on.
+        pools: Executors for rendering, compression, lazy imports and timestamp lookups.
+        scheduler: Runs the status page's periodic traffic sampling.
+        metrics_config: Returns the current metrics config; called on every scrape.
+        gc_guard: Defers garbage collection during a scrape or status page request.
+    """
+
+    def __init__(
+        self,
+        context: MonitoringContext,
+        pools: Executors,
+        scheduler: Scheduler,
+        metrics_config: Callable[[], MetricsConfig],
+        gc_guard: GcGuard,
+    ) -> None:
+        self._context = context
+        self._scheduler = scheduler
+        self._gc_guard = gc_guard
+        self._status_page_enabled = context.config.http_status_page
+        run_in_executor = partial(pools.run_io, HTTP_POOL)
+        self._metrics_config = metrics_config
+        self._lag_monitor = LagMonitor(context.components.partitions, pools, context.clock)
+        sources = broker_sources(
+            context.components,
+            context.coordinators,
+            self._lag_monitor,
+            lambda: context.retention.last_run_seconds,
+            context.clock.monotonic_ns,
+            context.loop_monitor,
+        )
+        self._metrics = MetricsEndpoint(
+            sources, metrics_config, run_in_executor, context.clock.monotonic_ns, context.components.stats.scrapes
+        )
+        routes = health_routes(self._scrape, lambda: context.not_ready_reason)
+        if self._status_page_enabled:
+            routes = {**lazy.LazyStatusPages(context, run_in_executor, gc_guard).routes(), **routes}
+        self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT)
+        self.port: int | None = None  # the bound port, set by open()
+
+    async def open(self) -> None:
+        """Start listening, unless odradek.http.listener is disabled.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
+        listener = self._context.config.http_listener
+        if listener is None:
+            return
+        self._context.loop_monitor.start(asyncio.get_running_loop().call_later)
+        host, port = listener
+        try:
+            self.port = await self._server.open(host, port)
+        except OSError as error:
+            # Use strerror because asyncio's message for a port in use repeats the address.
+            code = error.errno or 0
+            reason = os.strerror(code) if code > 0 else error.strerror or str(error)
+            raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error
+        if self._status_page_enabled:
+            self._context.recent_logs.open()
+            self._scheduler.schedule_periodic("status samples", SAMPLE_INTERVAL_MS, self._context.sampler.take_sample)
+
+    async def close(self) -> None:
+        """Stop listening and cancel requests in progress."""
+        self._context.loop_monitor.stop()
+        self._context.recent_logs.close()
+        await self._server.close()
+        await self._metrics.close()
+
+    async def stop_lag_monitor(self) -> None:
+        """Stop reading partition logs. Call this before other threads close them."""
+        await self._lag_monitor.close()
+
+    async def _scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
+        with self._gc_guard():
+            return await self._refresh_lag_and_scrape(accept, accept_encoding)
+
+    async def _refresh_lag_and_scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
+        coordinators = self._context.coordinators()
+        if coordinators is not None:
+            await self._lag_monitor.refresh(
+                coordinators.image,
+                coordinators.groups.shards,
+                include_oldest_timestamps=is_enabled(OLDEST_TIMESTAMP, self._metrics_config()),
+            )
+        return await self._metrics.scrape(accept, accept_encoding)

@@ -1,0 +1,1 @@
+"""Pure functions that render the status model as HTML."""

@@ -1,0 +1,42 @@
+"""Registers the status page routes and imports their implementation on the first request."""
+
+from __future__ import annotations
+
+from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.http.server import HttpHandler, HttpRequest, HttpResponse, HttpRoutes
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.gc_tuning import GcGuard
+
+PATHS = ("/", "/status.json", "/topics", "/topics/", "/groups", "/groups/", "/style.css", "/live.js", "/icon.svg")
+NOT_FOUND_HINT = "try /, /metrics, /healthz or /readyz"
+
+
+class LazyStatusPages:
+    """Loads StatusPages in an executor on first use and delegates requests to it.
+
+    Args:
+        context: The broker components to report on.
+        run_in_executor: Runs a blocking call off the event loop.
+        gc_guard: Defers garbage collection while a request is handled.
+    """
+
+    def __init__(self, context: MonitoringContext, run_in_executor: RunInExecutor, gc_guard: GcGuard) -> None:
+        self._context = context
+        self._run_in_executor = run_in_executor
+        self._gc_guard = gc_guard
+        self._handler: HttpHandler | None = None  # set by the first request
+
+    def routes(self) -> HttpRoutes:
+        """Return the status page handlers by path."""
+        return dict.fromkeys(PATHS, self._serve)
+
+    async def _serve(self, request: HttpRequest) -> HttpResponse:
+        with self._gc_guard():  # a request allocates a row for every topic and group
+            if self._handler is None:
+                self._handler = await self._run_in_executor(self._load)
+            return await self._handler(request)
+
+    def _load(self) -> HttpHandler:
+        from odradek.broker.monitoring.status.pages import StatusPages
+
+        return StatusPages(self._context, self._run_in_executor).handle

@@ -1,0 +1,234 @@
+"""Immutable status page data, read on the event loop and safe to sort and render on any thread.
+
+Field names are also the JSON keys. A rate is None until it has been measured. Fractions range from 0 to 1.
+"""
+
+from enum import Enum
+from typing import NamedTuple
+
+from odradek.broker.runtime.loggers import RecentLogEntry
+
+
+class HealthLevel(Enum):
+    """The severity of a health issue."""
+
+    OK = "ok"
+    WARN = "warn"
+    BAD = "bad"
+
+
+class HealthIssue(NamedTuple):
+    """A problem or warning with a human-readable description."""
+
+    level: HealthLevel
+    text: str
+
+
+class BrokerInfo(NamedTuple):
+    """The broker's identity, version and uptime."""
+
+    node_id: int
+    cluster_id: str
+    version: str
+    form: str
+    listeners: tuple[str, ...]
+    uptime_seconds: float
+    now_ms: int
+
+
+class BrokerHealth(NamedTuple):
+    """The broker's health. `phase` is the current startup or shutdown step, or "running"."""
+
+    phase: str
+    troubles: tuple[HealthIssue, ...]
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the broker is serving clients."""
+        return self.phase == "running"
+
+    @property
+    def level(self) -> HealthLevel:
+        """The highest severity among the issues."""
+        levels = {issue.level for issue in self.troubles}
+        return next((level for level in (HealthLevel.BAD, HealthLevel.WARN) if level in levels), HealthLevel.OK)
+
+
+class TimeSeries(NamedTuple):
+    """Recent per-second rates, oldest first and `interval_seconds` apart."""
+
+    name: str
+    unit: str
+    values: tuple[float, ...]
+    interval_seconds: float
+
+    @property
+    def latest(self) -> float | None:
+        """The most recent value, or None if there are no samples."""
+        return self.values[-1] if self.values else None
+
+
+class TopicRow(NamedTuple):
+    """A topic, aggregated over its partitions."""
+
+    name: str
+    partition_count: int
+    offline_count: int
+    segment_count: int
+    size_bytes: int
+    record_count: int
+    """Sum of high watermark minus log start offset. Overcounts for compacted and transactional topics."""
+    records_in: float | None
+    bytes_in: float | None
+    bytes_out: float | None
+    pending_count: int | None = None
+    """Offsets that are not yet visible, or None if no partition uses scheduled delivery."""
+
+
+class PartitionRow(NamedTuple):
+    """A partition. Fields read from the log are None if the partition is offline."""
+
+    number: int
+    leader: int | None
+    log_dir: str
+    log_start_offset: int | None = None
+    high_watermark: int | None = None
+    log_end_offset: int | None = None
+    segment_count: int | None = None
+    size_bytes: int | None = None
+    pending_count: int | None = None
+    next_ms: int | None = None
+    """When the first pending record becomes visible, in epoch milliseconds."""
+
+
+class GroupRow(NamedTuple):
+    """A group. The lag is summed over all partitions with a committed offset."""
+
+    group_id: str
+    kind: str
+    state: str
+    member_count: int
+    partition_count: int
+    lag: int
+
+
+class MemberRow(NamedTuple):
+    """A group member."""
+
+    member_id: str
+    instance_id: str | None
+    client_id: str
+    client_host: str
+    assignment: tuple[str, ...]
+    """One entry per topic, listing its partitions. Empty if the broker cannot parse the group's protocol."""
+
+
+class OffsetRow(NamedTuple):
+    """A group's committed offset. The end offset and lag are None if the partition is not hosted here."""
+
+    topic: str
+    partition: int
+    committed_offset: int
+    log_end_offset: int | None
+    """The end offset visible to consumers."""
+    lag: int | None
+
+
+class LogDirRow(NamedTuple):
+    """A log directory. Log totals are None until its logs are served; disk space is None until first sampled."""
+
+    path: str
+    is_online: bool
+    is_cordoned: bool
+    reason: str
+    log_count: int | None
+    size_bytes: int | None
+    total_bytes: int | None
+    usable_bytes: int | None
+
+
+class LogDirMoveRow(NamedTuple):
+    """A log directory move in progress."""
+
+    partition: str
+    source: str
+    destination: str
+    done_bytes: int
+    left_bytes: int
+    bytes_per_second: float
+    left_seconds: float | None
+    failure: str
+
+
+class BackgroundJobRow(NamedTuple):
+    """A background job. `progress` is the completed fraction of the current run, if known."""
+
+    name: str
+    state: str
+    detail: str
+    progress: float | None = None
+
+
+class DeliverySummary(NamedTuple):
+    """Totals over all partitions with scheduled delivery."""
+
+    partition_count: int
+    holding_count: int
+    """The number of partitions with pending records."""
+    pending_count: int
+    next_ms: int | None
+    released_count: int
+    """The number of pending batches released since startup."""
+    mean_lateness_seconds: float | None
+
+
+class Inventory(NamedTuple):
+    """All topics, groups and log directories. Sorting and pagination happen later, in an executor."""
+
+    topics: tuple[TopicRow, ...]
+    groups: tuple[GroupRow, ...]
+    groups_reason: str
+    """The reason groups cannot be listed, or an empty string if they can."""
+    log_dirs: tuple[LogDirRow, ...]
+    schedule: DeliverySummary | None = None
+    """None if no topic uses scheduled delivery."""
+
+
+class BrokerSummary(NamedTuple):
+    """The broker information and health shown on every page."""
+
+    identity: BrokerInfo
+    health: BrokerHealth
+
+
+class Overview(NamedTuple):
+    """The data for the overview page."""
+
+    frame: BrokerSummary
+    traffic: tuple[TimeSeries, ...]
+    inventory: Inventory
+    connection_count: int
+    busy_share: float
+    """CPU utilization of the event loop thread over the last minute."""
+    moves: tuple[LogDirMoveRow, ...]
+    move_count: int
+    jobs: tuple[BackgroundJobRow, ...]
+    lines: tuple[RecentLogEntry, ...]
+
+
+class TopicDetail(NamedTuple):
+    """The data for a topic page."""
+
+    frame: BrokerSummary
+    name: str
+    partitions: tuple[PartitionRow, ...]
+
+
+class GroupDetail(NamedTuple):
+    """The data for a group page: a limited number of members and all committed offsets."""
+
+    frame: BrokerSummary
+    group: GroupRow
+    protocol: str
+    members: tuple[MemberRow, ...]
+    offsets: tuple[OffsetRow, ...]

@@ -1,0 +1,159 @@
+"""Read-only request handlers for the status page, imported on the first request.
+
+Broker state is read on the event loop and then rendered as HTML or JSON in an executor.
+"""
+
+from __future__ import annotations
+
+import os.path
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from odradek.broker.coordinator.errors import CoordinatorError
+from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
+from odradek.broker.monitoring.status.html.groups import render_group, render_groups
+from odradek.broker.monitoring.status.html.layout import CONTENT_POLICY
+from odradek.broker.monitoring.status.html.overview import render_overview
+from odradek.broker.monitoring.status.html.topics import render_topic, render_topics
+from odradek.broker.monitoring.status.model import GroupRow, OffsetRow, Overview, PartitionRow, TopicDetail, TopicRow
+from odradek.broker.monitoring.status.pagination import (
+    GROUP_ORDERS,
+    NATURAL_ORDER,
+    TOPIC_ORDERS,
+    ListQuery,
+    ResultPage,
+    decode_path_segment,
+    paginate,
+    parse_list_query,
+)
+from odradek.broker.monitoring.status.readers.activity import read_jobs, read_moves, read_traffic
+from odradek.broker.monitoring.status.readers.groups import read_group
+from odradek.broker.monitoring.status.readers.health import read_broker_summary
+from odradek.broker.monitoring.status.readers.inventory import read_inventory, read_topic
+from odradek.broker.monitoring.status.serialization import encode_json, truncate_overview
+from odradek.broker.runtime.executors import RunInExecutor
+
+HTML = "text/html; charset=utf-8"
+JSON = "application/json"
+ASSETS = {
+    "/style.css": "text/css; charset=utf-8",
+    "/live.js": "text/javascript; charset=utf-8",
+    "/icon.svg": "image/svg+xml",
+}
+TOPIC_PATH_PREFIX, GROUP_PATH_PREFIX = "/topics/", "/groups/"
+
+
+class PageRenderers(NamedTuple):
+    """Callbacks that turn a page's data into HTML or a JSON value. They run in an executor."""
+
+    html: Callable[[], str]
+    json_value: Callable[[], Any]
+
+
+class StatusPages:
+    """Handles requests for all status page paths."""
+
+    def __init__(self, context: MonitoringContext, run_in_executor: RunInExecutor) -> None:
+        self._context = context
+        self._run_in_executor = run_in_executor
+        self._assets = {
+            path: HttpResponse("200 OK", content_type, _read_asset(path)) for path, content_type in ASSETS.items()
+        }
+
+    async def handle(self, request: HttpRequest) -> HttpResponse:
+        """Serve a page or static asset.
+
+        Raises:
+            HttpError: The request is malformed (400), the topic or group does not exist (404), or the group coordinator
+                is unavailable (503).
+        """
+        if request.path in self._assets:
+            return self._assets[request.path]
+        renderers = await self._read_page(request)
+        if request.path == "/status.json" or request.accept.partition(",")[0].startswith(JSON):
+            return HttpResponse(
+                "200 OK", JSON, await self._run_in_executor(lambda: encode_json(renderers.json_value()))
+            )
+        return HttpResponse(
+            "200 OK", HTML, await self._run_in_executor(lambda: renderers.html().encode()), CONTENT_POLICY
+        )
+
+    async def _read_page(self, request: HttpRequest) -> PageRenderers:
+        path, query = request.path, request.query
+        if path == "/topics":
+            return await self._read_topics(parse_list_query(query, TOPIC_ORDERS))
+        if path == "/groups":
+            return await self._read_groups(parse_list_query(query, GROUP_ORDERS))
+        if path.startswith(TOPIC_PATH_PREFIX):
+            return await self._read_topic(
+                decode_path_segment(path.removeprefix(TOPIC_PATH_PREFIX)), parse_list_query(query, NATURAL_ORDER)
+            )
+        if path.startswith(GROUP_PATH_PREFIX):
+            return await self._read_group(
+                decode_path_segment(path.removeprefix(GROUP_PATH_PREFIX)), parse_list_query(query, NATURAL_ORDER)
+            )
+        return await self._read_overview()
+
+    async def _read_overview(self) -> PageRenderers:
+        context = self._context
+        inventory = await read_inventory(context)
+        status = Overview(
+            read_broker_summary(context),
+            read_traffic(context),
+            inventory,
+            context.components.connections.connection_count,
+            context.loop_monitor.busy_ratio,
+            read_moves(context),
+            len(context.components.log_dir_moves.active_moves()),
+            read_jobs(context),
+            context.recent_logs.newest_first(),
+        )
+        return PageRenderers(lambda: render_overview(status), lambda: truncate_overview(status))
+
+    async def _read_topics(self, list_query: ListQuery) -> PageRenderers:
+        topics = (await read_inventory(self._context)).topics
+        summary = read_broker_summary(self._context)
+
+        def result_page() -> ResultPage[TopicRow]:
+            return paginate(topics, list_query, TOPIC_ORDERS, lambda row: row.name)
+
+        return PageRenderers(lambda: render_topics(summary, result_page()), result_page)
+
+    async def _read_groups(self, list_query: ListQuery) -> PageRenderers:
+        inventory = await read_inventory(self._context)
+        summary = read_broker_summary(self._context)
+
+        def result_page() -> ResultPage[GroupRow]:
+            return paginate(inventory.groups, list_query, GROUP_ORDERS, lambda row: row.group_id)
+
+        return PageRenderers(lambda: render_groups(summary, result_page(), inventory.groups_reason), result_page)
+
+    async def _read_topic(self, name: str, list_query: ListQuery) -> PageRenderers:
+        partitions = await read_topic(self._context, name)
+        if partitions is None:
+            raise HttpError("404 Not Found", "topic not found")
+        detail = TopicDetail(read_broker_summary(self._context), name, partitions)
+
+        def result_page() -> ResultPage[PartitionRow]:
+            return paginate(detail.partitions, list_query, NATURAL_ORDER, lambda row: str(row.number))
+
+        return PageRenderers(lambda: render_topic(detail, result_page()), lambda: detail)
+
+    async def _read_group(self, group_id: str, list_query: ListQuery) -> PageRenderers:
+        try:
+            detail = await read_group(self._context, group_id)
+        except CoordinatorError as error:
+            raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
+        if detail is None:
+            raise HttpError("404 Not Found", "group not found")
+
+        def result_page() -> ResultPage[OffsetRow]:
+            return paginate(detail.offsets, list_query, NATURAL_ORDER, lambda row: row.topic)
+
+        return PageRenderers(lambda: render_group(detail, result_page()), lambda: detail)
+
+
+def _read_asset(path: str) -> bytes:
+    with open(os.path.join(os.path.dirname(__file__), "assets", path.removeprefix("/")), "rb") as file:
+        return file.read()

@@ -1,0 +1,133 @@
+"""Query parsing, filtering, sorting and pagination for the status page's lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from heapq import merge
+from itertools import islice
+from typing import Any, Generic, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, unquote
+
+from odradek.broker.monitoring.http.server import HttpError
+from odradek.broker.monitoring.status.model import GroupRow, TopicRow
+
+Row = TypeVar("Row")
+
+ROWS_PER_PAGE = 50
+SORT_RUN_LENGTH = 1_000
+"""Rows sorted in one call, which takes at most a millisecond."""
+MAX_SEARCH_LENGTH = 255
+MAX_PAGE = 100_000
+SEARCH_PARAM, SORT_PARAM, PAGE_PARAM = "q", "sort", "page"
+
+BAD_REQUEST = "400 Bad Request"
+
+SortKey = Callable[[Any], Any]
+
+TOPIC_ORDERS: Mapping[str, SortKey] = {
+    "traffic": lambda row: (-(row.bytes_in or 0) - (row.bytes_out or 0), -row.size_bytes, row.name),
+    "in": lambda row: (-(row.bytes_in or 0), row.name),
+    "out": lambda row: (-(row.bytes_out or 0), row.name),
+    "name": lambda row: row.name,
+    "partitions": lambda row: (-row.partition_count, row.name),
+    "records": lambda row: (-row.record_count, row.name),
+    "size": lambda row: (-row.size_bytes, row.name),
+}
+"""The first entry in each table of sort orders is the default."""
+
+GROUP_ORDERS: Mapping[str, SortKey] = {
+    "lag": lambda row: (-row.lag, row.group_id),
+    "name": lambda row: row.group_id,
+    "state": lambda row: (row.state, row.group_id),
+    "members": lambda row: (-row.member_count, row.group_id),
+}
+
+NATURAL_ORDER: Mapping[str, SortKey] = {"": lambda row: 0}
+"""For lists that are already sorted."""
+
+
+class ListQuery(NamedTuple):
+    """The search text, sort order and page number requested for a list."""
+
+    search: str = ""
+    sort: str = ""
+    page: int = 1
+
+
+class ResultPage(NamedTuple, Generic[Row]):
+    """One page of rows, with the total and matching row counts."""
+
+    rows: tuple[Row, ...]
+    total: int
+    matching: int
+    page_count: int
+    view: ListQuery
+
+
+def parse_list_query(query: str, orders: Mapping[str, SortKey]) -> ListQuery:
+    """Parse a URL query string.
+
+    Raises:
+        HttpError: The query is malformed or a parameter is invalid (400).
+    """
+    try:
+        params = dict(parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query), errors="strict"))
+    except ValueError as error:  # includes invalid UTF-8
+        raise HttpError(BAD_REQUEST, "malformed query string") from error
+    search, sort, page = (
+        params.get(SEARCH_PARAM, ""),
+        params.get(SORT_PARAM) or next(iter(orders)),
+        params.get(PAGE_PARAM, "1"),
+    )
+    if len(search) > MAX_SEARCH_LENGTH:
+        raise HttpError(BAD_REQUEST, f"{SEARCH_PARAM} must be at most {MAX_SEARCH_LENGTH} characters")
+    if sort not in orders:
+        raise HttpError(BAD_REQUEST, f"{SORT_PARAM} must be one of {', '.join(orders)}")
+    if not (page.isascii() and page.isdigit() and 1 <= int(page[:9]) <= MAX_PAGE):
+        raise HttpError(BAD_REQUEST, f"{PAGE_PARAM} must be an integer from 1 to {MAX_PAGE}")
+    return ListQuery(search.strip(), sort, int(page))
+
+
+def decode_path_segment(segment: str) -> str:
+    """Percent-decode a topic name or group id in a URL path.
+
+    Raises:
+        HttpError: The segment is not valid UTF-8 (400).
+    """
+    try:
+        return unquote(segment, errors="strict")
+    except UnicodeDecodeError as error:
+        raise HttpError(BAD_REQUEST, "path is not valid UTF-8") from error
+
+
+def paginate(
+    rows: Iterable[Row], view: ListQuery, orders: Mapping[str, SortKey], get_name: Callable[[Row], str]
+) -> ResultPage[Row]:
+    """Filter and sort the rows and return the requested page, clamped to the last page."""
+    all_rows = list(rows)
+    needle = view.search.casefold()
+    matches = [row for row in all_rows if needle in get_name(row).casefold()] if needle else all_rows
+    page_count = max(-(-len(matches) // ROWS_PER_PAGE), 1)
+    page = min(view.page, page_count)
+    page_rows = sorted_slice(matches, orders[view.sort], (page - 1) * ROWS_PER_PAGE, ROWS_PER_PAGE)
+    return ResultPage(page_rows, len(all_rows), len(matches), page_count, view._replace(page=page))
+
+
+def sorted_slice(rows: Sequence[Row], key: SortKey, first: int, count: int) -> tuple[Row, ...]:
+    """Return the equivalent of `sorted(rows, key=key)[first : first + count]`.
+
+    Sorting holds the GIL, so short runs are sorted and then merged to avoid blocking the event loop.
+    """
+    runs = (sorted(rows[start : start + SORT_RUN_LENGTH], key=key) for start in range(0, len(rows), SORT_RUN_LENGTH))
+    return tuple(islice(merge(*runs, key=key), first, first + count))
+
+
+def top_topics(rows: Sequence[TopicRow], count: int) -> tuple[TopicRow, ...]:
+    """Return up to `count` topics: those with offline partitions first, then the busiest and largest."""
+    default_key = TOPIC_ORDERS["traffic"]
+    return sorted_slice(rows, lambda row: (not row.offline_count, default_key(row)), 0, count)
+
+
+def top_groups(rows: Sequence[GroupRow], count: int) -> tuple[GroupRow, ...]:
+    """Return up to `count` groups, highest lag first."""
+    return sorted_slice(rows, GROUP_ORDERS["lag"], 0, count)

@@ -1,0 +1,141 @@
+"""Reads recent traffic and background job progress for the status page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.status.model import BackgroundJobRow, LogDirMoveRow, TimeSeries
+from odradek.broker.runtime.instruments import Histogram
+
+_SERIES = (("Records in", ""), ("Bytes in", "B"), ("Bytes out", "B"), ("Requests", ""), ("Errors", ""))
+"""Display name and unit of the leading TrafficSample fields, in order."""
+
+MAX_MOVES = 20
+MAX_PASSES = 5
+
+
+def read_traffic(context: MonitoringContext) -> tuple[TimeSeries, ...]:
+    """Return the recent traffic history as one time series per measurement."""
+    samples = tuple(context.sampler.history)
+    return tuple(
+        TimeSeries(name, unit, tuple(sample[index] for sample in samples), SAMPLE_INTERVAL_MS / 1000)
+        for index, (name, unit) in enumerate(_SERIES)
+    )
+
+
+def read_moves(context: MonitoringContext) -> tuple[LogDirMoveRow, ...]:
+    """List up to MAX_MOVES log directory moves in progress, oldest first."""
+    moves = context.components.log_dir_moves
+    now_ns = moves.now_ns()
+    return tuple(
+        LogDirMoveRow(
+            str(move.tp),
+            move.source.path,
+            move.destination.path,
+            move.completed_bytes,
+            move.remaining_bytes,
+            move.rate(now_ns),
+            move.remaining_seconds(now_ns),
+            move.last_error,
+        )
+        for move in sorted(moves.active_moves(), key=lambda move: move.started_ns)[:MAX_MOVES]
+    )
+
+
+def read_jobs(context: MonitoringContext) -> tuple[BackgroundJobRow, ...]:
+    """List the background jobs with their state and progress."""
+    return (
+        *_log_loading_jobs(context),
+        *_cleaner_jobs(context),
+        _log_dir_move_job(context),
+        _retention_job(context),
+        _flush_job(context),
+        _writeback_job(context),
+    )
+
+
+def _log_loading_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
+    """Yield a row per log directory that is still loading, or one summary row once all have loaded."""
+    recovery = context.components.recovery
+    directories = recovery.loaders
+    for directory in directories:
+        if directory.remaining_log_count:
+            done = directory.log_count - directory.remaining_log_count
+            fraction = (
+                directory.scanned_bytes / directory.bytes_to_scan
+                if directory.bytes_to_scan
+                else done / directory.log_count
+            )
+            detail = f"{directory.log_dir.path}: {done:,} of {directory.log_count:,} logs"
+            yield BackgroundJobRow("Loading logs", "running", detail, min(fraction, 1.0))
+    if directories and not any(directory.remaining_log_count for directory in directories):
+        scanned, truncated = (
+            sum(directory.scanned_bytes for directory in directories),
+            sum(directory.truncated_bytes for directory in directories),
+        )
+        detail = (
+            f"{sum(directory.log_count for directory in directories):,} logs in "
+            f"{_format_duration(recovery.elapsed_seconds)}"
+        )
+        detail += f", {scanned:,} bytes checked" if scanned else ""
+        yield BackgroundJobRow(
+            "Loading logs", "done", detail + (f", {truncated:,} bytes truncated" if truncated else "")
+        )
+
+
+def _cleaner_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
+    cleaner = context.components.cleaner
+    passes = list(cleaner.active_passes())
+    for cleaner_pass in passes[:MAX_PASSES]:
+        progress = cleaner_pass.progress
+        fraction = progress.bytes_read / max(progress.bytes_to_read, 1) if progress is not None else 0.0
+        yield BackgroundJobRow("Compaction", "running", str(cleaner_pass.tp), min(fraction, 1.0))
+    stats = cleaner.stats
+    waiting = f"{cleaner.waiting_count:,} logs queued, " if cleaner.waiting_count else ""
+    failures = f", {stats.failures:,} failed" if stats.failures else ""
+    detail = f"{waiting}{stats.passes:,} passes{failures}, {stats.removed_records:,} records removed"
+    yield BackgroundJobRow("Compaction", _format_state(len(passes)), detail)
+
+
+def _log_dir_move_job(context: MonitoringContext) -> BackgroundJobRow:
+    moves = context.components.log_dir_moves
+    return BackgroundJobRow("Moves", _format_state(len(moves.active_moves())), f"{moves.completed_count:,} completed")
+
+
+def _retention_job(context: MonitoringContext) -> BackgroundJobRow:
+    retention = context.retention
+    detail = f"{sum(context.components.storage_stats.deleted_segments.values()):,} segments deleted"
+    checked, total = retention.checked_count, retention.total_count
+    if checked < total:
+        return BackgroundJobRow("Retention", "running", detail, checked / total)
+    return BackgroundJobRow(
+        "Retention", "idle", detail + (f", last run {_format_duration(retention.last_run_seconds)}" if total else "")
+    )
+
+
+def _flush_job(context: MonitoringContext) -> BackgroundJobRow:
+    flushes = context.components.disk_io.flusher
+    return BackgroundJobRow("Flushes", _format_state(flushes.running_count), _format_latency(flushes.latency_seconds))
+
+
+def _writeback_job(context: MonitoringContext) -> BackgroundJobRow:
+    writeback = context.components.disk_io.writeback
+    waits = f", producers waited {writeback.wait_count:,} times" if writeback.wait_count else ""
+    return BackgroundJobRow(
+        "Write-back", _format_state(writeback.running_count), _format_latency(writeback.latency_seconds) + waits
+    )
+
+
+def _format_state(count: int) -> str:
+    return f"{count:,} running" if count else "idle"
+
+
+def _format_duration(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+
+
+def _format_latency(histogram: Histogram) -> str:
+    count = histogram.count
+    return f"{count:,} done, {1000 * histogram.total / count:.1f} ms each" if count else "none yet"

@@ -1,0 +1,159 @@
+"""Reads groups, their members and their lag for the status page."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from heapq import nsmallest
+from itertools import islice
+
+from odradek.broker.coordinator.errors import GroupIdNotFound
+from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
+from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.status.model import GroupDetail, GroupRow, MemberRow, OffsetRow
+from odradek.broker.monitoring.status.readers.health import read_broker_summary
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.protocol.errors import ProtocolError
+
+CommittedOffsets = Mapping[str, Mapping[int, CommittedOffset]]
+
+MAX_MEMBERS = 50
+"""Members shown per group. A group can have thousands of members, each with thousands of partitions."""
+MAX_SHOWN_TOPICS = 20
+"""Topics shown per assignment."""
+MAX_SHOWN_PARTITIONS = 20
+"""Partitions shown per topic in an assignment."""
+MAX_ASSIGNMENT_BYTES = 16_384
+"""Largest classic assignment to parse. The group leader controls its size; parsing blocks for about 0.1 ms per KiB."""
+LOADING_REASON = "they are still loading"
+
+
+async def read_groups(context: MonitoringContext) -> tuple[list[GroupRow], str]:
+    """List all groups. The coordinators must have started.
+
+    Returns:
+        The rows and an empty string, or no rows and the reason that groups cannot be listed.
+    """
+    coordinators = context.coordinators()
+    assert coordinators is not None
+    if coordinators.groups.count_partitions()["loading"]:
+        return [], LOADING_REASON
+    time_slice = TimeSlice(context.clock.monotonic_ns)
+    rows = [
+        await _build_group_row(
+            group, shard.offsets.get_group_offsets(group.group_id), context.components.partitions, time_slice
+        )
+        for shard in coordinators.groups.shards()
+        for group in list(shard.all_groups())
+    ]
+    return rows, ""
+
+
+async def _build_group_row(
+    group: AnyGroup, committed: CommittedOffsets, partitions: PartitionManager, time_slice: TimeSlice
+) -> GroupRow:
+    lag = count = 0
+    await time_slice.tick()
+    for topic, offsets in list(committed.items()):
+        count += len(offsets)
+        for index, commit in list(offsets.items()):
+            lag += compute_lag(partitions.find((topic, index)), commit) or 0
+            await time_slice.tick()
+    return GroupRow(group.group_id, group.group_type, group.state.value, len(group.members), count, lag)
+
+
+def compute_lag(partition: Partition | None, committed: CommittedOffset) -> int | None:
+    """Return the offset lag (negative for a commit beyond the end), or None if the partition is not hosted here."""
+    if partition is None:
+        return None
+    return partition.log.released_end_offset - committed.offset
+
+
+async def read_group(context: MonitoringContext, group_id: str) -> GroupDetail | None:
+    """Read one group.
+
+    Args:
+        context: The broker components to read.
+        group_id: The group to describe.
+
+    Returns:
+        The group with up to MAX_MEMBERS members and all its offsets, or None if it does not exist or the coordinators
+        have not started.
+
+    Raises:
+        CoordinatorError: The group coordinator is still loading.
+    """
+    coordinators = context.coordinators()
+    if coordinators is None:
+        return None
+    try:
+        group = coordinators.groups.get_group(group_id)
+        committed = coordinators.groups.committed_offsets(group_id)
+    except GroupIdNotFound:
+        return None
+    time_slice, partitions = TimeSlice(context.clock.monotonic_ns), context.components.partitions
+    protocol = (
+        ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
+    )
+    members = await _read_members(group, coordinators.image, time_slice)
+    offsets = []
+    for topic, topic_offsets in sorted(committed.items()):
+        for index, commit in sorted(topic_offsets.items()):
+            offsets.append(_build_offset_row(topic, index, commit, partitions.find((topic, index))))
+            await time_slice.tick()
+    row = await _build_group_row(group, committed, partitions, time_slice)
+    return GroupDetail(read_broker_summary(context), row, protocol, members, tuple(offsets))
+
+
+def _build_offset_row(topic: str, index: int, committed: CommittedOffset, partition: Partition | None) -> OffsetRow:
+    end_offset = None if partition is None else partition.log.released_end_offset
+    return OffsetRow(topic, index, committed.offset, end_offset, compute_lag(partition, committed))
+
+
+async def _read_members(group: AnyGroup, image: MetadataImage, time_slice: TimeSlice) -> tuple[MemberRow, ...]:
+    rows = []
+    members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
+    for member in list(islice(members, MAX_MEMBERS)):
+        if isinstance(member, ConsumerGroupMember):
+            instance_id, assigned = member.instance_id, _format_consumer_assignment(member.assigned, image)
+        else:
+            instance_id = member.group_instance_id
+            is_consumer = member.protocol_type == CONSUMER_PROTOCOL_TYPE
+            assigned = _format_classic_assignment(member.assignment) if is_consumer else ()
+        rows.append(MemberRow(member.member_id, instance_id, member.client_id, member.client_host, assigned))
+        await time_slice.maybe_yield()
+    return tuple(rows)
+
+
+def _format_classic_assignment(data: bytes) -> tuple[str, ...]:
+    if len(data) > MAX_ASSIGNMENT_BYTES:
+        return ("too long to be shown",)
+    try:
+        assigned = parse_assignment(data).assigned_partitions if data else []
+    except ProtocolError:
+        return ()
+    return _format_assignment([(entry.topic, entry.partitions) for entry in assigned])
+
+
+def _format_consumer_assignment(assigned: Mapping[bytes, Collection[int]], image: MetadataImage) -> tuple[str, ...]:
+    topics = image.topics_by_id
+    return _format_assignment([(topics[topic].name, indexes) for topic, indexes in assigned.items() if topic in topics])
+
+
+def _format_assignment(assigned: Sequence[tuple[str, Collection[int]]]) -> tuple[str, ...]:
+    omitted_count = len(assigned) - MAX_SHOWN_TOPICS
+    displayed = [f"{topic}: {_format_partitions(indexes)}" for topic, indexes in assigned[:MAX_SHOWN_TOPICS]]
+    return (*displayed, f"and {omitted_count} more topics") if omitted_count > 0 else tuple(displayed)
+
+
+def _format_partitions(indexes: Collection[int]) -> str:
+    omitted_count = len(indexes) - MAX_SHOWN_PARTITIONS
+    displayed = ", ".join(map(str, nsmallest(MAX_SHOWN_PARTITIONS, indexes)))
+    return displayed + (f" and {omitted_count} more" if omitted_count > 0 else "")

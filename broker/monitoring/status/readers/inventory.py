@@ -1,0 +1,183 @@
+"""Reads topics, partitions, log directories and scheduled delivery totals for the status page."""
+
+from __future__ import annotations
+
+import os.path
+from collections import Counter
+
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage
+from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.status.model import DeliverySummary, Inventory, LogDirRow, PartitionRow, TopicRow
+from odradek.broker.monitoring.status.readers.groups import read_groups
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.instruments import DeliveryStats
+from odradek.broker.runtime.scheduler import TimeSlice
+
+_NOT_MEASURED = (None, None, None)
+_NOT_SCHEDULED = (None, None)
+
+
+def read_pending_delivery(partition: Partition) -> tuple[int, int | None] | None:
+    """Return the pending offset count and next due time (if known), or None without scheduled delivery."""
+    delivery = partition.delivery
+    return None if delivery is None else (delivery.pending_count, delivery.due_ms)
+
+
+class DeliverySummaryBuilder:
+    """Accumulates scheduled delivery totals over partitions."""
+
+    def __init__(self) -> None:
+        self._partition_count = self._pending_partition_count = self._pending_count = 0
+        self._next_ms: int | None = None
+
+    def add(self, partition: Partition) -> int | None:
+        """Add a partition and return its pending offset count, or None without scheduled delivery."""
+        delivery = read_pending_delivery(partition)
+        if delivery is None:
+            return None
+        pending, due_ms = delivery
+        self._partition_count += 1
+        self._pending_partition_count += pending > 0
+        self._pending_count += pending
+        if due_ms is not None and (self._next_ms is None or due_ms < self._next_ms):
+            self._next_ms = due_ms
+        return pending
+
+    def build(self, stats: DeliveryStats) -> DeliverySummary | None:
+        """Return the totals, or None if no partition uses scheduled delivery."""
+        if not self._partition_count:
+            return None
+        released_count = stats.lateness.count
+        mean_lateness_seconds = stats.lateness.total / released_count if released_count else None
+        return DeliverySummary(
+            self._partition_count,
+            self._pending_partition_count,
+            self._pending_count,
+            self._next_ms,
+            released_count,
+            mean_lateness_seconds,
+        )
+
+
+async def read_inventory(context: MonitoringContext) -> Inventory:
+    """List all topics, groups and log directories. During startup, only log directories are listed."""
+    coordinators = context.coordinators()
+    if coordinators is None:
+        return Inventory((), (), "", _read_log_dirs(context, None, None))
+    log_counts: Counter[str] = Counter()
+    log_bytes: Counter[str] = Counter()
+    delivery_summary = DeliverySummaryBuilder()
+    topics = await _read_topics(context, coordinators.image, log_counts, log_bytes, delivery_summary)
+    for move in context.components.log_dir_moves.active_moves():  # count future logs in their destination
+        log_counts[move.destination.path] += 1
+        log_bytes[move.destination.path] += move.completed_bytes
+    groups, reason = await read_groups(context)
+    dirs = _read_log_dirs(context, log_counts, log_bytes)
+    return Inventory(
+        tuple(topics), tuple(groups), reason, dirs, delivery_summary.build(context.components.stats.deliveries)
+    )
+
+
+async def _read_topics(
+    context: MonitoringContext,
+    image: MetadataImage,
+    log_counts: Counter[str],
+    log_bytes: Counter[str],
+    delivery_summary: DeliverySummaryBuilder,
+) -> list[TopicRow]:
+    """Build the topic rows, accumulating per-directory and scheduled delivery totals along the way."""
+    rows = []
+    time_slice = TimeSlice(context.clock.monotonic_ns)
+    for topic in tuple(image.topics_by_name.values()):
+        offline = segments = size = records = 0
+        pending: int | None = None
+        for index in range(len(topic.partitions)):
+            await time_slice.tick()
+            partition = context.components.partitions.find((topic.name, index))
+            if partition is None:
+                offline += 1
+                continue
+            log = partition.log
+            log_size = log.size_bytes
+            log_dir = os.path.dirname(log.path)
+            log_counts[log_dir] += 1
+            log_bytes[log_dir] += log_size
+            size += log_size
+            segments += log.segment_count
+            records += log.high_watermark - log.log_start_offset
+            if (partition_pending := delivery_summary.add(partition)) is not None:
+                pending = (pending or 0) + partition_pending
+        rows.append(
+            TopicRow(
+                topic.name,
+                len(topic.partitions),
+                offline,
+                segments,
+                size,
+                records,
+                *(context.sampler.topic_rates(topic.name) or _NOT_MEASURED),
+            )._replace(pending_count=pending)
+        )
+    return rows
+
+
+def _read_log_dirs(
+    context: MonitoringContext, log_counts: Counter[str] | None, log_bytes: Counter[str] | None
+) -> tuple[LogDirRow, ...]:
+    logs, spaces = context.components.log_manager, context.components.log_dir_monitor.disk_space
+    return tuple(
+        LogDirRow(
+            log_dir.path,
+            log_dir.is_online,
+            log_dir.path in logs.cordoned,
+            str(log_dir.failure or ""),
+            log_counts[log_dir.path] if log_counts is not None and log_dir.is_online else None,
+            log_bytes[log_dir.path] if log_bytes is not None and log_dir.is_online else None,
+            space.total_bytes if (space := spaces.get(log_dir)) is not None else None,
+            space.usable_bytes if space is not None else None,
+        )
+        for log_dir in logs.dirs
+    )
+
+
+async def read_topic(context: MonitoringContext, name: str) -> tuple[PartitionRow, ...] | None:
+    """List a topic's partitions.
+
+    Args:
+        context: The broker components to read.
+        name: The topic name.
+
+    Returns:
+        One row per partition, or None if the topic does not exist or the broker is still starting.
+    """
+    coordinators = context.coordinators()
+    topic = coordinators.image.topics_by_name.get(name) if coordinators is not None else None
+    if topic is None:
+        return None
+    time_slice = TimeSlice(context.clock.monotonic_ns)
+    rows = []
+    for index, partition_image in enumerate(topic.partitions):
+        await time_slice.tick()
+        rows.append(_build_partition_row(context, name, index, partition_image))
+    return tuple(rows)
+
+
+def _build_partition_row(
+    context: MonitoringContext, topic: str, index: int, partition_image: PartitionImage
+) -> PartitionRow:
+    leader = None if partition_image.leader == NO_LEADER else partition_image.leader
+    partition = context.components.partitions.find((topic, index))
+    if partition is None:
+        return PartitionRow(index, leader, "")
+    log = partition.log
+    return PartitionRow(
+        index,
+        leader,
+        os.path.dirname(log.path),
+        log.log_start_offset,
+        log.high_watermark,
+        log.log_end_offset,
+        log.segment_count,
+        log.size_bytes,
+        *(read_pending_delivery(partition) or _NOT_SCHEDULED),
+    )

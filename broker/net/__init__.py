@@ -1,1 +1,0 @@
-"""Listeners, connections and the outbox: the only code that touches sockets."""

@@ -1,0 +1,1 @@
+"""The socket layer for the Kafka protocol: listeners, connections and send queues."""

@@ -1,0 +1,524 @@
+"""A client connection, which receives frames, processes one request at a time and responds in order.
+
+- Small frames are processed in place in a buffer shared by all connections, so an idle connection needs no buffer. A
+  large frame gets a dedicated buffer that grows as data arrives.
+- While a request is pending (such as a delayed fetch or JoinGroup), later requests are buffered up to a limit and
+  processed afterwards. Reading continues only to detect a disconnect.
+- A connection that is muted for exceeding a quota buffers requests in the same way.
+- Processing pauses while the socket cannot accept earlier responses.
+- After EOF, complete requests that were already received are still processed, because an acks=0 producer may close
+  immediately after sending. A pending request is cancelled unless it set `survives_disconnect`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Protocol
+
+from odradek.broker.network.prefetch import PageCacheLoader
+from odradek.broker.network.route import RequestContext
+from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_region
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import ListenerConfig
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.headers import SIZE_PREFIX_BYTES, unpack_size
+from odradek.storage.errors import StorageFailure
+
+logger: Final = logging.getLogger(__name__)
+
+SHARED_BUFFER_BYTES: Final = 256 * 1024
+LARGE_FRAME_THRESHOLD_BYTES: Final = SHARED_BUFFER_BYTES // 2
+"""Larger frames (including the size prefix) get a dedicated buffer.
+
+A partial smaller frame stays below this threshold, so reading is not paused and the shared buffer has space for the
+rest.
+"""
+INITIAL_FRAME_BUFFER_BYTES: Final = 1024 * 1024
+"""A client could declare a 100 MiB frame and send nothing, so the buffer grows only as data arrives."""
+MAX_POOLED_BUFFERS: Final = 4
+"""Large frame buffers retained for reuse. Zeroing a new buffer costs as much as filling it."""
+MAX_REQUESTS_PER_ITERATION: Final = 256
+MAX_ITERATION_NS: Final = 20_000_000
+"""A connection yields to the event loop when it reaches either the request limit or the time limit."""
+REQUESTS_PER_CLOCK_CHECK: Final = 8
+"""A power of two. Most iterations process fewer requests and never read the clock."""
+MAX_UNSENT_BYTES: Final = 1024 * 1024
+"""When this many bytes are queued, further requests wait until the send queue drains."""
+_BYTES_TYPES: Final = (bytes, bytearray)
+
+
+class CloseConnection(Exception):
+    """Raised by the dispatcher to close the connection instead of responding."""
+
+
+class DelayedRequest(Protocol):
+    """A pending request that completes through a callback instead of a task."""
+
+    def cancel(self) -> None:
+        """Cancel the request without invoking its callbacks."""
+
+
+class Dispatcher(Protocol):
+    """Turns a request frame into response buffers."""
+
+    monotonic_ns: Callable[[], int]
+    """Monotonic clock in nanoseconds."""
+
+    def execute(
+        self, frame: memoryview, connection: Connection
+    ) -> tuple[bool, list[Any] | Coroutine[Any, Any, list[Any]] | DelayedRequest]:
+        """Handle one request.
+
+        Args:
+            frame: Request header and body, without the size prefix.
+            connection: The connection that received the request.
+
+        Returns:
+            (True, response buffers) if the request completed. Otherwise (False, pending), where pending is a coroutine
+            that returns the buffers or a DelayedRequest.
+
+        Raises:
+            ProtocolError: The request is malformed.
+            CloseConnection: The connection must be closed without a response.
+        """
+
+
+class ConnectionResources:
+    """Buffers and dependencies shared by the connections of one event loop."""
+
+    __slots__ = ("buffer", "buffer_pool", "dispatcher", "loop", "max_frame_bytes", "on_close", "page_loader", "tasks")
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        tasks: TaskOwner,
+        max_frame_bytes: int,
+        page_loader: PageCacheLoader,
+        on_close: Callable[[Connection], None],
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.buffer = memoryview(bytearray(SHARED_BUFFER_BYTES))
+        self.buffer_pool: list[bytearray] = []  # unused buffers of INITIAL_FRAME_BUFFER_BYTES each
+        self.dispatcher = dispatcher
+        self.tasks = tasks
+        self.max_frame_bytes = max_frame_bytes
+        self.page_loader = page_loader
+        self.on_close = on_close
+
+
+class Connection:
+    """A client connection from accept to close."""
+
+    __slots__ = (
+        "_eof_received",
+        "_is_reading",
+        "_is_stopping",
+        "_large_frame_size",
+        "_page_load_task",
+        "_shared",
+        "_socket",
+        "client_host",
+        "closed",
+        "context",
+        "id",
+        "large_frame",
+        "large_frame_received_bytes",
+        "last_active",
+        "listener",
+        "muted",
+        "pending",
+        "recv_buffer",
+        "send_queue",
+    )
+
+    def __init__(
+        self,
+        shared: ConnectionResources,
+        sock: socket.socket,
+        listener: ListenerConfig,
+        client_host: str,
+        connection_id: int,
+    ) -> None:
+        self._shared = shared
+        self._socket = sock
+        self.listener = listener
+        self.client_host = client_host
+        self.id = connection_id
+        self.context = RequestContext(connection_id, listener, client_host)
+        self.send_queue = SendQueue(sock, shared.page_loader)
+        self.recv_buffer = bytearray()  # received but not yet processed
+        self.large_frame: bytearray | None = None  # dedicated buffer for a large frame being received
+        self.large_frame_received_bytes = 0
+        self._large_frame_size = 0
+        # The pending request or unmute timer that blocks the next request.
+        self.pending: asyncio.Task[Any] | DelayedRequest | asyncio.TimerHandle | None = None
+        self.muted = False
+        self._page_load_task: asyncio.Task[None] | None = None  # loads the next region into the page cache
+        self._is_reading = False
+        self._eof_received = False
+        self._is_stopping = False
+        self.closed = False
+        self.last_active = shared.loop.time()
+
+    def start(self) -> None:
+        """Start reading from the socket."""
+        self._set_reading(True)
+
+    def is_busy(self) -> bool:
+        """Return True if a request is pending, a response is unsent, or the connection is muted."""
+        return self.pending is not None or bool(self.send_queue)
+
+    def stop(self) -> None:
+        """Stop processing new requests and close once the current response has been sent."""
+        self._is_stopping = True
+        if self.muted:
+            self._unmute()
+        elif not self.is_busy():
+            self.close()
+
+    def mute(self, throttle_ms: int) -> None:
+        """Pause request processing for `throttle_ms` milliseconds, starting with the current response."""
+        if self.closed or self._is_stopping:
+            return
+        self.context.survives_disconnect = False
+        self.muted = True
+        self.pending = self._shared.loop.call_later(throttle_ms / 1000, self._unmute)
+
+    def _unmute(self) -> None:
+        pending = self.pending
+        self.muted = False
+        self.pending = None
+        if pending is not None and not self.closed:
+            pending.cancel()
+            self._resume()
+
+    # --- receiving ---
+
+    def _set_reading(self, enabled: bool) -> None:
+        if enabled is self._is_reading or self.closed:
+            return
+        self._is_reading = enabled
+        if enabled:
+            self._shared.loop.add_reader(self._socket, self._on_readable)
+        else:
+            self._shared.loop.remove_reader(self._socket)
+
+    def _on_readable(self) -> None:
+        if self.recv_buffer or self.large_frame is not None:
+            self._receive_more()
+            return
+        shared = self._shared
+        buffer = shared.buffer
+        try:
+            count = self._socket.recv_into(buffer)
+        except (BlockingIOError, InterruptedError):
+            return
+        except OSError:
+            self.close()
+            return
+        if not count:
+            self._on_eof()
+            return
+        self.last_active = shared.loop.time()
+        if self.pending is not None:
+            self._buffer_received(count)
+        elif (
+            SIZE_PREFIX_BYTES <= count <= shared.max_frame_bytes + SIZE_PREFIX_BYTES
+            and unpack_size(buffer)[0] == count - SIZE_PREFIX_BYTES
+            and not self._is_stopping
+        ):
+            self._process_single_frame(buffer[SIZE_PREFIX_BYTES:count])
+        else:
+            self._process_frames(buffer, count)
+
+    def _receive_more(self) -> None:
+        """Receive when data is already buffered: a partial frame, or requests queued after a pending one."""
+        shared = self._shared
+        buffered = self.recv_buffer
+        large_frame = self.large_frame
+        try:
+            if large_frame is not None:
+                count = self._socket.recv_into(
+                    memoryview(large_frame)[self.large_frame_received_bytes : self._large_frame_size]
+                )
+            else:
+                count = self._socket.recv_into(shared.buffer[len(buffered) :])
+        except (BlockingIOError, InterruptedError):
+            return
+        except OSError:
+            self.close()
+            return
+        if not count:
+            self._on_eof()
+            return
+        self.last_active = shared.loop.time()
+        if large_frame is not None:
+            self.large_frame_received_bytes += count
+            self._continue_large_frame(large_frame)
+            return
+        shared.buffer[: len(buffered)] = buffered
+        end = count + len(buffered)
+        if self.pending is not None:
+            self._buffer_received(end)
+        else:
+            self.recv_buffer = bytearray()
+            self._process_frames(shared.buffer, end)
+
+    def _buffer_received(self, end: int) -> None:
+        """Buffer data that arrived while a request is pending."""
+        self.recv_buffer = bytearray(self._shared.buffer[:end])
+        if end >= LARGE_FRAME_THRESHOLD_BYTES:
+            self._set_reading(False)
+
+    def _continue_large_frame(self, large_frame: bytearray) -> None:
+        if self.large_frame_received_bytes == self._large_frame_size:
+            self.large_frame = None
+            self._process_frame(memoryview(large_frame)[: self._large_frame_size])
+            if len(large_frame) == INITIAL_FRAME_BUFFER_BYTES and len(self._shared.buffer_pool) < MAX_POOLED_BUFFERS:
+                self._shared.buffer_pool.append(large_frame)
+            self._finish_iteration()
+        elif self.large_frame_received_bytes == len(large_frame):
+            large_frame.extend(bytes(min(len(large_frame), self._large_frame_size - len(large_frame))))
+
+    def _on_eof(self) -> None:
+        """Process the buffered requests, then close."""
+        self._eof_received = True
+        if self.pending is None and self.recv_buffer:
+            self._process_buffered()
+        else:
+            self._finish_iteration()
+
+    # --- request processing ---
+
+    def _process_single_frame(self, frame: memoryview) -> None:
+        """Fast path for a read that contains exactly one frame, as from a client that does not pipeline.
+
+        Equivalent to `_process_frames`. The send queue is always empty here, because reading is enabled and no request
+        is pending.
+        """
+        try:
+            done, outcome = self._shared.dispatcher.execute(frame, self)
+        except (ProtocolError, CloseConnection) as reason:
+            self._close_on_error(reason)
+            return
+        if not done:
+            self._set_pending(outcome)  # type: ignore[arg-type]
+        elif len(outcome) == 1 and type(outcome[0]) in _BYTES_TYPES:  # type: ignore[arg-type,index]
+            self._send_directly(outcome[0])  # type: ignore[index]
+            return
+        else:
+            self.send_queue.add(outcome)  # type: ignore[arg-type]
+        self._finish_iteration()
+
+    def _send_directly(self, response: bytes | bytearray) -> None:
+        """Write a response straight to the socket and queue any unsent remainder."""
+        try:
+            sent = self._socket.send(response)
+        except (BlockingIOError, InterruptedError):
+            sent = 0
+        except OSError as failure:
+            self._close_on_error(failure)
+            return
+        if sent < len(response):
+            self.send_queue.add((memoryview(response)[sent:],))
+        elif not self._is_stopping:
+            return
+        self._finish_iteration()
+
+    def _process_frames(self, buffer: memoryview, end: int) -> None:
+        """Process the frames in buffer[:end] and buffer any that cannot be processed yet."""
+        position = 0
+        remaining_requests = MAX_REQUESTS_PER_ITERATION
+        deadline_ns = 0
+        limit = self._shared.max_frame_bytes
+        while end - position >= SIZE_PREFIX_BYTES and remaining_requests and self._can_process():
+            size = unpack_size(buffer, position)[0]
+            if not 0 <= size <= limit:
+                self._flush()  # send the responses to earlier requests first
+                self._close_on_error(ProtocolError(f"invalid frame size {size}, expected 0 to {limit} bytes"))
+                return
+            start = position + SIZE_PREFIX_BYTES
+            if start + size > end:
+                if SIZE_PREFIX_BYTES + size > LARGE_FRAME_THRESHOLD_BYTES:
+                    self._begin_large_frame(buffer[start:end], size)
+                    position = end
+                break
+            position = start + size
+            self._process_frame(buffer[start:position])
+            remaining_requests -= 1
+            if not remaining_requests % REQUESTS_PER_CLOCK_CHECK:
+                now_ns = self._shared.dispatcher.monotonic_ns()
+                deadline_ns = deadline_ns or now_ns + MAX_ITERATION_NS
+                if now_ns >= deadline_ns:
+                    remaining_requests = 0
+        if self.closed:
+            return
+        if position < end:
+            self.recv_buffer = bytearray(buffer[position:end])
+            if not remaining_requests:
+                self._shared.loop.call_soon(self._process_buffered)
+                self._finish_iteration()
+                return
+            if self._eof_received and self.pending is None:
+                self.recv_buffer = bytearray()  # discard a partial request that can never complete
+        self._finish_iteration()
+
+    def _can_process(self) -> bool:
+        if self.closed or self.pending is not None or self._is_stopping:
+            return False
+        return self.send_queue.size_bytes < MAX_UNSENT_BYTES or self._flush()
+
+    def _begin_large_frame(self, received: memoryview, size: int) -> None:
+        # A pooled buffer may still have exported memory views and cannot be resized, so use a new one if it must grow.
+        buffer_pool = self._shared.buffer_pool
+        large_frame = (
+            buffer_pool.pop()
+            if buffer_pool and size <= INITIAL_FRAME_BUFFER_BYTES
+            else bytearray(INITIAL_FRAME_BUFFER_BYTES)
+        )
+        large_frame[: len(received)] = received
+        self.large_frame = large_frame
+        self.large_frame_received_bytes = len(received)
+        self._large_frame_size = size
+
+    def _process_frame(self, frame: memoryview) -> None:
+        try:
+            done, outcome = self._shared.dispatcher.execute(frame, self)
+        except (ProtocolError, CloseConnection) as reason:
+            self._flush()
+            self._close_on_error(reason)
+            return
+        if done:
+            self.send_queue.add(outcome)  # type: ignore[arg-type]
+        else:
+            self._set_pending(outcome)  # type: ignore[arg-type]
+
+    def _set_pending(self, pending: Coroutine[Any, Any, list[Any]] | DelayedRequest) -> None:
+        if not isinstance(pending, Coroutine):
+            self.pending = pending
+            return
+        self.pending = self._shared.tasks.spawn(f"request-{self.id}", self._await_response(pending))
+
+    async def _await_response(self, pending: Coroutine[Any, Any, list[Any]]) -> None:
+        """Await a suspended request and send its response."""
+        try:
+            buffers = await pending
+        except (ProtocolError, CloseConnection) as reason:
+            self.pending = None
+            self._close_on_error(reason)
+            return
+        if not self.muted:
+            self.pending = None
+        if self.closed:
+            for buffer in buffers:
+                release_region(buffer)
+            return
+        self.send_queue.add(buffers)
+        self._resume()
+
+    def complete_delayed_request(self, buffers: list[Any]) -> None:
+        """Send a delayed request's response buffers and resume processing."""
+        self.pending = None
+        self.send_queue.add(buffers)
+        self._resume()
+
+    def fail_delayed_request(self, reason: CloseConnection) -> None:
+        """Close the connection because a delayed request failed with `reason`."""
+        self.pending = None
+        self._close_on_error(reason)
+
+    def _resume(self) -> None:
+        """Process buffered requests, then resume reading."""
+        if self.recv_buffer and not self._is_stopping and self.pending is None:
+            self._process_buffered()
+        else:
+            self._finish_iteration()
+
+    def _process_buffered(self) -> None:
+        buffered = self.recv_buffer
+        if self.closed or not buffered or not self._can_process():
+            return
+        self.recv_buffer = bytearray()
+        self._process_frames(memoryview(buffered), len(buffered))
+
+    def _finish_iteration(self) -> None:
+        """Flush responses, then close the connection or update its read interest."""
+        if self.closed or not self._flush():
+            return
+        if self.pending is None:
+            if self._is_stopping or (self._eof_received and not self.recv_buffer):
+                self.close()
+                return
+        elif self._eof_received and not self.context.survives_disconnect and not (self.muted and self.recv_buffer):
+            self._shared.loop.call_soon(self.close)  # the task must start first, or cancellation skips its cleanup
+            return
+        self._set_reading(not self._eof_received and len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
+
+    # --- sending ---
+
+    def _flush(self) -> bool:
+        """Flush the send queue and return True if it drained. Otherwise reading pauses until it does."""
+        if not self.send_queue:
+            return True
+        try:
+            state = self.send_queue.flush()
+        except (TruncatedRegionError, OSError) as failure:
+            self._close_on_error(failure)
+            return False
+        if state is SendStatus.DRAINED:
+            return True
+        if self._eof_received:
+            self.close()  # the peer is no longer reading
+            return False
+        self._set_reading(False)
+        if state is SendStatus.SOCKET_FULL:
+            self._shared.loop.add_writer(self._socket, self._on_writable)
+        elif self._page_load_task is None:
+            self._page_load_task = self._shared.tasks.spawn(f"load-{self.id}", self._load_cold_region())
+        return False
+
+    def _on_writable(self) -> None:
+        self._shared.loop.remove_writer(self._socket)
+        self.last_active = self._shared.loop.time()
+        if self._flush():
+            self._resume()
+
+    async def _load_cold_region(self) -> None:
+        try:
+            await self._shared.page_loader.load(*self.send_queue.cold_range(), self.send_queue.plan_prefetch())
+        except StorageFailure as failure:
+            self._page_load_task = None
+            self._close_on_error(failure)
+            return
+        self._page_load_task = None
+        if not self.closed:
+            self.send_queue.mark_loaded()
+            if self._flush():
+                self._resume()
+
+    # --- closing ---
+
+    def _close_on_error(self, reason: Exception) -> None:
+        logger.debug("closing connection id=%d peer=%s reason=%s", self.id, self.client_host, reason)
+        self.close()
+
+    def close(self) -> None:
+        """Close immediately, discard unsent data, and cancel the pending request unless it survives disconnects."""
+        if self.closed:
+            return
+        self.closed = True
+        loop = self._shared.loop
+        loop.remove_reader(self._socket)
+        loop.remove_writer(self._socket)
+        self._socket.close()
+        self.send_queue.clear()
+        self.large_frame = None
+        self.recv_buffer = bytearray()
+        if self.pending is not None and not self.context.survives_disconnect:
+            self.pending.cancel()
+        if self._page_load_task is not None:
+            self._page_load_task.cancel()
+        self._shared.on_close(self)

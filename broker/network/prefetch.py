@@ -1,0 +1,85 @@
+"""Loads and prefetches file regions in an executor, so that sendfile does not block on disk reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.env.page_cache import advise_will_need, load
+from odradek.storage.errors import StorageFailure
+
+COLD_READ_EXECUTOR = "cold reads"
+"""Cold reads have their own executor so that a lagging consumer cannot delay a flush."""
+
+
+class PageCacheLoader(Protocol):
+    """The page cache operations that a send queue needs."""
+
+    max_prefetch_bytes: int
+    """Maximum number of bytes to prefetch beyond the range being read."""
+
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
+        """Load [position, position + size) of the region's file, and prefetch up to `prefetch_end` unless it is 0.
+
+        Raises:
+            StorageFailure: The file could not be read.
+        """
+        ...
+
+    def read_ahead(self, region: Any, position: int, end: int) -> None:
+        """Asynchronously advise the kernel to prefetch [position, end) of the region's file."""
+        ...
+
+
+class ExecutorPageLoader:
+    """Loads and prefetches file ranges in an I/O executor.
+
+    Args:
+        pools: Provides the executor.
+        tasks: Owns the background prefetch tasks.
+        max_prefetch_bytes: Maximum number of bytes to prefetch beyond a read.
+        on_failure: Called on a read error to take the log directory offline.
+    """
+
+    def __init__(
+        self, pools: Executors, tasks: TaskOwner, max_prefetch_bytes: int, on_failure: Callable[[StorageFailure], None]
+    ) -> None:
+        self._pools = pools
+        self._tasks = tasks
+        self.max_prefetch_bytes = max_prefetch_bytes
+        self._on_failure = on_failure
+
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
+        """Load a range into the page cache. The caller retains ownership of the region.
+
+        A read error fails the log directory. The response is already partly sent and cannot carry an error code, so the
+        client would otherwise retry forever.
+
+        Raises:
+            StorageFailure: The file could not be read.
+        """
+
+        def run() -> None:
+            if prefetch_end:
+                advise_will_need(region.fd, position, prefetch_end)
+            load(region.fd, position, size)
+
+        try:
+            await self._pools.run_io(COLD_READ_EXECUTOR, run)
+        except OSError as error:
+            failure = StorageFailure(f"cannot read {region.path}: {error}", region.path)
+            self._on_failure(failure)
+            raise failure from error
+
+    def read_ahead(self, region: Any, position: int, end: int) -> None:
+        """Start a background prefetch. The caller may release the region immediately."""
+        self._tasks.spawn("read-ahead", self._prefetch(region.duplicate(), position, end))
+
+    async def _prefetch(self, region: Any, position: int, end: int) -> None:
+        try:
+            await self._pools.run_io(COLD_READ_EXECUTOR, partial(advise_will_need, region.fd, position, end))
+        finally:
+            region.release()

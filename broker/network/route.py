@@ -1,0 +1,121 @@
+"""Routes and request contexts: the interface between connections and API handlers.
+
+A handler is `async (request, context) -> response | None`. It runs inline and gets a task only if it suspends. Memory
+views in the request (`records`) are valid only until the first suspension, so a handler that needs them longer must
+copy them first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from struct import Struct
+from typing import Any, Final, NamedTuple
+
+from odradek.broker.quota.clients import RequestMeter
+from odradek.config.views import ListenerConfig
+from odradek.protocol.api_keys import ApiKey
+
+_THROTTLE_TIME: Final = Struct(">i")
+
+
+@dataclass(slots=True)
+class RequestContext:
+    """The client, listener and header fields of the current request.
+
+    Each connection reuses one instance, which is safe because it processes one request at a time.
+    """
+
+    connection_id: int
+    listener: ListenerConfig
+    client_host: str
+    api_key: int = -1
+    api_version: int = -1
+    correlation_id: int = -1
+    client_id: str = ""
+    client_port: int = -1
+    software_name: str = "unknown"
+    software_version: str = "unknown"
+    """The software name and version are reported by the client in ApiVersions."""
+    principal: str = "User:ANONYMOUS"
+    should_close: bool = False
+    """Set by a handler to close the connection instead of responding (a failed acks=0 produce)."""
+    survives_disconnect: bool = False
+    """Set by a handler before it awaits during a state change, so that a disconnect does not cancel it."""
+    meter: RequestMeter | None = None
+    """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
+
+    def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
+        """Store the header fields of the next request and reset the per-request flags."""
+        self.api_key = api_key
+        self.api_version = api_version
+        self.correlation_id = correlation_id
+        self.client_id = client_id
+        self.should_close = self.survives_disconnect = False
+
+
+class EncodedResponse(NamedTuple):
+    """A response body that is already encoded in the requested version, without the header."""
+
+    body: bytes
+    throttle_time_position: int | None = None
+    """Byte position of throttle_time_ms in the body, or None if this version has no such field."""
+
+    def with_throttle_time(self, throttle_time_ms: int) -> EncodedResponse:
+        """Return a copy with the throttle time set, or self if this version has no such field."""
+        start = self.throttle_time_position
+        if start is None:
+            return self
+        end = start + _THROTTLE_TIME.size
+        return self._replace(body=self.body[:start] + _THROTTLE_TIME.pack(throttle_time_ms) + self.body[end:])
+
+
+Handler = Callable[[Any, RequestContext], Coroutine[Any, Any, Any]]
+
+FALLBACK: Final = object()
+"""Returned by `FastPath.serve` to pass the request to the general handler."""
+
+
+class FastPath(NamedTuple):
+    """Handles an API's most common requests without message objects or a coroutine."""
+
+    parse: Callable[[memoryview], tuple[Any, ...] | None]
+    """Parses a frame into (version, correlation id, client id, ...), or returns None if it does not qualify."""
+    serve: Callable[[Any, RequestContext], Any]
+    """Serves a parsed request.
+
+    Returns response bytes, a list of response buffers, a normal handler result, a `DelayedOperation`, or FALLBACK.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """An API's version range and handler.
+
+    Attributes:
+        api_key: The API.
+        min_version: Lowest advertised version.
+        max_version: Highest advertised version.
+        handler: The general path handler.
+        fast_path: Tried before `handler`, if set.
+        accepted_from_version: Lowest accepted version, or -1 for `min_version`. Only Produce sets it. Its versions 0 to
+            2 are rejected but still advertised, because librdkafka before 2.11.1 infers codec support from the minimum.
+        is_quota_exempt: True for inter-broker requests, which are never throttled.
+    """
+
+    api_key: ApiKey
+    min_version: int
+    max_version: int
+    handler: Handler
+    fast_path: FastPath | None = None
+    accepted_from_version: int = -1
+    is_quota_exempt: bool = False
+
+    @property
+    def min_accepted_version(self) -> int:
+        """The lowest version that is accepted."""
+        return self.min_version if self.accepted_from_version < 0 else self.accepted_from_version
+
+    def supports(self, version: int) -> bool:
+        """Return True if requests of this version are accepted."""
+        return self.min_accepted_version <= version <= self.max_version

@@ -1,0 +1,293 @@
+"""Accepts connections on each listener and enforces connection limits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
+from odradek.broker.network.prefetch import PageCacheLoader
+from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
+
+logger = logging.getLogger(__name__)
+
+MAX_ACCEPTS_PER_ITERATION = 64
+REJECTION_LOG_INTERVAL_MS = 1_000
+ACCEPT_PAUSE_MS = 100
+"""Back-off after accept() fails, for example because the process is out of file descriptors."""
+
+
+class SocketServer:
+    """Owns the listening sockets and all client connections. Must be created on the running event loop.
+
+    Args:
+        config: Listener and socket configuration.
+        scheduler: Runs throttle timers and the idle connection check.
+        page_loader: Loads file regions into the page cache before they are sent.
+        rates: Enforces connection creation rate limits.
+        first_reserved_fd: Connections with this file descriptor or a higher one are rejected.
+    """
+
+    def __init__(
+        self,
+        config: NetworkConfig,
+        scheduler: Scheduler,
+        page_loader: PageCacheLoader,
+        *,
+        rates: ConnectionRateQuotas,
+        first_reserved_fd: int = sys.maxsize,
+    ) -> None:
+        self._config = config
+        self._rates = rates
+        self._first_reserved_fd = first_reserved_fd
+        self._scheduler = scheduler
+        self._loop = asyncio.get_running_loop()
+        self._tasks = TaskOwner("connections")
+        self._page_loader = page_loader
+        self._resources: dict[str, ConnectionResources] = {}  # by listener name; set by open()
+        self.controller_listeners: tuple[ListenerConfig, ...] = ()  # set by bind()
+        self._sockets: list[tuple[socket.socket, ListenerConfig]] = []
+        self._connections: dict[int, Connection] = {}
+        self._counts_by_host: Counter[str] = Counter()
+        self._counts_by_listener: Counter[str] = Counter()
+        # Accepted sockets that exceeded a connection rate limit and are waiting to be admitted or closed.
+        self._throttled_sockets: set[socket.socket] = set()
+        self.update_limits(config.limits)
+        self._accepted_count = 0
+        self._rejected_count = 0
+        self._is_rejection_log_suppressed = False
+        self._drained: asyncio.Future[None] | None = None
+
+    @property
+    def connection_count(self) -> int:
+        """Number of open connections."""
+        return len(self._connections)
+
+    def __iter__(self) -> Iterator[Connection]:
+        return iter(self._connections.values())
+
+    @property
+    def accepted_count(self) -> int:
+        """Number of connections accepted since startup."""
+        return self._accepted_count
+
+    def update_limits(self, limits: ConnectionLimits) -> None:
+        """Apply `limits` to new connections. Open connections are unaffected."""
+        self._limits = limits
+        self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
+        self._rates.update_limits(limits)
+
+    def bind(self) -> tuple[ListenerConfig, ...]:
+        """Bind all listeners without accepting connections yet.
+
+        Returns:
+            The broker listeners. Port 0, whether bound or advertised, is replaced by the actual port.
+
+        Raises:
+            OSError: An address could not be bound.
+        """
+        for listener in self._config.listeners + self._config.controller_listeners:
+            family = socket.AF_INET6 if ":" in listener.host else socket.AF_INET
+            sock = socket.socket(family, socket.SOCK_STREAM)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setblocking(False)
+            try:
+                sock.bind((listener.host, listener.port))
+            except OSError as exc:
+                sock.close()
+                raise _build_listener_error("bind", listener, exc) from exc
+            port = sock.getsockname()[1]
+            advertised_port = listener.advertised_port or port
+            self._sockets.append((sock, listener._replace(port=port, advertised_port=advertised_port)))
+        bound = self.bound_listeners()
+        self.controller_listeners = bound[len(self._config.listeners) :]
+        return bound[: len(self._config.listeners)]
+
+    def bound_listeners(self) -> tuple[ListenerConfig, ...]:
+        """Return all bound listeners, with controller listeners last."""
+        return tuple(listener for _, listener in self._sockets)
+
+    def open(self, dispatcher: Dispatcher, controller_dispatcher: Dispatcher | None = None) -> None:
+        """Start accepting connections on the bound listeners.
+
+        Args:
+            dispatcher: Handles requests on broker listeners.
+            controller_dispatcher: Handles requests on controller listeners. None uses `dispatcher`.
+
+        Raises:
+            OSError: A socket could not start listening.
+        """
+        max_frame_bytes = self._config.socket_request_max_bytes
+        broker_resources = ConnectionResources(
+            dispatcher, self._tasks, max_frame_bytes, self._page_loader, self._on_connection_closed
+        )
+        self._resources = dict.fromkeys((listener.name for _, listener in self._sockets), broker_resources)
+        if controller_dispatcher is not None:
+            controller_resources = ConnectionResources(
+                controller_dispatcher, self._tasks, max_frame_bytes, self._page_loader, self._on_connection_closed
+            )
+            self._resources.update(
+                dict.fromkeys((listener.name for listener in self.controller_listeners), controller_resources)
+            )
+        for sock, listener in self._sockets:
+            try:
+                sock.listen(max(self._config.socket_listen_backlog_size, 1024))
+            except OSError as exc:  # another process bound the port as well, and listened first
+                raise _build_listener_error("listen on", listener, exc) from exc
+            self._loop.add_reader(sock, self._accept, sock, listener)
+        max_idle_ms = self._config.connections_max_idle_ms
+        if max_idle_ms >= 0:
+            self._scheduler.schedule_periodic(
+                "idle-connections", min(60_000, max(100, max_idle_ms // 4)), self._close_idle
+            )
+
+    def _accept(self, sock: socket.socket, listener: ListenerConfig) -> None:
+        for _ in range(MAX_ACCEPTS_PER_ITERATION):
+            try:
+                client_socket, address = sock.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as failure:
+                logger.error("accept failed listener=%s reason=%s", listener.name, failure)
+                self._loop.remove_reader(sock)
+                self._scheduler.call_later(ACCEPT_PAUSE_MS, self._resume_accepting, sock, listener)
+                return
+            delay_ms = self._rates.record_listener_connection(listener.name) if self._rates.is_active else 0
+            if delay_ms:
+                self._loop.remove_reader(sock)
+                self._throttled_sockets.add(client_socket)
+                self._scheduler.call_later(delay_ms, self._admit_after_throttle, sock, client_socket, address, listener)
+                return
+            self._admit(client_socket, address, listener)
+
+    def _admit(self, client_socket: socket.socket, address: tuple[Any, ...], listener: ListenerConfig) -> None:
+        """Start serving an accepted socket, or reject it if it exceeds a limit."""
+        host = address[0]
+        limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
+        if limit is not None:
+            client_socket.close()
+            self._record_rejection(listener, host, limit)
+            return
+        throttle_ms = self._rates.record_ip_connection(listener.name, host) if self._rates.is_active else 0
+        if throttle_ms:
+            self._throttled_sockets.add(client_socket)
+            self._scheduler.call_later(throttle_ms, self._close_throttled, client_socket)
+            self._record_rejection(listener, host, "connection_creation_rate")
+            return
+        client_socket.setblocking(False)
+        client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._accepted_count += 1
+        connection = Connection(self._resources[listener.name], client_socket, listener, host, self._accepted_count)
+        connection.context.client_port = address[1]
+        self._connections[connection.id] = connection
+        self._counts_by_host[host] += 1
+        self._counts_by_listener[listener.name] += 1
+        connection.start()
+
+    def _admit_after_throttle(
+        self, sock: socket.socket, client_socket: socket.socket, address: tuple[Any, ...], listener: ListenerConfig
+    ) -> None:
+        """Admit a throttled connection and resume accepting."""
+        if client_socket not in self._throttled_sockets:
+            return  # already closed by stop_accepting()
+        self._throttled_sockets.discard(client_socket)
+        self._admit(client_socket, address, listener)
+        self._resume_accepting(sock, listener)
+
+    def _close_throttled(self, client_socket: socket.socket) -> None:
+        self._throttled_sockets.discard(client_socket)
+        client_socket.close()
+
+    def _resume_accepting(self, sock: socket.socket, listener: ListenerConfig) -> None:
+        if sock.fileno() >= 0:
+            self._loop.add_reader(sock, self._accept, sock, listener)
+
+    def _find_exceeded_limit(self, host: str, listener: str, fd: int) -> str | None:
+        """Return the limit that a new connection would exceed as "name=value", or None."""
+        limits = self._limits
+        if len(self._connections) >= limits.max_connections and not self._is_protected(listener):
+            return f"max.connections={limits.max_connections}"
+        listener_limit = limits.for_listener(listener).max_connections
+        if self._counts_by_listener[listener] >= listener_limit:
+            return f"max.connections={listener_limit}"
+        host_limit = self._limits_per_host.get(host, limits.max_connections_per_ip)
+        if self._counts_by_host[host] >= host_limit:
+            return f"max.connections.per.ip={host_limit}"
+        return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
+
+    def _is_protected(self, listener: str) -> bool:
+        """Return True for a dedicated inter-broker listener, which is exempt from the broker-wide limit."""
+        return len(self._config.listeners) > 1 and listener == self._config.inter_broker_listener_name
+
+    def _record_rejection(self, listener: ListenerConfig, host: str, limit: str) -> None:
+        """Count a rejected connection, logging at most once per interval."""
+        self._rejected_count += 1
+        if self._is_rejection_log_suppressed:
+            return
+        self._is_rejection_log_suppressed = True
+        self._scheduler.call_later(REJECTION_LOG_INTERVAL_MS, self._resume_rejection_log)
+        logger.warning(
+            "connection refused listener=%s peer=%s limit=%s refused=%d",
+            listener.name,
+            host,
+            limit,
+            self._rejected_count,
+        )
+
+    def _resume_rejection_log(self) -> None:
+        self._is_rejection_log_suppressed = False
+
+    def _close_idle(self) -> None:
+        """Close connections that exceed connections.max.idle.ms and have no request in progress."""
+        idle_cutoff = self._loop.time() - self._config.connections_max_idle_ms / 1000
+        for connection in tuple(self._connections.values()):
+            if connection.last_active <= idle_cutoff and not connection.is_busy():
+                connection.close()
+
+    def _on_connection_closed(self, connection: Connection) -> None:
+        del self._connections[connection.id]
+        self._counts_by_listener[connection.listener.name] -= 1
+        host = connection.client_host
+        self._counts_by_host[host] -= 1
+        if not self._counts_by_host[host]:
+            del self._counts_by_host[host]
+        if not self._connections and self._drained is not None and not self._drained.done():
+            self._drained.set_result(None)
+
+    def stop_accepting(self) -> None:
+        """Close the listening sockets. Established connections stay open."""
+        for sock, _ in self._sockets:
+            self._loop.remove_reader(sock)
+            sock.close()
+        self._sockets.clear()
+        for client_socket in self._throttled_sockets:
+            client_socket.close()
+        self._throttled_sockets.clear()
+
+    async def drain(self, timeout_ms: float) -> None:
+        """Close all connections gracefully.
+
+        Args:
+            timeout_ms: Time allowed for requests in progress before their connections are closed forcibly.
+        """
+        for connection in tuple(self._connections.values()):
+            connection.stop()
+        if self._connections:
+            self._drained = self._loop.create_future()
+            await asyncio.wait([self._drained], timeout=timeout_ms / 1000)
+        for connection in tuple(self._connections.values()):
+            connection.close()
+        await self._tasks.close()
+
+
+def _build_listener_error(action: str, listener: ListenerConfig, exc: OSError) -> OSError:
+    address = f"{listener.host}:{listener.port}"
+    return OSError(f"listeners: {listener.name} cannot {action} {address}: {exc.strerror}")

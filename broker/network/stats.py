@@ -1,0 +1,71 @@
+"""Connection statistics, computed on demand.
+
+Counters on the request path would add overhead and could drift when a connection fails mid-request.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from odradek.broker.monitoring.metrics.sources import ITEMS_PER_YIELD
+from odradek.broker.network.connection import Connection
+
+
+class BufferUsage(NamedTuple):
+    """Bytes buffered by connections."""
+
+    received_bytes: int
+    """Incomplete requests and requests queued after a pending one."""
+    large_frame_bytes: int
+    """Allocated size of the receive buffers for large requests."""
+    unsent_bytes: int
+    """Responses not yet written to sockets. Most of these bytes are file regions, not memory."""
+
+
+def measure_buffer_usage(connections: Iterable[Connection]) -> Iterator[BufferUsage | None]:
+    """Sum the bytes buffered by `connections`.
+
+    Yields:
+        None wherever the caller may yield to the event loop, then the result.
+    """
+    received_bytes = large_frame_bytes = unsent_bytes = 0
+    for index, connection in enumerate(tuple(connections)):
+        if not index % ITEMS_PER_YIELD:
+            yield None
+        received_bytes += len(connection.recv_buffer)
+        if connection.large_frame is not None:
+            received_bytes += connection.large_frame_received_bytes
+            large_frame_bytes += len(connection.large_frame)
+        unsent_bytes += connection.send_queue.size_bytes
+    yield BufferUsage(received_bytes, large_frame_bytes, unsent_bytes)
+
+
+def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counter[int] | None]:
+    """Count the pending requests of `connections` by API key.
+
+    Yields:
+        None wherever the caller may yield to the event loop, then the result.
+    """
+    counts: Counter[int] = Counter()
+    for index, connection in enumerate(tuple(connections)):
+        if not index % ITEMS_PER_YIELD:
+            yield None
+        if connection.pending is not None and not connection.muted:
+            counts[connection.context.api_key] += 1
+    yield counts
+
+
+def count_connections_by_listener(connections: Iterable[Connection]) -> Iterator[Counter[str] | None]:
+    """Count `connections` by listener name.
+
+    Yields:
+        None wherever the caller may yield to the event loop, then the result.
+    """
+    counts: Counter[str] = Counter()
+    for index, connection in enumerate(tuple(connections)):
+        if not index % ITEMS_PER_YIELD:
+            yield None
+        counts[connection.listener.name] += 1
+    yield counts

@@ -1,1 +1,0 @@
-"""Files shown as Apache Kafka's DumpLogSegments shows them, or as JSON lines."""

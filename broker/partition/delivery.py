@@ -1,0 +1,408 @@
+"""Scheduled delivery: advances delivery watermarks as records become due, with one timer for all partitions.
+
+The timer only serves to wake delayed fetches. Every fetch checks the clock itself, so correctness does not depend on
+it. Due times use the wall clock and the timer uses the monotonic clock. It fires at least once per second to detect
+wall clock jumps, and is off while no topic is scheduled.
+
+Logs that are too long to scan on the event loop are searched in an executor. Until the search finishes their watermark
+lags, which delays records but never exposes them early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import os.path
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from itertools import count
+from typing import Any, Protocol
+
+from odradek.broker.partition.errors import DeliverySearchTimeout
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.instruments import DeliveryStats
+from odradek.broker.runtime.scheduler import TIME_SLICE_NS
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import LONG_MAX
+from odradek.storage.env.clock import Clock, monotonic_ms
+from odradek.storage.errors import LogClosed, StorageError
+
+MAX_CONCURRENT_SEARCHES = 2
+MAX_SEARCH_ATTEMPTS = 4
+"""Maximum number of consecutive searches of one log that make no progress."""
+
+RunInExecutor = Callable[[str, Callable[[], Any]], Awaitable[Any]]
+"""Runs a blocking call in the executor of the given log directory."""
+
+logger = logging.getLogger(__name__)
+
+MIN_SLEEP_MS = 1
+MAX_SLEEP_MS = 1_000
+RETRY_BACKOFF_MS = 1_000
+"""Delay before retrying a log that could not be read or that changes faster than it can be searched."""
+CLOCK_ROUNDING_MS = 2
+"""Maximum apparent drift from reading two millisecond clocks twice each."""
+MAX_STALE_ENTRIES = 1_024
+NEVER = LONG_MAX
+IMMEDIATELY = 0
+"""A due time that is in the past even if the wall clock is set back."""
+
+
+class DeliverySearcher:
+    """Searches long logs for due records in I/O executors, prioritizing partitions with waiting requests.
+
+    Results are released immediately, and a log that changes meanwhile is searched again. When idle, the searcher scans
+    ranges that were released in bulk to update the lateness metric.
+    """
+
+    def __init__(
+        self,
+        run_in_executor: RunInExecutor,
+        clock: Clock,
+        tasks: TaskOwner,
+        stats: DeliveryStats,
+        on_caught_up: Callable[[Partition], None],
+        on_stalled: Callable[[Partition], None],
+    ) -> None:
+        self._run_in_executor = run_in_executor
+        self._clock = clock
+        self._tasks = tasks
+        self._stats = stats
+        self._on_caught_up = on_caught_up  # called when the watermark is up to date
+        self._on_stalled = on_stalled  # called when a search gives up
+        self._waiters: dict[Partition, list[asyncio.Future[bool]]] = {}  # has an entry per queued or running search
+        self._queue: deque[Partition] = deque()  # searches that have not started
+        self._lateness_queue: dict[Partition, None] = {}  # used as an ordered set
+        self._running_count = 0
+
+    def __contains__(self, partition: Partition) -> bool:
+        return partition in self._waiters
+
+    def request_search(self, partition: Partition) -> None:
+        """Queue a search unless one is already queued or running."""
+        if partition in self._waiters:
+            return
+        self._waiters[partition] = []
+        self._queue.append(partition)
+        self._maybe_start_worker()
+
+    def request_lateness_scan(self, partition: Partition) -> None:
+        """Queue a low-priority scan that measures the lateness of released records."""
+        if partition not in self._lateness_queue:
+            self._lateness_queue[partition] = None
+            self._maybe_start_worker()
+
+    def _maybe_start_worker(self) -> None:
+        if self._running_count < MAX_CONCURRENT_SEARCHES:
+            self._running_count += 1
+            self._tasks.spawn("searches", self._run_worker())
+
+    async def wait_for(self, partition: Partition, deadline: float | None = None) -> None:
+        """Move a partition's search to the front of the queue and wait for it to finish.
+
+        Raises:
+            DeliverySearchTimeout: `deadline` (event loop time, in seconds) passed first.
+        """
+        self.request_search(partition)
+        if partition in self._queue:
+            self._queue.remove(partition)
+            self._queue.appendleft(partition)
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[bool] = loop.create_future()
+        self._waiters[partition].append(future)
+        timer = None if deadline is None else loop.call_at(deadline, _notify_waiters, (future,), False)
+        try:
+            if not await future:
+                raise DeliverySearchTimeout(str(partition.tp))
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _run_worker(self) -> None:
+        try:
+            while self._queue or self._lateness_queue:
+                if self._queue:
+                    await self._run_search(self._queue.popleft())
+                else:
+                    partition = next(iter(self._lateness_queue))
+                    del self._lateness_queue[partition]
+                    await self._scan_lateness(partition)
+        finally:
+            self._running_count -= 1
+
+    async def _run_search(self, partition: Partition) -> None:
+        is_caught_up = False
+        try:
+            is_caught_up = await self._search(partition)
+        except Exception as failure:
+            self._tasks.report_failure(str(partition.tp), failure)
+        finally:
+            _notify_waiters(self._waiters.pop(partition), True)
+            if is_caught_up:
+                self._on_caught_up(partition)
+            else:
+                self._on_stalled(partition)
+
+    async def _search(self, partition: Partition) -> bool:
+        """Search a log repeatedly and return whether its watermark is now up to date."""
+        attempts_left = MAX_SEARCH_ATTEMPTS
+        while attempts_left:
+            attempts_left -= 1
+            log, delivery = partition.log, partition.delivery
+            if delivery is None:
+                return True
+            search = delivery.plan_search(self._clock.now_ms())
+            if search is None:
+                return True
+            try:
+                outcome = await self._run_in_executor(os.path.dirname(log.path), search.run)
+            except LogClosed:
+                continue  # a segment file was renamed meanwhile
+            if delivery.apply_search_result(search, outcome):
+                attempts_left = MAX_SEARCH_ATTEMPTS  # progress was made
+                partition.wake_waiters()
+            partition.release_due_records()
+            if delivery.has_failed:
+                return False  # the failure has already been logged
+        return False
+
+    async def _scan_lateness(self, partition: Partition) -> None:
+        """Measure lateness for one chunk of released records, skipping data that is no longer readable."""
+        log, delivery = partition.log, partition.delivery
+        scan = None if delivery is None else delivery.plan_lateness_scan()
+        if delivery is None or scan is None:
+            return
+        scan_stats = DeliveryStats()
+        try:
+            remainder = await self._run_in_executor(
+                os.path.dirname(log.path), partial(scan.run, scan_stats.observe_many)
+            )
+            if remainder is not None:
+                delivery.requeue_range(remainder)
+        except StorageError:
+            pass
+        except Exception as failure:
+            self._tasks.report_failure(str(partition.tp), failure)
+        self._stats.lateness.add(scan_stats.lateness)
+        if delivery.has_unmeasured_ranges:
+            self._lateness_queue[partition] = None
+
+    async def close(self) -> None:
+        """Cancel running searches and wake all waiters."""
+        self._queue.clear()
+        self._lateness_queue.clear()
+        await self._tasks.close()
+        for waiters in self._waiters.values():
+            _notify_waiters(waiters, True)
+        self._waiters.clear()
+
+
+def _notify_waiters(waiters: Iterable[asyncio.Future[bool]], has_finished: bool) -> None:
+    for future in waiters:
+        if not future.done():
+            future.set_result(has_finished)
+
+
+class TimerHandle(Protocol):
+    """A handle to a scheduled callback."""
+
+    def cancel(self) -> None:
+        """Cancel the callback."""
+
+
+class TimerService(Protocol):
+    """The timer interface of Scheduler, which tests replace with virtual time."""
+
+    def call_later(self, delay_ms: float, callback: Callable[[], None], /) -> TimerHandle:
+        """Call `callback` once after `delay_ms`, never synchronously."""
+        ...
+
+
+class DeliveryScheduler:
+    """Tracks the next due time of each scheduled partition that this broker leads.
+
+    Args:
+        timers: Schedules the wakeups.
+        clock: Wall and monotonic time.
+        run_in_executor: Runs log searches in a log directory's executor.
+        uncertainty_ms: Assumed bound on wall clock error. Larger jumps are logged.
+        stats: Delivery metrics to update.
+    """
+
+    def __init__(
+        self,
+        timers: TimerService,
+        clock: Clock,
+        run_in_executor: RunInExecutor,
+        uncertainty_ms: int,
+        stats: DeliveryStats,
+    ) -> None:
+        self._timers = timers
+        self._clock = clock
+        self.uncertainty_ms = uncertainty_ms
+        self._stats = stats
+        self._due_times: dict[Partition, int] = {}  # next check per partition, in epoch milliseconds
+        self._heap: list[tuple[int, int, Partition]] = []  # ordered by due time; may contain stale entries
+        self._sequence = count()
+        self._ready: deque[Partition] = deque()  # due partitions that are waiting to be processed
+        self._timer: TimerHandle | None = None
+        self._timer_deadline_ms = 0  # monotonic time
+        self._timer_started_ms = (0, 0)  # (wall, monotonic) time at the start of the current sleep
+        self._tasks = TaskOwner("delivery")
+        self._searcher = DeliverySearcher(
+            run_in_executor, clock, self._tasks, stats, self.reschedule, self._schedule_retry
+        )
+        self._stalled: set[Partition] = set()  # partitions whose last search failed
+        self._is_closed = False
+
+    def __len__(self) -> int:
+        return len(self._due_times)
+
+    @property
+    def stalled_partitions(self) -> list[Partition]:
+        """The partitions whose last search failed, usually because the log is unreadable."""
+        return list(self._stalled)
+
+    # --- tracking ---
+
+    def reschedule(self, partition: Partition) -> None:
+        """Update a partition's next due time, or drop it if it is no longer scheduled or led by this broker."""
+        delivery = partition.delivery
+        if delivery is None or self._is_closed:
+            if self._due_times.pop(partition, None) is not None:
+                self._stalled.discard(partition)
+                if not self._due_times:
+                    self._stop_timer()
+            return
+        if delivery.has_unmeasured_ranges:
+            self._searcher.request_lateness_scan(partition)
+        if not delivery.is_lagging:
+            self._stalled.discard(partition)
+            due_ms = delivery.due_ms
+            self._set_due_time(partition, NEVER if due_ms is None else due_ms)
+        elif partition in self._searcher:
+            self._set_due_time(partition, NEVER)
+        elif partition not in self._stalled:
+            self._set_due_time(partition, IMMEDIATELY)
+
+    def _set_due_time(self, partition: Partition, due_ms: int) -> None:
+        if self._due_times.get(partition) == due_ms:
+            return
+        self._due_times[partition] = due_ms
+        if due_ms < NEVER:
+            heapq.heappush(self._heap, (due_ms, next(self._sequence), partition))
+            if len(self._heap) > MAX_STALE_ENTRIES + 2 * len(self._due_times):
+                self._heap = [entry for entry in self._heap if self._is_current(entry)]
+                heapq.heapify(self._heap)
+        if not self._ready:
+            self._arm_timer()
+
+    def _is_current(self, entry: tuple[int, int, Partition]) -> bool:
+        return self._due_times.get(entry[2]) == entry[0]
+
+    # --- timer ---
+
+    def _arm_timer(self) -> None:
+        """Set the timer for the earliest due time, unless it already fires sooner."""
+        heap = self._heap
+        while heap and not self._is_current(heap[0]):
+            heapq.heappop(heap)
+        delay_ms = MAX_SLEEP_MS
+        if heap:
+            delay_ms = max(MIN_SLEEP_MS, min(heap[0][0] - self._clock.now_ms(), MAX_SLEEP_MS))
+        deadline_ms = monotonic_ms(self._clock) + delay_ms
+        if self._timer is None:
+            self._timer_started_ms = self._clock.now_ms(), monotonic_ms(self._clock)
+        elif self._timer_deadline_ms <= deadline_ms:
+            return
+        else:
+            self._timer.cancel()
+        self._timer_deadline_ms = deadline_ms
+        self._timer = self._timers.call_later(delay_ms, self._on_timer)
+
+    def _stop_timer(self) -> None:
+        self._heap.clear()
+        self._ready.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self) -> None:
+        self._stats.wakeups += 1
+        self._detect_clock_jump()
+        now_ms = self._clock.now_ms()
+        heap = self._heap
+        while heap and heap[0][0] <= now_ms:
+            entry = heapq.heappop(heap)
+            if self._is_current(entry):
+                self._ready.append(entry[2])
+        self._process_ready()
+
+    def _process_ready(self) -> None:
+        """Process due partitions for one time slice and defer the rest to the next event loop iteration."""
+        self._timer = None
+        deadline_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
+        while self._ready:
+            self._process_partition(self._ready.popleft())
+            if self._ready and self._clock.monotonic_ns() >= deadline_ns:
+                self._timer = self._timers.call_later(0, self._process_ready)
+                return
+        if self._due_times:
+            self._arm_timer()
+
+    def _process_partition(self, partition: Partition) -> None:
+        """Release a partition's due records. A failure does not affect other partitions."""
+        if partition not in self._due_times:
+            return
+        self._due_times[partition] = NEVER  # ensures that the next due time counts as a change
+        try:
+            partition.release_due_records()
+            delivery = partition.delivery
+            if delivery is not None and delivery.is_lagging:
+                self._searcher.request_search(partition)
+            self.reschedule(partition)
+        except Exception as failure:
+            self._tasks.report_failure(str(partition.tp), failure)
+            self._schedule_retry(partition)
+
+    def _schedule_retry(self, partition: Partition) -> None:
+        if partition in self._due_times:
+            self._stalled.add(partition)
+            self._set_due_time(partition, self._clock.now_ms() + RETRY_BACKOFF_MS)
+
+    def _detect_clock_jump(self) -> None:
+        """Warn if the wall clock jumped by more than the uncertainty bound that prevents early delivery."""
+        wall_ms, monotonic = self._clock.now_ms(), monotonic_ms(self._clock)
+        last_wall_ms, last_monotonic = self._timer_started_ms
+        jump_ms = (wall_ms - last_wall_ms) - (monotonic - last_monotonic)
+        if abs(jump_ms) > self.uncertainty_ms + CLOCK_ROUNDING_MS:
+            logger.warning(
+                "the wall clock has jumped by_ms=%d uncertainty_ms=%d: scheduled records may be visible too %s",
+                jump_ms,
+                self.uncertainty_ms,
+                "early" if jump_ms > 0 else "late",
+            )
+            for partition in self.stalled_partitions:
+                self._schedule_retry(partition)  # the retry time was computed before the jump
+
+    # --- searches ---
+
+    async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
+        """Wait until a partition's delivery watermark is up to date or the search fails.
+
+        Raises:
+            DeliverySearchTimeout: `deadline` (event loop time, in seconds) passed first.
+        """
+        partition.release_due_records()
+        delivery = partition.delivery
+        if delivery is not None and delivery.is_lagging and partition in self._due_times:
+            await self._searcher.wait_for(partition, deadline)
+
+    async def close(self) -> None:
+        """Stop the timer and cancel all searches."""
+        self._is_closed = True
+        self._due_times.clear()
+        self._stop_timer()
+        await self._searcher.close()

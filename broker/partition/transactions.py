@@ -1,0 +1,282 @@
+"""The partition leader's role in transactions: KIP-890 verification and writing markers.
+
+Before a transaction's first append to a partition, the leader verifies it with the transaction coordinator. The result
+is passed to the append as a `Verification`, which an intervening marker invalidates. Error codes are translated for
+older clients according to `TransactionSupportedOperation`.
+
+Source: AddPartitionsToTxnManager, ReplicaManager, KafkaApis.handleWriteTxnMarkersRequest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from enum import Enum
+from typing import NamedTuple, Protocol
+
+from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition, TransactionMarker
+from odradek.broker.runtime.instruments import Histogram
+from odradek.config.views import VerificationConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
+from odradek.storage.types import TopicPartition
+
+MarkerHandler = Callable[[int, TransactionMarker], Awaitable[object]]
+"""Writes a marker to the given partition of a coordinator's state topic."""
+
+NO_SEQUENCE = -1
+
+
+async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker: TransactionMarker) -> int:
+    """Append a marker, wait until it is durable and return the offset after it.
+
+    Like other coordinator writes, this waits for a log replacement but bypasses writeback backpressure.
+    """
+    partition = partitions.get(*tp)
+    while partition.is_replacing_log:
+        await partition.wait_for_append_capacity()
+        partition = partitions.get(*tp)
+    end_offset = partition.append_marker(marker).last_offset + 1
+    await partition.wait_until_durable(end_offset)
+    return end_offset
+
+
+class MarkerWriter:
+    """Writes transaction markers for the transaction coordinator and for WriteTxnMarkers requests.
+
+    Args:
+        partitions: The hosted partitions.
+    """
+
+    def __init__(self, partitions: PartitionManager) -> None:
+        self._partitions = partitions
+        self._handlers: dict[str, MarkerHandler] = {}
+
+    def register_handler(self, topic: str, handler: MarkerHandler) -> None:
+        """Delegate a state topic's markers to its coordinator, so that it applies them in log order.
+
+        Args:
+            topic: Name of the internal topic.
+            handler: Writes the marker in place of this class.
+        """
+        self._handlers[topic] = handler
+
+    async def write_marker(
+        self,
+        tp: TopicPartition,
+        producer_id: int,
+        producer_epoch: int,
+        *,
+        is_commit: bool,
+        coordinator_epoch: int,
+        transaction_version: int,
+    ) -> None:
+        """End a transaction on a partition, with the durability of an acks=all write.
+
+        Args:
+            tp: The partition to write to.
+            producer_id: The transaction's producer id.
+            producer_epoch: The producer epoch to write in the marker.
+            is_commit: True to commit, False to abort.
+            coordinator_epoch: Epoch of the transaction coordinator.
+            transaction_version: The transaction's `transaction.version` level.
+
+        Raises:
+            PartitionError: The partition is unavailable. NotLeader is also raised if its coordinator is not ready.
+            StorageError: The marker was rejected or the write failed.
+        """
+        marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
+        handler = self._handlers.get(tp.topic)
+        if handler is None:
+            await append_marker(self._partitions, tp, marker)
+        else:
+            self._partitions.get(*tp).ensure_leader()
+            await handler(tp.partition, marker)
+
+
+class TransactionSupportedOperation(Enum):
+    """The transaction protocol features that a client supports, derived from its request version."""
+
+    DEFAULT_ERROR = "default error"
+    """The client adds partitions itself and treats INVALID_TXN_STATE as fatal."""
+    GENERIC_ERROR_SUPPORTED = "generic error supported"
+    """The client adds partitions itself and can recover from TRANSACTION_ABORTABLE."""
+    ADD_PARTITION = "add partition"
+    """The broker adds partitions implicitly, and each transaction has its own producer epoch."""
+
+
+class TransactionalProducer(NamedTuple):
+    """The producer identity in a transactional request."""
+
+    transactional_id: str
+    producer_id: int
+    producer_epoch: int
+    supported_operation: TransactionSupportedOperation
+
+
+class VerifyPartitions(Protocol):
+    """The transaction coordinator's verification interface."""
+
+    async def __call__(
+        self,
+        transactional_id: str,
+        producer_id: int,
+        producer_epoch: int,
+        partitions: Collection[TopicPartition],
+        *,
+        add: bool,
+    ) -> Mapping[TopicPartition, ErrorCode]:
+        """Check that each partition is in the producer's open transaction, or add it if `add` is set."""
+
+
+VerificationResult = VerificationGuard | ErrorCode | None
+"""A guard for the append, an error code, or None if the transaction is open or the append will fail anyway."""
+
+
+class TransactionVerifier:
+    """Verifies transactional appends with the transaction coordinator.
+
+    Args:
+        partitions: The hosted partitions.
+        verify: Calls the coordinator.
+        is_ending: Returns whether a transactional id has a commit or abort in progress.
+        config: Returns the current verification config.
+        monotonic_ms: Clock for the latency metric.
+        sleep: Sleeps for the retry backoff, in seconds.
+    """
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        verify: VerifyPartitions,
+        is_ending: Callable[[str], bool],
+        config: Callable[[], VerificationConfig],
+        monotonic_ms: Callable[[], float],
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self._monotonic_ms = monotonic_ms
+        # Metrics: verification latency and the number of rejected partitions.
+        self.latency_seconds = Histogram()
+        self.failure_count = 0
+        self._partitions = partitions
+        self._verify = verify
+        self._is_ending = is_ending
+        self._config = config
+        self._sleep = sleep
+
+    def needs_verification(self, producer: TransactionalProducer, partition: Partition) -> bool:
+        """Check whether a batch could start a new transaction on a partition.
+
+        If the open transaction is already ending, the batch belongs to the next one, which has the same epoch if the
+        older protocol ended the previous one. Clients that add partitions explicitly have already waited for the end.
+
+        Args:
+            producer: The producer of the batch.
+            partition: The target partition.
+
+        Returns:
+            True if `verify` must be called before the append.
+        """
+        return not partition.log.transactions.has_ongoing_transaction(
+            producer.producer_id, producer.producer_epoch
+        ) or (
+            producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
+            and self._is_ending(producer.transactional_id)
+        )
+
+    async def verify(
+        self, producer: TransactionalProducer, first_sequences: Mapping[TopicPartition, int]
+    ) -> dict[TopicPartition, VerificationResult]:
+        """Verify a transaction on several partitions. Suspends only if the coordinator is involved.
+
+        Args:
+            producer: The producer of the batches.
+            first_sequences: The base sequence of each partition's batch, or NO_SEQUENCE.
+
+        Returns:
+            One result per partition.
+        """
+        adds_partitions = producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
+        config = self._config()
+        if not adds_partitions and not config.partition_verification_enable:
+            return dict.fromkeys(first_sequences, VERIFICATION_DISABLED)
+        retries = config.retry_backoff_max_ms // config.retry_backoff_ms if adds_partitions else 0
+        while True:
+            results = self._start_verification(producer, first_sequences)
+            if adds_partitions and self._is_ending(producer.transactional_id):
+                if not retries:
+                    self.failure_count += len(first_sequences)
+                    return dict.fromkeys(first_sequences, ErrorCode.CONCURRENT_TRANSACTIONS)
+                retries -= 1
+                await self._sleep(config.retry_backoff_ms / 1000)
+                continue
+            unverified = [tp for tp, verification in results.items() if verification is not None]
+            if not unverified:
+                return results
+            started_ms = self._monotonic_ms()
+            codes = await self._verify(
+                producer.transactional_id,
+                producer.producer_id,
+                producer.producer_epoch,
+                unverified,
+                add=adds_partitions,
+            )
+            self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+            if retries and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
+                # The previous transaction is still completing, and its marker will invalidate these guards.
+                retries -= 1
+                await self._sleep(config.retry_backoff_ms / 1000)
+                continue
+            self.failure_count += sum(code is not ErrorCode.NONE for code in codes.values())
+            accepted = {tp: first_sequences[tp] for tp in unverified if codes[tp] is ErrorCode.NONE}
+            if adds_partitions and self._is_invalidated(producer, accepted, results):
+                continue
+            return results | {
+                tp: _translate_error(code, producer.supported_operation)
+                for tp, code in codes.items()
+                if tp not in accepted
+            }
+
+    def _start_verification(
+        self, producer: TransactionalProducer, first_sequences: Mapping[TopicPartition, int]
+    ) -> dict[TopicPartition, VerificationResult]:
+        """Start verification on each partition, or reuse the one in progress."""
+        guards: dict[TopicPartition, VerificationResult] = {}
+        for tp, sequence in first_sequences.items():
+            attempt = VerificationRequest(
+                producer.producer_id,
+                producer.producer_epoch,
+                sequence,
+                producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION,
+            )
+            try:
+                partition = self._partitions.get(*tp)
+                partition.ensure_leader()
+                guards[tp] = partition.log.transactions.maybe_start_verification(attempt)
+            except PartitionError:
+                guards[tp] = None
+        return guards
+
+    def _is_invalidated(
+        self,
+        producer: TransactionalProducer,
+        accepted: Mapping[TopicPartition, int],
+        results: Mapping[TopicPartition, VerificationResult],
+    ) -> bool:
+        """Return whether the previous transaction's marker arrived during the coordinator call."""
+        current = self._start_verification(producer, accepted)
+        return any(guard is not None and guard is not results[tp] for tp, guard in current.items())
+
+
+def _translate_error(code: ErrorCode, supported_operation: TransactionSupportedOperation) -> ErrorCode:
+    """Map a coordinator error to a code that the producer supports."""
+    if code is ErrorCode.PRODUCER_FENCED:
+        return ErrorCode.INVALID_PRODUCER_EPOCH
+    if (
+        code is ErrorCode.TRANSACTION_ABORTABLE
+        and supported_operation is not TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
+    ):
+        return ErrorCode.INVALID_TXN_STATE
+    return code

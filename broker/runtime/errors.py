@@ -1,0 +1,41 @@
+"""Error reporting: tracebacks for possible bugs, and one-line messages for operational errors."""
+
+from __future__ import annotations
+
+import os
+
+from odradek.storage.errors import LogClosed, StorageFailure
+
+
+class SecondaryError(Exception):
+    """Base class for errors whose root cause has already been logged, and which need no traceback."""
+
+
+def exc_info_if_unexpected(failure: BaseException) -> BaseException | None:
+    """Choose the `exc_info` argument for logging an exception.
+
+    Args:
+        failure: The exception being logged.
+
+    Returns:
+        The exception if it may indicate a bug, or None for disk failures and their secondary errors.
+    """
+    return None if isinstance(failure, (StorageFailure, LogClosed, SecondaryError)) else failure
+
+
+def format_startup_error(failure: BaseException) -> str:
+    """Format a startup error for the operator.
+
+    Args:
+        failure: The exception that aborted startup.
+
+    Returns:
+        One line, which includes the effective user and group ids if the cause is a PermissionError.
+    """
+    text = " ".join(str(failure).split())
+    cause: BaseException | None = failure
+    while cause is not None:
+        if isinstance(cause, PermissionError):
+            return f"{text}; this process runs as user {os.geteuid()}, group {os.getegid()}"
+        cause = cause.__cause__
+    return text

@@ -1,0 +1,120 @@
+"""Executors for blocking work: a small I/O thread pool per log directory, and one CPU pool.
+
+Workers receive descriptors, paths, offsets and bytes, and return values. The event loop thread owns all mutable state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from odradek.broker.runtime.errors import exc_info_if_unexpected
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+IO_THREADS_PER_DIR = 4
+"""Enough for a concurrent flush, checkpoint and two cold reads. More would only queue at the disk."""
+
+GIL_SWITCH_INTERVAL_S = 0.0005
+"""How long a worker may hold the GIL while the event loop waits to reacquire it after a system call."""
+
+
+def set_gil_switch_interval() -> None:
+    """Lower the GIL switch interval from the default 5 ms to reduce event loop latency."""
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
+
+
+class RunInExecutor(Protocol):
+    """Runs blocking calls in a particular executor."""
+
+    def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
+        """Run a call in the executor and return its result."""
+        ...
+
+
+class Executors:
+    """The broker's thread pools, each created on first use."""
+
+    def __init__(self) -> None:
+        self._io_pools: dict[str, ThreadPoolExecutor] = {}
+        self._cpu_pool: ThreadPoolExecutor | None = None
+
+    async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
+        """Run blocking I/O in a log directory's thread pool.
+
+        Cancellation waits for the call to finish, because the canceller may go on to write the same files.
+
+        Args:
+            log_dir: Log directory path, or the name of a dedicated pool.
+            call: The function to run. Its exceptions propagate.
+
+        Returns:
+            The result of the call.
+        """
+        pool = self._io_pools.get(log_dir)
+        if pool is None:
+            pool = self._io_pools[log_dir] = ThreadPoolExecutor(IO_THREADS_PER_DIR, thread_name_prefix="io")
+        future = asyncio.get_running_loop().run_in_executor(pool, call)
+        try:
+            return await asyncio.shield(future)
+        except asyncio.CancelledError:
+            future.add_done_callback(partial(_report_abandoned, log_dir))
+            await asyncio.wait((future,))
+            raise
+
+    async def run_parallel(self, log_dir: str, calls: Sequence[Callable[[], None]]) -> None:
+        """Run long calls concurrently, one thread each. The first failure is raised after all have finished.
+
+        Args:
+            log_dir: The log directory that the calls access.
+            calls: The functions to run.
+        """
+        if len(calls) == 1:
+            return await self.run_io(log_dir, calls[0])
+        if not calls:
+            return None
+        loop = asyncio.get_running_loop()
+        pool = ThreadPoolExecutor(len(calls), thread_name_prefix="recovery")
+        try:
+            futures = (loop.run_in_executor(pool, call) for call in calls)
+            outcomes = await asyncio.gather(*futures, return_exceptions=True)
+        finally:
+            pool.shutdown(wait=False)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def run_cpu(self, call: Callable[[], T]) -> T:
+        """Run a long computation in the CPU pool.
+
+        Args:
+            call: A function that releases the GIL, such as compression or a CRC. Its exceptions propagate.
+
+        Returns:
+            The result of the call.
+        """
+        if self._cpu_pool is None:
+            self._cpu_pool = ThreadPoolExecutor(os.cpu_count() or 1, thread_name_prefix="cpu")
+        return await asyncio.get_running_loop().run_in_executor(self._cpu_pool, call)
+
+    def close(self) -> None:
+        """Wait for running calls and shut down the pools."""
+        for pool in self._io_pools.values():
+            pool.shutdown(wait=True)
+        if self._cpu_pool is not None:
+            self._cpu_pool.shutdown(wait=True)
+
+
+def _report_abandoned(pool: str, future: asyncio.Future[Any]) -> None:
+    """Log the failure of a call whose caller was cancelled, which would otherwise go unnoticed."""
+    failure = None if future.cancelled() else future.exception()
+    if failure is not None:
+        logger.error("abandoned call failed pool=%s reason=%s", pool, failure, exc_info=exc_info_if_unexpected(failure))

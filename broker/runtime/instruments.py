@@ -1,0 +1,189 @@
+"""Counters and histograms that the broker updates and the collectors read at scrape time.
+
+A prometheus_client counter takes a lock on every increment, so the data path uses plain ints on the event loop thread
+instead.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+LATENCY_BOUNDS_SECONDS = (
+    *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
+    *(5.0, 10.0, 30.0),
+)
+"""Covers everything from a Produce request (12 us) to a long poll (500 ms)."""
+
+
+DELIVERY_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
+"""The scheduler runs a few milliseconds late; a record queued after a pending one can be arbitrarily late."""
+
+
+class Histogram:
+    """A histogram with fixed buckets.
+
+    Args:
+        bounds: Inclusive upper bounds in ascending order. An unbounded last bucket is added.
+    """
+
+    __slots__ = ("bounds", "counts", "total")
+
+    def __init__(self, bounds: tuple[float, ...] = LATENCY_BOUNDS_SECONDS) -> None:
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+        self.total = 0.0
+
+    @property
+    def count(self) -> int:
+        """The total number of observations."""
+        return sum(self.counts)
+
+    def observe(self, value: float) -> None:
+        """Record one observation of `value`, in the unit of the bounds."""
+        self.counts[bisect_left(self.bounds, value)] += 1
+        self.total += value
+
+    def observe_many(self, value: float, count: int) -> None:
+        """Record `count` observations of the same `value`."""
+        self.counts[bisect_left(self.bounds, value)] += count
+        self.total += value * count
+
+    def add(self, other: Histogram) -> None:
+        """Add the observations of `other`, which must have the same bounds."""
+        self.counts = [count + other_count for count, other_count in zip(self.counts, other.counts, strict=True)]
+        self.total += other.total
+
+
+class DelayedRequestStats:
+    """Latency breakdown for one API's delayed requests."""
+
+    __slots__ = ("local_time", "total", "wait_time")
+
+    def __init__(self) -> None:
+        self.total = Histogram()
+        self.local_time = Histogram()  # processing time before the delay
+        self.wait_time = Histogram()  # from the start of the delay to the response
+
+
+class RequestStats:
+    """Request statistics for one API."""
+
+    __slots__ = ("delayed", "errors", "failed", "latency", "malformed", "received_bytes")
+
+    def __init__(self) -> None:
+        self.latency = Histogram()
+        self.delayed: DelayedRequestStats | None = None  # created for the first delayed request
+        self.errors: dict[int, int] = {}  # counts by error code; a response can contain several
+        self.received_bytes = 0
+        self.failed = 0
+        self.malformed = 0
+
+    def count_errors(self, codes: list[int]) -> None:
+        """Count the error codes in a response.
+
+        Args:
+            codes: Kafka error codes, one entry per occurrence.
+        """
+        errors = self.errors
+        for code in codes:
+            errors[code] = errors.get(code, 0) + 1
+
+    def observe_delayed(self, local_seconds: float, wait_seconds: float) -> None:
+        """Record the latency of a delayed request.
+
+        Args:
+            local_seconds: Processing time before the request was delayed.
+            wait_seconds: Time from then until the response.
+        """
+        delayed = self.delayed
+        if delayed is None:
+            delayed = self.delayed = DelayedRequestStats()
+        delayed.local_time.observe(local_seconds)
+        delayed.wait_time.observe(wait_seconds)
+        delayed.total.observe(local_seconds + wait_seconds)
+        self.latency.observe(local_seconds + wait_seconds)
+
+
+class TopicStats:
+    """Traffic counters for one topic. As in Kafka, a request counts once per partition."""
+
+    __slots__ = (
+        "bytes_in",
+        "bytes_out",
+        "bytes_rejected",
+        "failed_fetch_requests",
+        "failed_produce_requests",
+        "fetch_requests",
+        "messages_in",
+        "produce_requests",
+    )
+
+    def __init__(self) -> None:
+        self.bytes_in = 0
+        self.messages_in = 0
+        self.bytes_out = 0
+        self.bytes_rejected = 0
+        self.produce_requests = 0
+        self.failed_produce_requests = 0
+        self.fetch_requests = 0
+        self.failed_fetch_requests = 0
+
+    def add(self, other: TopicStats) -> None:
+        """Add the counters of `other` to this instance."""
+        self.bytes_in += other.bytes_in
+        self.messages_in += other.messages_in
+        self.bytes_out += other.bytes_out
+        self.bytes_rejected += other.bytes_rejected
+        self.produce_requests += other.produce_requests
+        self.failed_produce_requests += other.failed_produce_requests
+        self.fetch_requests += other.fetch_requests
+        self.failed_fetch_requests += other.failed_fetch_requests
+
+
+class ScrapeStats:
+    """The cost of metrics scrapes."""
+
+    __slots__ = ("busy_ns", "longest_slice_ns", "seconds")
+
+    def __init__(self) -> None:
+        self.seconds = Histogram()
+        self.busy_ns = 0
+        self.longest_slice_ns = 0  # during the last scrape
+
+
+class DeliveryStats:
+    """Scheduled delivery statistics."""
+
+    __slots__ = ("lateness", "wakeups")
+
+    def __init__(self) -> None:
+        self.lateness = Histogram(DELIVERY_BOUNDS_SECONDS)
+        self.wakeups = 0  # scheduler runs
+
+    def observe_lateness(self, lateness_ms: int) -> None:
+        """Record that a pending batch became visible `lateness_ms` after it was due."""
+        self.lateness.observe(lateness_ms / 1000)
+
+    def observe_many(self, lateness_ms: int, count: int) -> None:
+        """Record that `count` pending batches became visible `lateness_ms` after they were due."""
+        self.lateness.observe_many(lateness_ms / 1000, count)
+
+
+class BrokerStats:
+    """Broker-wide statistics, excluding those of the storage layer."""
+
+    __slots__ = ("deliveries", "rejected_frames", "requests", "scrapes")
+
+    def __init__(self) -> None:
+        self.deliveries = DeliveryStats()
+        self.scrapes = ScrapeStats()
+        self.requests: dict[str, RequestStats] = {}
+        self.rejected_frames = 0
+
+    def for_api(self, api: str) -> RequestStats:
+        """Return an API's statistics, creating them on first use.
+
+        Args:
+            api: The API name in snake case, e.g. "offset_commit".
+        """
+        return self.requests.setdefault(api, RequestStats())

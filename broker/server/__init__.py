@@ -1,0 +1,1 @@
+"""Broker process: component wiring, startup and shutdown."""

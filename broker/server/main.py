@@ -1,0 +1,99 @@
+"""The broker process: event loop, logging to standard output, signal handling and exit status."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+from typing import Protocol
+
+import uvloop
+
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.runtime.errors import format_startup_error
+from odradek.broker.runtime.executors import set_gil_switch_interval
+from odradek.broker.runtime.gc_tuning import freeze_startup_objects, gc_disabled
+from odradek.broker.runtime.limits import raise_fd_limit
+from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
+from odradek.broker.server.broker import Broker
+from odradek.config.builders import build_broker_config
+from odradek.config.resolver import ConfigResolver
+from odradek.storage.errors import StorageError
+
+STARTUP_ERRORS = (StorageError, MetadataError, OSError)
+"""Expected startup errors, which do not indicate a bug."""
+
+
+class StartupListener(Protocol):
+    """Receives notifications of startup progress."""
+
+    def on_starting(self, broker: Broker) -> None:
+        """Handle the creation of the broker, which accepts shutdown requests from now on."""
+
+    def on_ready(self, broker: Broker) -> None:
+        """Handle the completion of startup."""
+
+    def on_failure(self, reason: str) -> None:
+        """Handle a startup failure, described by a one-line reason."""
+
+
+class ConsoleStartupListener:
+    """The default listener, which reports a startup failure on standard error."""
+
+    def on_starting(self, broker: Broker) -> None:
+        """Do nothing; progress is already logged."""
+
+    def on_ready(self, broker: Broker) -> None:
+        """Do nothing; readiness is already logged."""
+
+    def on_failure(self, reason: str) -> None:
+        """Print the reason to standard error."""
+        print(f"odradek: {reason}", file=sys.stderr)
+
+
+def run(resolver: ConfigResolver, listener: StartupListener | None = None) -> int:
+    """Configure the process and run a broker until shutdown.
+
+    Args:
+        resolver: Static broker config.
+        listener: Notified of startup progress. None reports failures on standard error.
+
+    Returns:
+        The process exit status.
+    """
+    set_gil_switch_interval()
+    configure_logging(sys.stdout)
+    set_initial_levels(build_broker_config(resolver).logger_levels)
+    status = uvloop.run(_serve(resolver, listener or ConsoleStartupListener()))
+    logging.shutdown()
+    return status
+
+
+async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
+    broker = Broker(resolver, raise_fd_limit(), gc_disabled)
+    loop = asyncio.get_running_loop()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, _on_signal, broker, signum)
+    listener.on_starting(broker)
+    try:
+        await broker.start()
+    except STARTUP_ERRORS as failure:
+        listener.on_failure(format_startup_error(failure))
+        return 1
+    freeze_startup_objects()  # also enables garbage collection, which is disabled during startup
+    broker.log_started()
+    listener.on_ready(broker)
+    await broker.wait_for_shutdown_request()
+    try:
+        return await broker.stop()
+    except TimeoutError:
+        logging.shutdown()
+        os._exit(1)  # a thread stuck in disk I/O must not prevent the exit
+
+
+def _on_signal(broker: Broker, signum: signal.Signals) -> None:
+    """Shut down gracefully on the first signal and exit immediately on the second."""
+    if not broker.request_shutdown(signum.name):
+        os._exit(128 + signum)

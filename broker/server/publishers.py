@@ -1,0 +1,141 @@
+"""Metadata publishers that apply dynamic broker configs and client quotas.
+
+Config changes are pushed only to components that cache their config. Other components use a getter, and logs are
+reconfigured by their partitions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from odradek.broker.background.moves.manager import AlterLogDirsManager
+from odradek.broker.background.recovery import LogRecoveryManager
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
+from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.quota.clients import ClientQuotas
+from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.quota.manager import EntityQuotas
+from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.builders import (
+    build_alter_log_dirs_config,
+    build_connection_limits,
+    build_log_manager_config,
+    build_metrics_config,
+    cordoned_log_dirs,
+)
+from odradek.config.resolver import ConfigResolver
+from odradek.config.validation import find_delivery_conflict
+from odradek.config.views import MetricsConfig, NetworkConfig, QuotaConfig
+from odradek.storage.dirs.manager import LogManager
+
+logger = logging.getLogger(__name__)
+
+IDLE_EXPIRY_INTERVAL_MS = 60_000
+
+
+class ClientQuotaPublisher:
+    """Applies the quotas in the metadata image to the client and connection rate limiters."""
+
+    def __init__(
+        self, config: QuotaConfig, network: NetworkConfig, monotonic_ns: Callable[[], int], tasks: TaskOwner
+    ) -> None:
+        windows = QuotaWindows(config.window_num, config.window_size_seconds * 1000)
+        controller_windows = QuotaWindows(config.controller_window_num, config.controller_window_size_seconds * 1000)
+        self.clients = ClientQuotas(windows, controller_windows, monotonic_ns)
+        self.connections = ConnectionRateQuotas(
+            windows,
+            self.clients.now_ms,
+            [listener.name for listener in network.listeners],
+            network.inter_broker_listener_name,
+        )
+        self._tasks = tasks
+        self._applied_quotas: EntityQuotas = {}
+
+    def start(self, scheduler: Scheduler) -> None:
+        """Schedule the periodic expiry of idle clients."""
+        scheduler.schedule_periodic("quotas", IDLE_EXPIRY_INTERVAL_MS, self.expire_idle)
+
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Apply the image's quotas if they have changed."""
+        quotas = image.access.quotas
+        if quotas is self._applied_quotas:
+            return
+        self._applied_quotas = quotas
+        self.clients.update_quotas(quotas)
+        for name in self.connections.update_quotas(quotas):
+            self._tasks.spawn("resolve", self._resolve(name))
+
+    def expire_idle(self) -> None:
+        """Drop the rate state of idle clients and addresses."""
+        self.clients.expire_idle()
+        self.connections.expire_idle()
+
+    async def _resolve(self, name: str) -> None:
+        """Resolve the host name of an IP quota."""
+        try:
+            addresses = await asyncio.get_running_loop().getaddrinfo(name, None)
+        except (OSError, UnicodeError) as failure:
+            logger.warning("ignoring quota for unresolvable host host=%s reason=%s", name, failure)
+            return
+        self.connections.set_resolved_address(name, str(addresses[0][4][0]))
+
+
+class DynamicConfigPublisher:
+    """Reconfigures components when a dynamic broker config changes."""
+
+    def __init__(
+        self,
+        dynamic_config: DynamicBrokerConfig,
+        logs: LogManager,
+        recovery: LogRecoveryManager,
+        listeners: SocketServer,
+        moves: AlterLogDirsManager,
+        metrics: MetricsConfig,
+    ) -> None:
+        self._dynamic_config = dynamic_config
+        self._logs = logs
+        self._recovery = recovery
+        self._listeners = listeners
+        self._moves = moves
+        self.metrics = metrics
+        self._delivery_conflicts: dict[str, str] = {}  # scheduled topic -> last reported config conflict
+
+    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Reconfigure the components if the delta changes a broker config."""
+        if any(kind == BROKER_RESOURCE for kind, _ in delta.changed_configs):
+            self.apply(image)
+
+    def apply(self, image: MetadataImage) -> None:
+        """Push the image's effective config to the components."""
+        resolver = self._dynamic_config.resolver(image)
+        self._listeners.update_limits(build_connection_limits(resolver))
+        self._moves.reconfigure(build_alter_log_dirs_config(resolver))
+        self.metrics = build_metrics_config(resolver)
+        self._logs.cordoned = cordoned_log_dirs(resolver)
+        self._logs.set_producer_id_expiration_ms(resolver.get("producer.id.expiration.ms"))
+        self._recovery.thread_count = build_log_manager_config(resolver).recovery_threads_per_data_dir
+        self._warn_about_delivery_conflicts(image, resolver)
+
+    def accepts_replicas(self, image: MetadataImage) -> bool:
+        """Return whether any online log directory is not cordoned in the image."""
+        cordoned = cordoned_log_dirs(self._dynamic_config.resolver(image))
+        return any(log_dir.path not in cordoned for log_dir in self._logs.online_dirs())
+
+    def _warn_about_delivery_conflicts(self, image: MetadataImage, resolver: ConfigResolver) -> None:
+        """Warn about scheduled topics with conflicting configs, which only a static config change can cause."""
+        conflicts = {
+            name: conflict
+            for (kind, name), overrides in image.configs.items()
+            if kind == TOPIC_RESOURCE and (conflict := find_delivery_conflict(overrides, resolver)) is not None
+        }
+        for name, conflict in conflicts.items():
+            if self._delivery_conflicts.get(name) != conflict:
+                logger.warning(
+                    "ignoring config that conflicts with scheduled delivery topic=%s reason=%s", name, conflict
+                )
+        self._delivery_conflicts = conflicts

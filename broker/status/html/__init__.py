@@ -1,1 +1,0 @@
-"""The status page as HTML: pure functions from its model to text."""

@@ -1,1 +1,0 @@
-"""Metrics that clients push: who is to push what, what the payload says, what is kept of it."""

@@ -1,0 +1,84 @@
+"""Entry point of the `odradek` command line.
+
+Commands are registered in `commands`. Each is a module with a `run(arguments)` function that returns the exit status.
+Modules are imported on demand, so `odradek topics --list` does not load the broker and `serve` does not load the tools.
+Errors are reported as a single line on standard error.
+
+Exit status:
+    0: Success.
+    1: The command failed, or `verify` found faults. Also usage errors in tools that replace Kafka's scripts.
+    2: Unknown command; usage error in `serve`, `config` or `verify`; or `verify` could not run.
+    130: Interrupted by Ctrl-C.
+    141: Broken pipe on standard output.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Sequence
+
+from odradek._version import VERSION
+from odradek.broker.tools.cli.commands import COMMANDS, format_help
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.imports import fast_import
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line.
+
+    Args:
+        arguments: Arguments after the program name. None means `sys.argv[1:]`.
+
+    Returns:
+        The process exit status.
+    """
+    argv = list(sys.argv[1:] if arguments is None else arguments)
+    _reopen_closed_streams()
+    try:
+        status = _dispatch(argv)
+        sys.stdout.flush()
+        return status
+    except CommandError as error:
+        print(f"odradek: {error.message}", file=sys.stderr)
+        return error.status
+    except BrokenPipeError:
+        _discard_stdout()
+        return 128 + signal.SIGPIPE
+    except OSError as error:  # e.g. stdout is on a full disk, or stdin is a directory
+        _discard_stdout()
+        print(f"odradek: {error.filename or 'standard input or output'}: {error.strerror or error}", file=sys.stderr)
+        return 1
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+
+
+def _reopen_closed_streams() -> None:
+    """Redirect standard streams that the parent process closed to the null device."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 - open until exit
+
+
+def _discard_stdout() -> None:
+    """Redirect stdout to the null device so that the flush at interpreter exit cannot fail again."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def _dispatch(argv: list[str]) -> int:
+    name = argv[0] if argv else None
+    if name in ("-h", "--help", "help"):
+        sys.stdout.write(format_help())
+        return 0
+    if name == "--version":
+        print(f"odradek {VERSION} ({fast_import('odradek._compiled').description()})")
+        return 0
+    if name is None:
+        sys.stderr.write(format_help())
+        return 2
+    command = COMMANDS.get(name)
+    if command is None:
+        raise CommandError(f"unknown command {name[:40]!r} (see `odradek help`)", status=2)
+    status: int = fast_import(command.module).run(argv[1:])
+    return status

@@ -1,0 +1,35 @@
+"""Broker configuration options shared by `serve` and `config`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import EXIT_SERVER_USAGE, CommandParser
+from odradek.config.errors import InvalidConfig
+from odradek.config.loader import load_config
+from odradek.config.resolver import ConfigResolver
+
+
+def load_broker_config(name: str, description: str, arguments: Sequence[str]) -> ConfigResolver:
+    """Parse the arguments, load the config from file, environment and overrides, and print warnings."""
+    parser = CommandParser(name, description, usage_error_status=EXIT_SERVER_USAGE)
+    parser.add_argument("properties", nargs="?", metavar="server.properties", help="broker properties file")
+    parser.add_argument(
+        "--override",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="override a property from the file or environment (repeatable)",
+    )
+    parser.add_argument("--defaults", metavar="FILE", help="properties file with default values (lowest precedence)")
+    options = parser.parse_args(arguments)
+    try:
+        loaded = load_config(options.properties, os.environ, options.override, defaults_path=options.defaults)
+    except InvalidConfig as error:
+        raise CommandError(error.message) from error
+    for warning in loaded.warnings:
+        print(f"odradek: warning: {warning}", file=sys.stderr)
+    return loaded.resolver

@@ -1,0 +1,77 @@
+"""Connection options and error handling for commands that connect to a broker.
+
+Example:
+    parser = CommandParser("topics", "...")
+    add_connection_options(parser)
+    options = parser.parse_args(arguments)
+    with open_client(options) as client:
+        ...
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.config import ClientConfig, parse_client_config
+from odradek.broker.tools.client.errors import ClientError
+from odradek.config.errors import InvalidConfig
+from odradek.config.sources import read_properties
+
+DEFAULT_BOOTSTRAP = "127.0.0.1:9092"
+
+
+def add_connection_options(
+    parser: CommandParser, *config_aliases: str, bootstrap_aliases: tuple[str, ...] = ()
+) -> None:
+    """Add --bootstrap-server, --command-config and --json to a command's options."""
+    parser.add_argument(
+        "--bootstrap-server",
+        *bootstrap_aliases,
+        dest="bootstrap_server",
+        default=DEFAULT_BOOTSTRAP,
+        metavar="HOST:PORT",
+        help=f"comma-separated list of brokers to connect to (default: {DEFAULT_BOOTSTRAP})",
+    )
+    parser.add_argument(
+        "--command-config",
+        *config_aliases,
+        dest="command_config",
+        metavar="FILE",
+        help="client properties file (e.g. client.id, request.timeout.ms, default.api.timeout.ms)",
+    )
+    parser.add_argument("--json", action="store_true", help="print output as JSON")
+
+
+@contextmanager
+def open_client(
+    options: Namespace, defaults: ClientConfig | None = None, properties: Mapping[str, str] | None = None
+) -> Iterator[ClusterClient]:
+    """Yield a client configured from the options, converting ClientError to CommandError.
+
+    Args:
+        options: Parsed options, including those from `add_connection_options`.
+        defaults: Values for properties that are not set. None uses the client defaults.
+        properties: Client properties. None reads them from the --command-config file.
+    """
+    if properties is None:
+        properties = read_property_file(options.command_config)
+    try:
+        with ClusterClient(options.bootstrap_server, parse_client_config(properties, defaults)) as client:
+            yield client
+    except ClientError as error:
+        raise CommandError(error.message) from error
+
+
+def read_property_file(path: str | None) -> dict[str, str]:
+    """Read a Java properties file, raising CommandError on failure. A path of None returns {}."""
+    if path is None:
+        return {}
+    try:
+        return {name: value.text for name, value in read_properties(path).items()}
+    except InvalidConfig as error:
+        raise CommandError(error.message) from error

@@ -1,0 +1,78 @@
+"""Registry of commands, with their help summaries and equivalent Kafka scripts.
+
+To add a command, add an entry here and a module of the same name that defines `run(arguments: Sequence[str]) -> int`.
+The module builds its parser with `options` and prints through `output`. It is imported only when the command runs.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Command(NamedTuple):
+    """A subcommand of `odradek`."""
+
+    name: str
+    help: str
+    script: str = ""
+    """The Kafka script that accepts the same options, or an empty string."""
+
+    @property
+    def module(self) -> str:
+        """Name of the module that implements the command."""
+        return f"odradek.broker.tools.cli.{self.name.replace('-', '_')}"
+
+
+SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
+    (
+        "Server commands",
+        (
+            Command("serve", "run the broker in the foreground", "kafka-server-start.sh"),
+            Command("config", "print the effective configuration and the source of each value"),
+            Command("storage", "generate cluster IDs and format log directories", "kafka-storage.sh"),
+        ),
+    ),
+    (
+        "Client commands (require a running broker)",
+        (
+            Command("topics", "list, create, describe, alter and delete topics", "kafka-topics.sh"),
+            Command("configs", "describe and alter configs and quotas", "kafka-configs.sh"),
+            Command(
+                "groups",
+                "manage consumer groups and their offsets",
+                "kafka-consumer-groups.sh",
+            ),
+            Command("produce", "produce records from standard input", "kafka-console-producer.sh"),
+            Command("consume", "consume records to standard output", "kafka-console-consumer.sh"),
+            Command("get-offsets", "print partition offsets", "kafka-get-offsets.sh"),
+            Command("delete-records", "delete records before an offset", "kafka-delete-records.sh"),
+            Command("reassign-partitions", "move partitions between log directories", "kafka-reassign-partitions.sh"),
+            Command("log-dirs", "describe log directory usage", "kafka-log-dirs.sh"),
+            Command("api-versions", "list supported API versions", "kafka-broker-api-versions.sh"),
+            Command("cluster", "print the cluster ID", "kafka-cluster.sh"),
+        ),
+    ),
+    (
+        "Offline commands (read the files of a stopped broker, or a copy)",
+        (
+            Command("dump-log", "dump segments, indexes, snapshots and checkpoints", "kafka-dump-log.sh"),
+            Command("verify", "check log directories for corruption (read-only)"),
+        ),
+    ),
+)
+"""Commands grouped and ordered as in the help output."""
+
+COMMANDS = {command.name: command for _, commands in SECTIONS for command in commands}
+
+
+def format_help() -> str:
+    """Return the top-level help text."""
+    width = max(map(len, COMMANDS))
+    lines = ["usage: odradek <command> [options]", "", "A Kafka-compatible broker and its command-line tools."]
+    for title, commands in SECTIONS:
+        lines += ["", f"{title}:"]
+        for command in commands:
+            script = f" ({command.script})" if command.script else ""
+            lines.append(f"  {command.name:<{width}}  {command.help}{script}")
+    lines += ["", "Run `odradek <command> --help` for command options, or `odradek --version` for the version.", ""]
+    return "\n".join(lines)

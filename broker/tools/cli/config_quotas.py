@@ -1,0 +1,203 @@
+"""`odradek configs` for user, client and IP quotas and for SCRAM credentials.
+
+Passwords are salted and hashed locally and never sent to the broker (RFC 5802).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from argparse import Namespace
+from hashlib import pbkdf2_hmac
+from typing import Any
+
+from odradek.broker.tools.cli.configs import CLIENTS, DEFAULT_NAME, IPS, USERS, ConfigEntity
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.errors import raise_for_error
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.alter_client_quotas import (
+    AlterClientQuotasRequest,
+    OpData,
+    RequestEntityData,
+    RequestEntryData,
+)
+from odradek.protocol.messages.alter_user_scram_credentials import (
+    AlterUserScramCredentialsRequest,
+    ScramCredentialDeletion,
+    ScramCredentialUpsertion,
+)
+from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
+from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
+
+SCRAM_MECHANISMS = {"SCRAM-SHA-256": 1, "SCRAM-SHA-512": 2}
+SCRAM_HASH_NAMES = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
+MIN_ITERATIONS = 4096
+SALT_BYTES = 32
+CREDENTIAL_PATTERN = re.compile(r"(?:iterations=(-?[0-9]*),)?password=(.*)")
+
+ENTITY_TYPES = {USERS: "user", CLIENTS: "client-id", IPS: "ip"}
+ENTITY_LABELS = {"user": "user-principal", "client-id": "client-id", "ip": "ip"}
+CLIENT_QUOTA_KEYS = ("producer_byte_rate", "consumer_byte_rate", "request_percentage", "controller_mutation_rate")
+IP_QUOTA_KEYS = ("connection_creation_rate",)
+MATCH_EXACT, MATCH_DEFAULT, MATCH_ANY = 0, 1, 2
+
+
+def describe_credentials(client: ClusterClient, user: str | None) -> list[tuple[str, dict[str, int]]]:
+    """Return sorted (user, iterations by mechanism) pairs for one user, or for all users if None."""
+    users = None if user is None else [UserName(name=user)]
+    response = client.request_with_retries(DescribeUserScramCredentialsRequest(users=users))
+    raise_for_error(response.error_code, response.error_message)
+    names = {number: name for name, number in SCRAM_MECHANISMS.items()}
+    credentials = []
+    for row in response.results:
+        if row.error_code != ErrorCode.RESOURCE_NOT_FOUND:
+            raise_for_error(row.error_code, row.error_message)
+            infos = {names.get(info.mechanism, str(info.mechanism)): info.iterations for info in row.credential_infos}
+            credentials.append((row.user, infos))
+    return sorted(credentials)
+
+
+def alter_credentials(client: ClusterClient, user: str, added: dict[str, str], deleted: list[str]) -> None:
+    """Upsert and delete a user's SCRAM credentials. Blocks while hashing passwords."""
+    request = AlterUserScramCredentialsRequest(
+        deletions=[ScramCredentialDeletion(name=user, mechanism=SCRAM_MECHANISMS[name]) for name in deleted],
+        upsertions=[_build_upsertion(user, name, text) for name, text in added.items()],
+    )
+    response = client.request_with_retries(
+        request,
+        broker=client.find_controller(),
+        get_error_codes=lambda response: [row.error_code for row in response.results],
+    )
+    for row in response.results:
+        raise_for_error(row.error_code, row.error_message)
+
+
+def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUpsertion:
+    match = CREDENTIAL_PATTERN.fullmatch(text)
+    if match is None:
+        raise CommandError(f"Invalid credential property {mechanism}: expected [iterations=4096,password=…]")
+    iterations = MIN_ITERATIONS if match[1] in (None, "", "-1") else int(match[1])
+    if iterations < MIN_ITERATIONS:
+        raise CommandError(
+            f"Iterations {iterations} is less than the minimum {MIN_ITERATIONS} required for {mechanism}"
+        )
+    salt = os.urandom(SALT_BYTES)
+    salted = pbkdf2_hmac(SCRAM_HASH_NAMES[mechanism], match[2].encode(), salt, iterations)
+    return ScramCredentialUpsertion(
+        name=user, mechanism=SCRAM_MECHANISMS[mechanism], iterations=iterations, salt=salt, salted_password=salted
+    )
+
+
+def describe(client: ClusterClient, entities: list[ConfigEntity], options: Namespace) -> None:
+    """Print the entities' quotas, plus SCRAM credentials if only users are selected."""
+    entries = _describe_quotas(client, entities)
+    credentials = []
+    if not any(entity.type != USERS or entity.name == DEFAULT_NAME for entity in entities):
+        credentials = describe_credentials(client, entities[0].name)
+    if options.json:
+        quotas = [{"entity": names, "quotas": values} for names, values in entries]
+        print_json({"quotas": quotas, "credentials": [{"user": user, **infos} for user, infos in credentials]})
+        return
+    for names, values in entries:
+        entity_label = ", ".join(
+            f"the default {ENTITY_LABELS[type_]}"
+            if names[type_] is None
+            else f"{ENTITY_LABELS[type_]} '{names[type_]}'"
+            for type_ in ENTITY_LABELS
+            if type_ in names
+        )
+        print(
+            f"Quota configs for {entity_label} are "
+            f"{', '.join(f'{key}={format_java_double(values[key])}' for key in values)}"
+        )
+    for user, infos in credentials:
+        formatted = ", ".join(f"{mechanism}=iterations={count}" for mechanism, count in infos.items())
+        print(f"SCRAM credential configs for user-principal '{user}' are {formatted}")
+
+
+def alter(client: ClusterClient, entities: list[ConfigEntity], added: dict[str, str], deleted: list[str]) -> None:
+    """Atomically set and delete either quotas or a user's SCRAM credentials."""
+    is_scram = any(key in SCRAM_MECHANISMS for key in (*added, *deleted))
+    _check_keys(entities, added, "added")
+    _check_keys(entities, deleted, "deleted")
+    if is_scram and any(key not in SCRAM_MECHANISMS for key in (*added, *deleted)):
+        raise CommandError("Quotas and SCRAM credentials cannot be altered in the same command")
+    if is_scram:
+        alter_credentials(client, entities[0].name or "", added, deleted)
+        return
+    current_quotas = _describe_quotas(client, entities)
+    unknown = [key for key in deleted if not any(key in values for _, values in current_quotas)]
+    if unknown:
+        raise CommandError(f"Invalid config(s): {','.join(unknown)}")
+    entry = RequestEntryData(
+        entity=[
+            RequestEntityData(entity_type=ENTITY_TYPES[entity.type], entity_name=entity.name or None)
+            for entity in entities
+        ],
+        ops=[OpData(key=key, value=_parse_quota_value(key, value)) for key, value in added.items()]
+        + [OpData(key=key, remove=True) for key in deleted],
+    )
+    response = client.request_with_retries(
+        AlterClientQuotasRequest(entries=[entry]),
+        broker=client.find_controller(),
+        get_error_codes=lambda response: [row.error_code for row in response.entries],
+    )
+    for row in response.entries:
+        raise_for_error(row.error_code, row.error_message)
+
+
+def _check_keys(entities: list[ConfigEntity], keys: Any, operation: str) -> None:
+    """Reject config keys that are not valid for the entity types."""
+    types = {entity.type for entity in entities}
+    if types == {IPS}:
+        unknown = [key for key in keys if key not in IP_QUOTA_KEYS]
+        allowed, entity_type = "connection quota configs", IPS
+    elif types == {USERS}:
+        unknown = [key for key in keys if key not in CLIENT_QUOTA_KEYS and key not in SCRAM_MECHANISMS]
+        allowed, entity_type = "quota and SCRAM credential configs", USERS
+        if entities[0].name == DEFAULT_NAME and any(key in SCRAM_MECHANISMS for key in keys):
+            raise CommandError("--entity-default and --user-defaults cannot be used with SCRAM credentials")
+    else:
+        unknown = [key for key in keys if key not in CLIENT_QUOTA_KEYS]
+        allowed, entity_type = "quota configs", CLIENTS
+    if unknown:
+        raise CommandError(
+            f"Only {allowed} can be {operation} for '{entity_type}'. Unexpected config names: {','.join(unknown)}"
+        )
+
+
+def _describe_quotas(
+    client: ClusterClient, entities: list[ConfigEntity]
+) -> list[tuple[dict[str, str | None], dict[str, float]]]:
+    """Return sorted (name by entity type, value by quota key) pairs for entities that have quotas."""
+    components = []
+    for entity in entities:
+        match = MATCH_ANY if entity.name is None else MATCH_DEFAULT if entity.name == DEFAULT_NAME else MATCH_EXACT
+        components.append(
+            ComponentData(entity_type=ENTITY_TYPES[entity.type], match_type=match, match=entity.name or None)
+        )
+    response = client.request_with_retries(DescribeClientQuotasRequest(components=components, strict=True))
+    raise_for_error(response.error_code, response.error_message)
+    quotas = []
+    for entry in response.entries or ():
+        names = {row.entity_type: row.entity_name for row in entry.entity}
+        quotas.append((names, dict(sorted((row.key, row.value) for row in entry.values))))
+    return sorted(quotas, key=lambda row: [(type_, name or "") for type_, name in sorted(row[0].items())])
+
+
+def _parse_quota_value(key: str, text: str) -> float:
+    try:
+        return float(text)
+    except ValueError as error:
+        raise CommandError(f"Cannot parse quota configuration value for {key}: {text}") from error
+
+
+def format_java_double(value: float) -> str:
+    """Format a number like Java's Double.toString, e.g. 1024.0, 1.048576E7 or 1.0E-4."""
+    if value == 0 or 1e-3 <= abs(value) < 1e7:
+        return repr(float(value))
+    digits = re.sub(r"[-.]|e.*", "", repr(float(value))).strip("0")
+    exponent = int(f"{value:.17e}".partition("e")[2])
+    return f"{'-' if value < 0 else ''}{digits[0]}.{digits[1:] or '0'}E{exponent}"

@@ -1,0 +1,196 @@
+"""`odradek configs` for topic, broker, group, client metrics and broker logger configs."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import Any, NamedTuple
+
+from odradek.broker.tools.cli.configs import (
+    BROKERS,
+    CLIENT_METRICS,
+    DEFAULT_NAME,
+    GROUPS,
+    LOGGERS,
+    TOPICS,
+    ConfigEntity,
+)
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.errors import UnsupportedApiError, raise_for_error, single_result
+from odradek.protocol.messages.describe_configs import (
+    DescribeConfigsRequest,
+    DescribeConfigsResource,
+    DescribeConfigsResult,
+)
+from odradek.protocol.messages.incremental_alter_configs import (
+    AlterableConfig,
+    AlterConfigsResource,
+    IncrementalAlterConfigsRequest,
+)
+from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
+from odradek.protocol.messages.list_groups import ListGroupsRequest
+
+SET, DELETE = 0, 1
+CONFIG_SOURCE_NAMES = (
+    "UNKNOWN",
+    "DYNAMIC_TOPIC_CONFIG",
+    "DYNAMIC_BROKER_CONFIG",
+    "DYNAMIC_DEFAULT_BROKER_CONFIG",
+    "STATIC_BROKER_CONFIG",
+    "DEFAULT_CONFIG",
+    "DYNAMIC_BROKER_LOGGER_CONFIG",
+    "DYNAMIC_CLIENT_METRICS_CONFIG",
+    "DYNAMIC_GROUP_CONFIG",
+)
+"""Config source names as printed by kafka-configs.sh, indexed by source id."""
+
+
+class ResourceKind(NamedTuple):
+    """An entity type's resource type id and the config source of its overrides (None for any)."""
+
+    resource_type: int
+    source: int | None
+
+
+RESOURCE_KINDS = {
+    TOPICS: ResourceKind(2, 1),
+    BROKERS: ResourceKind(4, 2),
+    LOGGERS: ResourceKind(8, None),
+    CLIENT_METRICS: ResourceKind(16, 7),
+    GROUPS: ResourceKind(32, 8),
+}
+DEFAULT_BROKER_SOURCE = 3
+
+
+def describe(client: ClusterClient, entities: list[ConfigEntity], options: Namespace) -> None:
+    """Print the configs of one entity, or of every entity of a type."""
+    [entity] = entities
+    existing_names = _list_entities(client, entity.type)
+    names = existing_names if entity.name is None else [entity.name]
+    results = []
+    for name in names:
+        if name not in existing_names and name != DEFAULT_NAME:
+            if not options.json:
+                print(f"The {entity.singular} '{name}' doesn't exist and doesn't have dynamic config.")
+            continue
+        rows = _describe_configs(client, ConfigEntity(entity.type, name), options.all)
+        if options.json:
+            results.append(_as_json(entity.type, name, rows))
+        else:
+            _print_configs(ConfigEntity(entity.type, name), rows, options.all)
+    if options.json:
+        print_json({"entities": results})
+
+
+def alter(client: ClusterClient, entities: list[ConfigEntity], added: dict[str, str], deleted: list[str]) -> None:
+    """Atomically set and delete configs of one entity."""
+    [entity] = entities
+    assert entity.name is not None, "validated during option parsing"
+    if entity.type == LOGGERS:
+        existing_names = {row.name for row in _describe_configs(client, entity, include_all=True)}
+        unknown = [name for name in (*deleted, *added) if name not in existing_names]
+        if unknown:
+            raise CommandError(f"Invalid broker logger(s): {','.join(unknown)}")
+    changes = [AlterableConfig(name=name, config_operation=SET, value=value) for name, value in added.items()]
+    changes += [AlterableConfig(name=name, config_operation=DELETE, value=None) for name in deleted]
+    resource = AlterConfigsResource(
+        resource_type=RESOURCE_KINDS[entity.type].resource_type, resource_name=entity.name, configs=changes
+    )
+    request = IncrementalAlterConfigsRequest(resources=[resource])
+    response = client.request_with_retries(
+        request,
+        broker=_target_broker(entity) or client.find_controller(),
+        get_error_codes=lambda response: [single_result(response.responses).error_code],
+    )
+    [row] = response.responses
+    raise_for_error(row.error_code, row.error_message)
+
+
+def _target_broker(entity: ConfigEntity) -> int | None:
+    """Return the id of a broker or logger entity: only that broker has its static configs and loggers."""
+    return int(entity.name) if entity.type in (BROKERS, LOGGERS) and entity.name else None
+
+
+def _describe_configs(client: ClusterClient, entity: ConfigEntity, include_all: bool) -> list[Any]:
+    """Return an entity's configs sorted by key: only overrides, unless `include_all` is set."""
+    kind = RESOURCE_KINDS[entity.type]
+    resource = DescribeConfigsResource(
+        resource_type=kind.resource_type, resource_name=entity.name or "", configuration_keys=None
+    )
+    response = client.request_with_retries(
+        DescribeConfigsRequest(resources=[resource], include_synonyms=True),
+        broker=_target_broker(entity),
+        get_error_codes=lambda response: [single_result(response.results).error_code],
+    )
+    result: DescribeConfigsResult = single_result(response.results)
+    raise_for_error(result.error_code, result.error_message)
+    source = DEFAULT_BROKER_SOURCE if entity.type == BROKERS and entity.name == DEFAULT_NAME else kind.source
+    rows = [row for row in result.configs if include_all or source is None or row.config_source == source]
+    return sorted(rows, key=lambda row: row.name)
+
+
+def _list_entities(client: ClusterClient, type_: str) -> list[str]:
+    """Return the names of all entities of a type, with the broker default last."""
+    if type_ == TOPICS:
+        return sorted(client.metadata().topics)
+    if type_ in (BROKERS, LOGGERS):
+        return [*map(str, sorted(client.metadata([]).brokers)), DEFAULT_NAME]
+    names = _list_config_resources(client, RESOURCE_KINDS[type_].resource_type)
+    if type_ == GROUPS:
+        response = client.request_with_retries(ListGroupsRequest())
+        raise_for_error(response.error_code)
+        names |= {group.group_id for group in response.groups}
+    return sorted(names)
+
+
+def _list_config_resources(client: ClusterClient, resource_type: int) -> set[str]:
+    """Return the names of resources that have configs. Older brokers list only client metrics."""
+    try:
+        response = client.request_with_retries(ListConfigResourcesRequest(resource_types=[resource_type]))
+    except UnsupportedApiError:
+        return set()
+    raise_for_error(response.error_code)
+    return {row.resource_name for row in response.config_resources if row.resource_type == resource_type}
+
+
+def _print_configs(entity: ConfigEntity, rows: list[Any], include_all: bool) -> None:
+    if entity.name == DEFAULT_NAME:
+        print(f"Default configs for {entity.type} in the cluster are:")
+    else:
+        print(f"{'All' if include_all else 'Dynamic'} configs for {entity.singular} {entity.name} are:")
+    for row in rows:
+        synonyms = ", ".join(
+            f"{_source_name(synonym.source)}:{synonym.name}={_format_value(synonym.value)}" for synonym in row.synonyms
+        )
+        sensitive = str(row.is_sensitive).lower()
+        print(f"  {row.name}={_format_value(row.value)} sensitive={sensitive} synonyms={{{synonyms}}}")
+
+
+def _source_name(source_id: int) -> str:
+    return CONFIG_SOURCE_NAMES[source_id] if 0 <= source_id < len(CONFIG_SOURCE_NAMES) else CONFIG_SOURCE_NAMES[0]
+
+
+def _format_value(value: str | None) -> str:
+    return "null" if value is None else value
+
+
+def _as_json(type_: str, name: str, rows: list[Any]) -> dict[str, Any]:
+    return {
+        "type": type_,
+        "name": name,
+        "configs": [
+            {
+                "name": row.name,
+                "value": row.value,
+                "source": _source_name(row.config_source),
+                "sensitive": row.is_sensitive,
+                "readOnly": row.read_only,
+                "synonyms": [
+                    {"name": synonym.name, "value": synonym.value, "source": _source_name(synonym.source)}
+                    for synonym in row.synonyms
+                ],
+            }
+            for row in rows
+        ],
+    }

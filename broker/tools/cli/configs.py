@@ -1,0 +1,221 @@
+"""`odradek configs`: describe and alter configs and quotas, like kafka-configs.sh.
+
+A command selects a named entity, the default entity or all entities of one type. Only users and clients can be
+combined.
+
+Intentional differences from Kafka: errors are a single line on standard error, values may contain `=` without brackets,
+and entities are sorted by name.
+"""
+
+from __future__ import annotations
+
+import re
+from argparse import SUPPRESS, Namespace
+from collections.abc import Sequence
+from typing import NamedTuple, NoReturn
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.imports import fast_import
+from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_one_action, option_dest
+
+TOPICS, CLIENTS, USERS, BROKERS, LOGGERS = "topics", "clients", "users", "brokers", "broker-loggers"
+IPS, CLIENT_METRICS, GROUPS = "ips", "client-metrics", "groups"
+VALID_ENTITY_TYPES = (TOPICS, CLIENTS, USERS, BROKERS, IPS, CLIENT_METRICS, GROUPS, LOGGERS)
+
+ENTITY_FLAGS = {
+    "topic": TOPICS,
+    "client": CLIENTS,
+    "user": USERS,
+    "broker": BROKERS,
+    "broker-logger": LOGGERS,
+    "ip": IPS,
+    "client-metrics": CLIENT_METRICS,
+    "group": GROUPS,
+}
+DEFAULT_FLAGS = {"client-defaults": CLIENTS, "user-defaults": USERS, "broker-defaults": BROKERS, "ip-defaults": IPS}
+TYPES_WITH_DEFAULT = (CLIENTS, USERS, BROKERS, IPS)
+QUOTA_TYPES = (CLIENTS, USERS, IPS)
+
+DEFAULT_NAME = ""
+OUTSIDE_BRACKETS = r"(?=[^\]]*(?:\[|$))"
+
+
+class ConfigEntity(NamedTuple):
+    """An entity type and name. An empty name selects the default entity; None selects all."""
+
+    type: str
+    name: str | None
+
+    @property
+    def singular(self) -> str:
+        """The singular form of the type, as printed by kafka-configs.sh."""
+        return self.type.removesuffix("s")
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    action = check_one_action(parser, options, "describe", "alter")
+    check_allowed_options(
+        parser, options, action, dict.fromkeys(("add-config", "add-config-file", "delete-config"), ("alter",))
+    )
+    entities = _parse_entities(options)
+    module = (
+        "odradek.broker.tools.cli.config_quotas"
+        if entities[0].type in QUOTA_TYPES
+        else "odradek.broker.tools.cli.config_resources"
+    )
+    if action == "describe":
+        _check_describe(options, entities)
+        with open_client(options) as client:
+            fast_import(module).describe(client, entities, options)
+        return 0
+    added, deleted = _parse_changes(options, entities)
+    with open_client(options) as client:
+        fast_import(module).alter(client, entities, added, deleted)
+    first = entities[0]
+    if options.json:
+        fast_import("odradek.broker.tools.cli.output").print_json(
+            {"entities": [[entity.type, entity.name] for entity in entities]}
+        )
+    elif first.name:
+        print(f"Completed updating config for {first.singular} {first.name}.")
+    else:
+        print(f"Completed updating default config for {first.type} in the cluster.")
+    return 0
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser("configs", "Describe and alter topic, broker and group configs and client quotas.")
+    add_connection_options(parser)
+    add = parser.add_argument
+    add("--describe", action="store_true", help="list the dynamic configs or quotas of the entity")
+    add("--alter", action="store_true", help="alter the configs or quotas of the entity")
+    add("--all", action="store_true", help="list all configs, including static and default values")
+    add(
+        "--entity-type",
+        action="append",
+        default=[],
+        metavar="TYPE",
+        help=f"entity type: {', '.join(VALID_ENTITY_TYPES)}",
+    )
+    add(
+        "--entity-name",
+        action="append",
+        default=[],
+        dest="entity_names",
+        metavar="NAME",
+        help="entity name, e.g. a topic name or broker ID",
+    )
+    add(
+        "--entity-default",
+        action="append_const",
+        const=DEFAULT_NAME,
+        dest="entity_names",
+        help="select the default entity (clients, users, brokers and ips only)",
+    )
+    for flag, type_ in ENTITY_FLAGS.items():
+        add(f"--{flag}", metavar="NAME", help=f"same as --entity-type {type_} --entity-name NAME")
+    for flag, type_ in DEFAULT_FLAGS.items():
+        add(f"--{flag}", action="store_true", help=f"same as --entity-type {type_} --entity-default")
+    add(
+        "--add-config",
+        metavar="KEY=VALUE,...",
+        help="configs to set; enclose list values in brackets, e.g. k1=v1,k2=[a,b]",
+    )
+    add("--add-config-file", metavar="FILE", help="properties file of configs to set")
+    add("--delete-config", action="append", default=[], metavar="KEY,...", help="config overrides to remove")
+    add("--force", action="store_true", help=SUPPRESS)
+    add("--bootstrap-controller", help=SUPPRESS)
+    return parser
+
+
+# --- entities
+
+
+def _parse_entities(options: Namespace) -> list[ConfigEntity]:
+    """Pair entity types with entity names in command-line order."""
+    if options.bootstrap_controller is not None:
+        raise CommandError("--bootstrap-controller is not supported; use --bootstrap-server")
+    flag_entities = [(type_, getattr(options, option_dest(flag))) for flag, type_ in ENTITY_FLAGS.items()]
+    flag_entities = [(type_, name) for type_, name in flag_entities if name is not None]
+    flag_entities += [
+        (type_, DEFAULT_NAME) for flag, type_ in DEFAULT_FLAGS.items() if getattr(options, option_dest(flag))
+    ]
+    types = [*options.entity_type, *(type_ for type_, _ in flag_entities)]
+    names: list[str | None] = [*options.entity_names, *(name for _, name in flag_entities)]
+    _check_types(types)
+    if flag_entities and (options.entity_type or options.entity_names):
+        raise CommandError("--entity-{type,name,default} should not be used in conjunction with specific entity flags")
+    if len(names) > len(types):
+        raise CommandError("More entity names specified than entity types")
+    entities = [ConfigEntity(type_, name) for type_, name in zip(types, [*names, *([None] * len(types))], strict=False)]
+    for entity in entities:
+        if entity.type in (BROKERS, LOGGERS) and entity.name and not re.fullmatch(r"-?\d+", entity.name):
+            _fail(f"The entity name for {entity.type} must be a valid integer broker id, but it is: {entity.name}")
+    return entities
+
+
+def _check_types(types: list[str]) -> None:
+    duplicates = [type_ for index, type_ in enumerate(types) if type_ in types[:index]]
+    if duplicates:
+        _fail(f"Duplicate entity type(s) specified: {','.join(duplicates)}")
+    for type_ in types:
+        if type_ not in VALID_ENTITY_TYPES:
+            _fail(f"Invalid entity type {type_}, the entity type must be one of {', '.join(VALID_ENTITY_TYPES)}")
+    if not types:
+        _fail("At least one entity type must be specified")
+    if len(types) > 1 and set(types) != {USERS, CLIENTS}:
+        _fail("Only 'users' and 'clients' entity types may be specified together")
+
+
+def _check_describe(options: Namespace, entities: list[ConfigEntity]) -> None:
+    first = entities[0]
+    if first.name == DEFAULT_NAME and first.type not in TYPES_WITH_DEFAULT:
+        _fail(f"--entity-default must not be specified with --describe of {first.type}")
+    if first.type == LOGGERS and first.name is None:
+        _fail(f"An entity name must be specified with --describe of {first.type}")
+
+
+# --- changes
+
+
+def _parse_changes(options: Namespace, entities: list[ConfigEntity]) -> tuple[dict[str, str], list[str]]:
+    """Return the configs to set and the keys to delete."""
+    for entity in entities:
+        if not entity.name and entity.type not in TYPES_WITH_DEFAULT:
+            _fail(f"An entity name must be specified with --alter of {entity.type}")
+    if all(entity.name is None for entity in entities):
+        _fail("An entity-name or default entity must be specified with --alter of users, clients, brokers or ips")
+    if any(entity.name is None for entity in entities):
+        _fail("An entity name must be specified for every entity type")
+    if options.add_config is not None and options.add_config_file is not None:
+        _fail("Only one of --add-config or --add-config-file must be specified")
+    deleted = [key.strip() for keys in options.delete_config for key in keys.split(",") if key.strip()]
+    if options.add_config is None and options.add_config_file is None and not deleted:
+        _fail("At least one of --add-config, --add-config-file, or --delete-config must be specified with --alter")
+    return read_property_file(options.add_config_file) | parse_configs(options.add_config or ""), deleted
+
+
+def parse_configs(text: str) -> dict[str, str]:
+    """Parse `a=1,b=[2,3]`. Brackets group values that contain commas, and are removed.
+
+    Raises:
+        CommandError: An entry is not of the form key=value.
+    """
+    configs = {}
+    for part in filter(None, re.split(f",{OUTSIDE_BRACKETS}", text)):
+        key, equals, value = part.partition("=")
+        if not equals or not key.strip():
+            _fail(
+                "Invalid entity config: all configs to be added must be in the format "
+                '"key=val" or "key=[val1,val2]" to group values which contain commas.'
+            )
+        configs[key.strip()] = re.sub(r"[\[\]]", "", value).strip()
+    return configs
+
+
+def _fail(message: str) -> NoReturn:
+    raise CommandError(message)

@@ -1,0 +1,500 @@
+"""`odradek consume`: write records to standard output, like kafka-console-consumer.sh.
+
+Records are formatted as by Kafka's DefaultMessageFormatter, or as JSON Lines. With `--group`, the command joins the
+group and commits the offsets of the records it has written. Ctrl-C and SIGTERM trigger a graceful shutdown.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import signal
+import struct
+import sys
+import time
+import uuid
+from argparse import Namespace
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
+from odradek.broker.tools.cli.output import write_all
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.cluster import TopicPartition
+from odradek.broker.tools.client.config import ClientConfig
+from odradek.broker.tools.client.consumer import (
+    READ_COMMITTED,
+    READ_UNCOMMITTED,
+    ConsumerRecord,
+    ManualAssignment,
+    MembershipManager,
+    PartitionSource,
+    SimpleConsumer,
+    StartPosition,
+    TopicSubscription,
+    reset_policy_to_timestamp,
+)
+from odradek.broker.tools.client.errors import ClientError
+from odradek.broker.tools.client.offsets import EARLIEST, LATEST
+from odradek.config.regex import InvalidRegularExpression, compile_pattern
+from odradek.protocol.records.batch import TimestampType
+
+Deserializer = Callable[[bytes], bytes]
+
+NO_TIMESTAMP = -1
+NOT_PRESENT = b"NOT_PRESENT"
+"""Printed for an unknown leader epoch, and for the delivery count outside share groups."""
+TIMESTAMP_TYPE_NAMES = {TimestampType.CREATE_TIME: "CreateTime", TimestampType.LOG_APPEND_TIME: "LogAppendTime"}
+PRINTABLE_FIELDS = ("timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value")
+FORMATTER_DEFAULTS = {"key.separator": "\t", "line.separator": "\n", "headers.separator": ",", "null.literal": "null"}
+DESERIALIZER_PROPERTIES = ("key.deserializer", "value.deserializer", "headers.deserializer")
+
+ISOLATION_LEVELS = {"read_uncommitted": READ_UNCOMMITTED, "read_committed": READ_COMMITTED}
+NAMED_OFFSETS = {"earliest": EARLIEST, "latest": LATEST}
+DEFAULT_FORMATTER = "DefaultMessageFormatter"
+NO_OP_FORMATTER = "NoOpMessageFormatter"
+
+POLL_TIMEOUT_S = 0.5
+
+
+class DeserializationError(Exception):
+    """A key, value or header could not be deserialized."""
+
+
+def _numeric_deserializer(struct_format: str) -> Deserializer:
+    codec = struct.Struct(struct_format)
+
+    def read(data: bytes) -> bytes:
+        try:
+            (number,) = codec.unpack(data)
+        except struct.error:
+            raise DeserializationError(f"Size of data received is not {codec.size}") from None
+        return str(number).encode()
+
+    return read
+
+
+def _identity(data: bytes) -> bytes:
+    return data
+
+
+def _deserialize_uuid(data: bytes) -> bytes:
+    try:
+        return str(uuid.UUID(data.decode())).encode()
+    except ValueError:
+        raise DeserializationError("Error parsing data into UUID") from None
+
+
+def _deserialize_boolean(data: bytes) -> bytes:
+    if data not in (b"\x00", b"\x01"):
+        raise DeserializationError("Unexpected byte received by BooleanDeserializer")
+    return b"true" if data == b"\x01" else b"false"
+
+
+BUILTIN_DESERIALIZERS: Mapping[str, Deserializer] = {
+    "StringDeserializer": _identity,
+    "ByteArrayDeserializer": _identity,
+    "BytesDeserializer": _identity,
+    "ShortDeserializer": _numeric_deserializer(">h"),
+    "IntegerDeserializer": _numeric_deserializer(">i"),
+    "LongDeserializer": _numeric_deserializer(">q"),
+    "FloatDeserializer": _numeric_deserializer(">f"),
+    "DoubleDeserializer": _numeric_deserializer(">d"),
+    "UUIDDeserializer": _deserialize_uuid,
+    "BooleanDeserializer": _deserialize_boolean,
+}
+"""Kafka's deserializers by simple class name. Unlike in Java, byte arrays print their contents."""
+
+
+class DefaultMessageFormatter:
+    """Formats the selected fields of a record, joined by a separator.
+
+    Args:
+        properties: Formatter properties. Unknown keys are ignored, as in Kafka.
+
+    Raises:
+        CommandError: A deserializer class is unknown.
+    """
+
+    def __init__(self, properties: Mapping[str, str]) -> None:
+
+        print_flags = {name: properties.get(f"print.{name}") for name in PRINTABLE_FIELDS}
+        self._columns = [
+            getattr(self, f"_{name}")
+            for name in PRINTABLE_FIELDS
+            if (name == "value" if print_flags[name] is None else str(print_flags[name]).strip().lower() == "true")
+        ]
+        literals = {name: properties.get(name, text).encode() for name, text in FORMATTER_DEFAULTS.items()}
+        self._separator, self._line_separator = literals["key.separator"], literals["line.separator"]
+        self._header_separator, self._null_literal = literals["headers.separator"], literals["null.literal"]
+        self._deserializers = {
+            name: get_deserializer(properties[name]) for name in DESERIALIZER_PROPERTIES if name in properties
+        }
+
+    def __call__(self, message: ConsumerRecord) -> bytes:
+        """Return the output line for a record, or raise DeserializationError."""
+        return (
+            self._separator.join(column(message) for column in self._columns) + self._line_separator
+            if self._columns
+            else b""
+        )
+
+    def _timestamp(self, message: ConsumerRecord) -> bytes:
+        if message.record.timestamp == NO_TIMESTAMP:
+            return b"NO_TIMESTAMP"
+        return f"{TIMESTAMP_TYPE_NAMES[message.timestamp_type]}:{message.record.timestamp}".encode()
+
+    def _partition(self, message: ConsumerRecord) -> bytes:
+        return b"Partition:%d" % message.partition.partition
+
+    def _offset(self, message: ConsumerRecord) -> bytes:
+        return b"Offset:%d" % message.record.offset
+
+    def _delivery(self, message: ConsumerRecord) -> bytes:
+        return b"Delivery:" + NOT_PRESENT
+
+    def _epoch(self, message: ConsumerRecord) -> bytes:
+        epoch = message.leader_epoch
+        return b"Epoch:" + (NOT_PRESENT if epoch < 0 else b"%d" % epoch)
+
+    def _headers(self, message: ConsumerRecord) -> bytes:
+        headers = message.record.headers
+        if not headers:
+            return b"NO_HEADERS"
+        return self._header_separator.join(
+            name.encode() + b":" + self._deserialize("headers.deserializer", value) for name, value in headers
+        )
+
+    def _key(self, message: ConsumerRecord) -> bytes:
+        return self._deserialize("key.deserializer", message.record.key)
+
+    def _value(self, message: ConsumerRecord) -> bytes:
+        return self._deserialize("value.deserializer", message.record.value)
+
+    def _deserialize(self, deserializer: str, data: bytes | None) -> bytes:
+        if data is None:
+            return self._null_literal
+        return self._deserializers.get(deserializer, _identity)(data)
+
+
+def format_json(message: ConsumerRecord) -> bytes:
+    """Format a record as a line of JSON, using Base64 for bytes that are not valid UTF-8."""
+    record = message.record
+    fields = {
+        "topic": message.partition.topic,
+        "partition": message.partition.partition,
+        "offset": record.offset,
+        "timestamp": record.timestamp,
+        "timestampType": TIMESTAMP_TYPE_NAMES[message.timestamp_type],
+        "leaderEpoch": message.leader_epoch,
+        "key": _bytes_to_json(record.key),
+        "value": _bytes_to_json(record.value),
+        "headers": [[name, _bytes_to_json(value)] for name, value in record.headers],
+    }
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+
+
+def format_no_op(message: ConsumerRecord) -> bytes:
+    """Return no output, like Kafka's NoOpMessageFormatter."""
+    return b""
+
+
+def get_deserializer(name: str) -> Deserializer:
+    """Look up a deserializer by Java class name, raising CommandError if it is unknown."""
+    deserializer = BUILTIN_DESERIALIZERS.get(name.rpartition(".")[2])
+    if deserializer is None:
+        raise CommandError(f"Unknown deserializer {name[:120]}: expected one of {', '.join(BUILTIN_DESERIALIZERS)}")
+    return deserializer
+
+
+def _bytes_to_json(data: bytes | None) -> Any:
+    if data is None:
+        return None
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(data).decode()}
+
+
+class ConsoleConsumerConfig(NamedTuple):
+    """Consumer configuration resolved from options and properties."""
+
+    group: str | None
+    start: StartPosition
+    isolation_level: int
+    auto_commit: bool
+    formatter: Callable[[ConsumerRecord], bytes]
+
+
+def build_parser() -> CommandParser:
+    """Build the argument parser."""
+    parser = CommandParser("consume", "Consume records from topics and write them to standard output.")
+    add_connection_options(parser, "--consumer-config", "--consumer.config")
+    add = parser.add_argument
+    add("--topic", metavar="TOPIC", help="topic to consume from")
+    add("--include", metavar="REGEX", help="consume from all topics that match this regular expression (RE2 syntax)")
+    add(
+        "--partition",
+        type=int,
+        metavar="PARTITION",
+        help="partition to consume from; starts at the latest offset by default",
+    )
+    add(
+        "--offset", metavar="OFFSET", help="offset to start at: a number, 'earliest' or 'latest' (requires --partition)"
+    )
+    add("--from-beginning", action="store_true", help="start at the earliest offset if there is no committed offset")
+    add("--max-messages", type=int, metavar="N", help="exit after consuming N records")
+    add("--timeout-ms", type=int, metavar="MS", help="exit if no record arrives for MS milliseconds")
+    add("--group", metavar="GROUP", help="consumer group to join and commit offsets for")
+    add(
+        "--isolation-level",
+        choices=ISOLATION_LEVELS,
+        help="read_committed excludes open and aborted transactions (default: read_uncommitted)",
+    )
+    add(
+        "--formatter",
+        default=DEFAULT_FORMATTER,
+        metavar="CLASS",
+        help="message formatter: DefaultMessageFormatter (default) or NoOpMessageFormatter",
+    )
+    for names, help_text in (
+        (
+            ("--formatter-property", "--property"),
+            "formatter property, e.g. print.key, print.timestamp, print.offset or key.separator (repeatable)",
+        ),
+        (
+            ("--command-property", "--consumer-property"),
+            "consumer property, e.g. group.id, auto.offset.reset or isolation.level (repeatable)",
+        ),
+    ):
+        dest = names[0].removeprefix("--").replace("-", "_")
+        add(*names, dest=dest, action="append", default=[], metavar="KEY=VALUE", help=help_text)
+    add("--formatter-config", metavar="FILE", help="formatter properties file")
+    add("--key-deserializer", metavar="CLASS", help="deserializer for keys, e.g. LongDeserializer")
+    add("--value-deserializer", metavar="CLASS", help="deserializer for values, e.g. StringDeserializer")
+    add(
+        "--skip-message-on-error",
+        action="store_true",
+        help="skip records that cannot be deserialized instead of exiting",
+    )
+    return parser
+
+
+def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerConfig]:
+    """Parse and validate the arguments, raising CommandError if they are invalid."""
+    parser = build_parser()
+    options = parser.parse_args(arguments)
+    properties = {
+        **read_property_file(options.command_config),
+        **parse_key_values("--command-property", options.command_property),
+    }
+    group = _resolve_group_id(parser, options, properties)
+    _validate_options(parser, options, group)
+    config = ConsoleConsumerConfig(
+        group,
+        _resolve_start_position(parser, options, properties),
+        _resolve_isolation_level(options, properties),
+        properties.get("enable.auto.commit", "true").strip().lower() == "true",
+        _create_formatter(options),
+    )
+    return options, config
+
+
+def _validate_options(parser: CommandParser, options: Namespace, group: str | None) -> None:
+    if (options.topic is None) == (options.include is None):
+        parser.error("Exactly one of the following arguments is required: --topic, --include")
+    if options.partition is None and options.offset is not None:
+        parser.error("The partition is required when offset is specified")
+    if options.partition is not None and options.topic is None:
+        parser.error("The topic is required when partition is specified")
+    if options.from_beginning and options.offset is not None:
+        parser.error("Options from-beginning and offset cannot be specified together")
+    if options.partition is not None and group is not None:
+        parser.error("Options group and partition cannot be specified together")
+
+
+def _resolve_group_id(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> str | None:
+    groups = {name for name in (options.group, properties.get("group.id")) if name is not None}
+    if len(groups) > 1:
+        parser.error(f"The group ids provided in different places do not match: {', '.join(sorted(groups))}")
+    return groups.pop() if groups else None
+
+
+def _resolve_start_position(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> StartPosition:
+    if options.offset is not None and options.offset not in NAMED_OFFSETS:
+        offset = parse_non_negative_int(options.offset)
+        if offset is None:
+            parser.error(
+                f"The provided offset value '{options.offset}' is incorrect. Valid values are 'earliest', 'latest',"
+                " or a non-negative long"
+            )
+        return StartPosition(EARLIEST, offset)
+    if options.offset is not None:
+        return StartPosition(NAMED_OFFSETS[options.offset])
+    policy = properties.get("auto.offset.reset")
+    if policy is None:
+        return StartPosition(EARLIEST if options.from_beginning else LATEST)
+    if options.from_beginning and policy != "earliest":
+        parser.error(f"Can't simultaneously specify --from-beginning and 'auto.offset.reset={policy}'")
+    try:
+        return StartPosition(reset_policy_to_timestamp(policy))
+    except ClientError as error:
+        raise CommandError(error.message) from error
+
+
+def _resolve_isolation_level(options: Namespace, properties: Mapping[str, str]) -> int:
+    name = options.isolation_level or properties.get("isolation.level", "read_uncommitted")
+    if name not in ISOLATION_LEVELS:
+        raise CommandError(
+            f"Invalid value {name[:80]} for configuration isolation.level: expected {' or '.join(ISOLATION_LEVELS)}"
+        )
+    return ISOLATION_LEVELS[name]
+
+
+def _create_formatter(options: Namespace) -> Callable[[ConsumerRecord], bytes]:
+    if options.json:
+        return format_json
+    formatter = options.formatter.rpartition(".")[2]
+    if formatter == NO_OP_FORMATTER:
+        return format_no_op
+    if formatter != DEFAULT_FORMATTER:
+        raise CommandError(
+            f"Unknown formatter {options.formatter[:120]}: expected {DEFAULT_FORMATTER} or {NO_OP_FORMATTER};"
+            " use `odradek dump-log` to inspect internal topics"
+        )
+    properties = {
+        **read_property_file(options.formatter_config),
+        **parse_key_values("--formatter-property", options.formatter_property),
+    }
+    for name in ("key", "value"):
+        deserializer = getattr(options, f"{name}_deserializer")
+        if deserializer is not None:
+            properties[f"{name}.deserializer"] = deserializer
+    return DefaultMessageFormatter(properties)
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    options, config = parse_options(arguments)
+    with (
+        ShutdownSignalHandler() as shutdown,
+        open_client(options, ClientConfig(client_id="console-consumer")) as client,
+    ):
+        counter = MessageCounter()
+        try:
+            _consume(_create_consumer(client, options, config), options, config, counter, shutdown)
+        finally:
+            print(f"Processed a total of {counter.written} messages", file=sys.stderr)
+        return shutdown.exit_status
+
+
+class ShutdownSignalHandler:
+    """Context manager that handles SIGINT and SIGTERM.
+
+    The first signal takes effect between polls, when the written offsets are known. A second signal exits immediately.
+    """
+
+    def __init__(self) -> None:
+        self.exit_status = 0  # 128 + signal number after the first signal
+        self._previous_handlers: dict[signal.Signals, Any] = {}
+
+    def __enter__(self) -> ShutdownSignalHandler:
+        self._previous_handlers = {
+            signum: signal.signal(signum, self._on_signal) for signum in (signal.SIGINT, signal.SIGTERM)
+        }
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for signum, handler in self._previous_handlers.items():
+            signal.signal(signum, handler)
+
+    def _on_signal(self, signum: int, _: object) -> None:
+        if self.exit_status:
+            raise SystemExit(self.exit_status)
+        self.exit_status = 128 + signum
+
+
+class MessageCounter:
+    """Mutable count of the records written."""
+
+    def __init__(self) -> None:
+        self.written = 0
+
+
+def _consume(
+    consumer: SimpleConsumer,
+    options: Namespace,
+    config: ConsoleConsumerConfig,
+    counter: MessageCounter,
+    shutdown: ShutdownSignalHandler,
+) -> None:
+    idle_since_s = time.monotonic()
+    timeout_s = None if options.timeout_ms is None else options.timeout_ms / 1000
+    try:
+        while not shutdown.exit_status and (options.max_messages is None or counter.written < options.max_messages):
+            records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
+            if records:
+                remaining = None if options.max_messages is None else options.max_messages - counter.written
+                _write_records(records[:remaining], config.formatter, options.skip_message_on_error, consumer, counter)
+                idle_since_s = time.monotonic()
+            elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
+                return
+    finally:
+        consumer.close()
+
+
+def _write_records(
+    records: Sequence[ConsumerRecord],
+    formatter: Callable[[ConsumerRecord], bytes],
+    skip_errors: bool,
+    consumer: SimpleConsumer,
+    counter: MessageCounter,
+) -> None:
+    """Write records, and mark them as processed only after they were flushed to stdout."""
+    lines = bytearray()
+    processed: list[ConsumerRecord] = []
+    failure: CommandError | None = None
+    for message in records:
+        try:
+            lines += formatter(message)
+        except DeserializationError as error:
+            reason = f"cannot deserialize record in {message.partition} at offset {message.record.offset}: {error}"
+            if not skip_errors:
+                failure = CommandError(reason)
+                break
+            print(f"odradek: {reason}", file=sys.stderr)
+        processed.append(message)
+    write_all(lines)
+    for message in processed:
+        consumer.mark_processed(message)
+    counter.written += len(processed)
+    if failure is not None:
+        raise failure
+
+
+def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleConsumerConfig) -> SimpleConsumer:
+    kwargs: dict[str, Any] = {
+        "isolation_level": config.isolation_level,
+        "auto_commit": config.auto_commit,
+        "on_disconnect": lambda failure: print(f"odradek: {failure.message}; retrying", file=sys.stderr),
+    }
+    subscription: PartitionSource
+    if options.partition is not None:
+        subscription = ManualAssignment(TopicPartition(options.topic, options.partition))
+    else:
+        subscription = TopicSubscription(client, options.topic, _compile_topic_filter(options.include))
+    if config.group is not None:
+        kwargs["membership"] = MembershipManager(client, config.group, topic=options.topic, regex=options.include)
+    return SimpleConsumer(client, subscription, config.start, **kwargs)
+
+
+def _compile_topic_filter(expression: str | None) -> Callable[[str], bool]:
+    if expression is None:
+        return lambda name: False
+    try:
+        pattern = compile_pattern(expression)
+    except InvalidRegularExpression as error:
+        raise CommandError(f"Invalid regular expression {expression[:80]!r}: {error}") from error
+    return lambda name: pattern.fullmatch(name) is not None

@@ -1,0 +1,89 @@
+"""`odradek delete-records`: delete records before an offset, like kafka-delete-records.sh.
+
+The input file is `{"version": 1, "partitions": [{"topic": "t", "partition": 0, "offset": 5}]}`. Offset -1 means the end
+of the log. Unlike Kafka's tool, the command exits with 1 if any partition fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, check_required
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.partition_json import read_partition_entries
+from odradek.broker.tools.client.client import ClusterClient, PartitionResult
+from odradek.broker.tools.client.cluster import TopicPartition
+from odradek.broker.tools.client.errors import ResponseError
+from odradek.protocol.messages.delete_records import (
+    DeleteRecordsPartition,
+    DeleteRecordsRequest,
+    DeleteRecordsResponse,
+    DeleteRecordsTopic,
+)
+
+TIMEOUT_MS = 30_000
+
+DeletionResults = dict[TopicPartition, tuple[ResponseError | None, int | None]]
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Delete the records and print each partition's new low watermark."""
+    parser = CommandParser("delete-records", "Delete the records before a given offset in each partition.")
+    add_connection_options(parser)
+    parser.add_argument(
+        "--offset-json-file", metavar="FILE", help="JSON file with the offset for each partition (required)"
+    )
+    options = parser.parse_args(arguments)
+    check_required(parser, options, "offset-json-file")
+    offsets = _read_offsets_file(options.offset_json_file)
+    with open_client(options) as client:
+        if not options.json:
+            print("Executing records delete operation")
+        results = _delete(client, offsets)
+    if options.json:
+        print_json({"partitions": [_as_json(partition, *result) for partition, result in sorted(results.items())]})
+    else:
+        print("Records delete operation completed:")
+        for partition, (error, low_watermark) in sorted(results.items()):
+            print(f"partition: {partition}\t{f'error: {error}' if error else f'low_watermark: {low_watermark}'}")
+    return 1 if any(error for error, _ in results.values()) else 0
+
+
+def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> DeletionResults:
+    def build(leader_partitions: list[TopicPartition]) -> DeleteRecordsRequest:
+        topics: dict[str, DeleteRecordsTopic] = {}
+        for partition in leader_partitions:
+            topic = topics.setdefault(partition.topic, DeleteRecordsTopic(name=partition.topic))
+            row = DeleteRecordsPartition(partition_index=partition.partition, offset=offsets[partition])
+            topic.partitions.append(row)
+        return DeleteRecordsRequest(topics=list(topics.values()), timeout_ms=TIMEOUT_MS)
+
+    return client.request_from_leaders(offsets, build, _partition_results)
+
+
+def _partition_results(response: DeleteRecordsResponse) -> Iterator[PartitionResult[int]]:
+    for topic in response.topics:
+        for row in topic.partitions:
+            yield TopicPartition(topic.name, row.partition_index), row.error_code, row.low_watermark
+
+
+def _as_json(partition: TopicPartition, error: ResponseError | None, low_watermark: int | None) -> dict[str, Any]:
+    row: dict[str, Any] = {"topic": partition.topic, "partition": partition.partition}
+    return row | ({"error": error.message} if error else {"lowWatermark": low_watermark})
+
+
+def _read_offsets_file(path: str) -> dict[TopicPartition, int]:
+    """Parse the offset JSON file, raising CommandError if it is invalid."""
+    offsets: dict[TopicPartition, int] = {}
+    for row in read_partition_entries(path):
+        try:
+            partition, offset = TopicPartition(str(row["topic"]), int(row["partition"])), int(row["offset"])
+        except (KeyError, TypeError, ValueError) as error:
+            raise CommandError(f"{path}: expected topic, partition and offset in {row}") from error
+        if partition in offsets:
+            raise CommandError(f"Offset json file contains duplicate topic partitions: {partition}")
+        offsets[partition] = offset
+    return offsets

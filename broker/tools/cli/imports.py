@@ -1,0 +1,29 @@
+"""Fast importing of command modules, which dominates the run time of short commands.
+
+This changes process-wide state, so it must not be used in applications that embed the broker.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from odradek.broker.runtime.gc_tuning import IMPORT_GC_THRESHOLDS
+
+CONSTRUCT_DEBUG_MODULE = "construct.debug"
+"""Stubbed because construct imports it eagerly and it loads pdb (10% of `odradek topics --list`)."""
+
+
+def fast_import(name: str) -> Any:
+    """Import a module with temporarily raised garbage collection thresholds."""
+    if "construct" not in sys.modules:
+        sys.modules[CONSTRUCT_DEBUG_MODULE] = ModuleType(CONSTRUCT_DEBUG_MODULE)
+    previous_thresholds = gc.get_threshold()
+    gc.set_threshold(*IMPORT_GC_THRESHOLDS)
+    try:
+        return import_module(name)
+    finally:
+        gc.set_threshold(*previous_thresholds)

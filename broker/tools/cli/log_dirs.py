@@ -1,0 +1,98 @@
+"""`odradek log-dirs`: describe log directories, like kafka-log-dirs.sh."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, check_required
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.errors import raise_for_error
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.describe_log_dirs import DescribeLogDirsRequest, DescribeLogDirsResult
+
+JAVA_ERROR_PACKAGE = "org.apache.kafka.common.errors."
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Print the log directories of the selected brokers."""
+    parser = CommandParser("log-dirs", "Describe broker log directories and their partitions in JSON format.")
+    add_connection_options(parser)
+    parser.add_argument("--describe", action="store_true", help="describe the log directories (required)")
+    parser.add_argument(
+        "--topic-list", default="", metavar="TOPIC,...", help="comma-separated topics to query (default: all)"
+    )
+    parser.add_argument(
+        "--broker-list", default="", metavar="ID,...", help="comma-separated broker IDs to query (default: all)"
+    )
+    options = parser.parse_args(arguments)
+    check_required(parser, options, "describe")
+    topics = set(filter(None, options.topic_list.split(",")))
+    with open_client(options) as client:
+        brokers = _select_brokers(client, options.broker_list)
+        # --json suppresses the status lines.
+        if not options.json:
+            print("Querying brokers for log directories information")
+        rows = [{"broker": broker, "logDirs": _describe_log_dirs(client, broker, topics)} for broker in brokers]
+    if not options.json:
+        print(f"Received log directory information from brokers {_format_ids(brokers)}")
+    print_json({"brokers": rows, "version": 1})
+    return 0
+
+
+def _select_brokers(client: ClusterClient, text: str) -> list[int]:
+    """Parse `--broker-list`, rejecting unknown brokers. An empty list selects all brokers."""
+    existing = sorted(client.metadata([]).brokers)
+    try:
+        requested = sorted({int(broker_id) for broker_id in text.split(",") if broker_id})
+    except ValueError as error:
+        raise CommandError(f"--broker-list expects broker ids, but received: {text}") from error
+    missing = [broker for broker in requested if broker not in existing]
+    if missing:
+        raise CommandError(
+            f"The given brokers do not exist from --broker-list: {_format_ids(missing)}. "
+            f"Current existent brokers: {_format_ids(existing)}"
+        )
+    return requested or existing
+
+
+def _format_ids(brokers: list[int]) -> str:
+    return ",".join(map(str, brokers))
+
+
+def _describe_log_dirs(client: ClusterClient, broker: int, topics: set[str]) -> list[dict[str, Any]]:
+    response = client.request_with_retries(DescribeLogDirsRequest(topics=None), broker=broker)
+    raise_for_error(response.error_code)
+    return [_log_dir_to_json(result, topics) for result in sorted(response.results, key=lambda result: result.log_dir)]
+
+
+def _log_dir_to_json(result: DescribeLogDirsResult, topics: set[str]) -> dict[str, Any]:
+    rows = [
+        (topic.name, row.partition_index, row)
+        for topic in result.topics
+        if not topics or topic.name in topics
+        for row in topic.partitions
+    ]
+    return {
+        "partitions": [
+            {
+                "partition": f"{topic}-{partition}",
+                "size": row.partition_size,
+                "offsetLag": row.offset_lag,
+                "isFuture": row.is_future_key,
+            }
+            for topic, partition, row in sorted(rows, key=lambda row: (row[0], row[1], row[2].is_future_key))
+        ],
+        "error": _java_exception_name(result.error_code) if result.error_code else None,
+        "logDir": result.log_dir,
+    }
+
+
+def _java_exception_name(code: int) -> str:
+    """Return the Java exception class name that Kafka's tool prints for an error code."""
+    names = {int(error): error.name for error in ErrorCode}
+    name_parts = names.get(code, "UNKNOWN_SERVER_ERROR").removesuffix("_ERROR").split("_")
+    return f"{JAVA_ERROR_PACKAGE}{''.join(map(str.capitalize, name_parts))}Exception"

@@ -1,0 +1,106 @@
+"""Argument parsing and validation with one-line usage errors.
+
+Option names match Kafka's tools and likewise cannot be abbreviated: `--delay` does not mean `--delay-ms`.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import NoReturn
+
+from odradek._version import VERSION
+from odradek.broker.tools.cli.errors import CommandError
+
+HELP_WIDTH = 100
+EXIT_TOOL_USAGE = 1
+"""Exit status of Kafka's tools for a usage error."""
+EXIT_SERVER_USAGE = 2
+"""Usage error status of `serve`, `config` and `verify`, distinguishable from a failed startup."""
+
+MAX_DIGITS = 100
+"""Digits parsed at most. int() rejects very long input; 100 digits already exceed every range."""
+
+
+class _FixedWidthHelpFormatter(argparse.HelpFormatter):
+    """Avoids the import needed to detect the terminal width; argparse creates one per added option."""
+
+    def __init__(self, prog: str) -> None:
+        super().__init__(prog, width=HELP_WIDTH)
+
+
+class CommandParser(argparse.ArgumentParser):
+    """Argument parser for one subcommand."""
+
+    def __init__(self, name: str, description: str, *, usage_error_status: int = EXIT_TOOL_USAGE) -> None:
+        super().__init__(
+            prog=f"odradek {name}",
+            description=description,
+            formatter_class=_FixedWidthHelpFormatter,
+            allow_abbrev=False,
+        )
+        self._usage_error_status = usage_error_status
+        self.add_argument("--version", action="version", version=VERSION, help="print the version and exit")
+
+    def error(self, message: str) -> NoReturn:
+        """Raise CommandError instead of printing the usage and exiting."""
+        raise CommandError(f"{message} (see `{self.prog} --help`)", status=self._usage_error_status)
+
+
+def option_dest(option: str) -> str:
+    """Return the namespace attribute that stores an option's value."""
+    return option.replace("-", "_")
+
+
+def has_option(options: argparse.Namespace, name: str) -> bool:
+    """Return whether a flag is set or an option has a value."""
+    value = getattr(options, option_dest(name))
+    return value is not None and value is not False and value != []
+
+
+def parse_key_values(option: str, entries: Sequence[str]) -> dict[str, str]:
+    """Parse the values of a repeatable `key=value` option, raising CommandError if malformed."""
+    pairs = {}
+    for entry in entries:
+        name, equals, value = entry.partition("=")
+        if not equals or not name.strip():
+            raise CommandError(f"Invalid value {entry[:80]!r} for option {option}: expected key=value")
+        pairs[name.strip()] = value
+    return pairs
+
+
+def check_one_action(parser: CommandParser, options: argparse.Namespace, *actions: str) -> str:
+    """Require exactly one of the actions and return it."""
+    selected = [action for action in actions if has_option(options, action)]
+    if len(selected) != 1:
+        *leading, last = (f"--{action}" for action in actions)
+        parser.error(f"Command must include exactly one action: {', '.join(leading)} or {last}")
+    return selected[0]
+
+
+def check_allowed_options(
+    parser: CommandParser, options: argparse.Namespace, action: str, allowed_actions: dict[str, tuple[str, ...]]
+) -> None:
+    """Reject options that are invalid for the action. `allowed_actions` is keyed by option name."""
+    for name, actions in allowed_actions.items():
+        if has_option(options, name) and action not in actions:
+            parser.error(f'Option "[{name}]" can\'t be used with option "[{action}]"')
+
+
+def check_required(parser: CommandParser, options: argparse.Namespace, *names: str) -> None:
+    """Report a usage error if any of the options is missing."""
+    for name in names:
+        if not has_option(options, name):
+            parser.error(f'Missing required argument "[{name}]"')
+
+
+def check_mutually_exclusive(parser: CommandParser, options: argparse.Namespace, name: str, *others: str) -> None:
+    """Report a usage error if `name` is combined with any of `others`."""
+    for other in others:
+        if has_option(options, name) and has_option(options, other):
+            parser.error(f'Option "[{name}]" can\'t be used with option "[{other}]"')
+
+
+def parse_non_negative_int(text: str) -> int | None:
+    """Parse decimal digits, truncated to MAX_DIGITS. Return None for any other input."""
+    return int(text[:MAX_DIGITS]) if text.isdecimal() else None

@@ -1,0 +1,380 @@
+"""`odradek produce`: send lines from standard input to a topic, like kafka-console-producer.sh.
+
+Intentional differences from Kafka:
+
+- Records are sent as soon as no more input is available, so `--timeout` has no effect.
+- Batches are larger by default.
+- The exit status is 1 if any record could not be delivered.
+- The command waits 10 s for a missing topic that is not auto-created.
+- `--delay-ms` sets future timestamps. With `delivery.mode=scheduled`, records become visible at that time.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import sys
+from argparse import SUPPRESS, Namespace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.config import ClientConfig
+from odradek.broker.tools.client.errors import ClientError
+from odradek.broker.tools.client.producer import ACKS_ALL, ProducerRecord, TopicProducer, TopicProducerConfig
+from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
+from odradek.protocol.records.compression import CompressionType
+
+MAX_TIMESTAMP_MS = (1 << 63) - 1
+DELIVERY_MODE_CONFIG = "delivery.mode"
+TIMESTAMP_AFTER_MAX_CONFIG = "message.timestamp.after.max.ms"
+TOPIC_RESOURCE = 2
+
+MAX_LINE_BYTES = 64 << 20
+"""Bounds memory use for input without line breaks. Valid records are much smaller."""
+
+READ_CHUNK_BYTES = 256 << 10
+DEFAULT_MAX_BLOCK_S = 10.0
+LINE_READER_CLASSES = ("org.apache.kafka.tools.LineMessageReader", "kafka.tools.ConsoleProducer$LineMessageReader")
+IGNORED_OPTIONS = (
+    "timeout",
+    "retry-backoff-ms",
+    "metadata-expiry-ms",
+    "max-memory-bytes",
+    "socket-buffer-size",
+)
+
+
+def create_shifted_clock(now_ms: Callable[[], int], delay_text: str) -> Callable[[], int]:
+    """Return a clock advanced by the delay, capped at the maximum timestamp, which is never due."""
+    delay_ms = parse_non_negative_int(delay_text)
+    if delay_ms is None:
+        raise CommandError(f"Invalid value {delay_text} for --delay-ms: expected a non-negative number of milliseconds")
+    return lambda: min(now_ms() + delay_ms, MAX_TIMESTAMP_MS)
+
+
+def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
+    """Warn if the topic does not use scheduled delivery, since no broker error reveals this mistake."""
+    resource = DescribeConfigsResource(
+        resource_type=TOPIC_RESOURCE, resource_name=topic, configuration_keys=[DELIVERY_MODE_CONFIG]
+    )
+    try:
+        response = client.request(DescribeConfigsRequest(resources=[resource]))
+    except ClientError:
+        return  # best effort: the produce result must still be reported
+    modes = [row.value for result in response.results if not result.error_code for row in result.configs]
+    if modes != ["scheduled"]:
+        print(
+            f"odradek: topic {topic} does not have {DELIVERY_MODE_CONFIG}=scheduled, so its records are visible "
+            f"immediately, "
+            f"or rejected if the delay exceeds {TIMESTAMP_AFTER_MAX_CONFIG}",
+            file=sys.stderr,
+        )
+
+
+class LineMessageReader:
+    """Parses lines of the form `h1:v1,h2:v2<tab>key<tab>value` into records.
+
+    Bytes pass through unchanged; invalid UTF-8 is not replaced.
+
+    Args:
+        properties: Properties of Kafka's LineMessageReader, which select the fields and separators.
+
+    Raises:
+        CommandError: The separators are empty or ambiguous.
+    """
+
+    def __init__(self, properties: Mapping[str, str]) -> None:
+        self._parse_key = _is_true(properties, "parse.key")
+        self._parse_headers = _is_true(properties, "parse.headers")
+        self._ignore_errors = _is_true(properties, "ignore.error")
+        self._key_separator = properties.get("key.separator", "\t").encode()
+        self._headers_delimiter = properties.get("headers.delimiter", "\t").encode()
+        self._headers_separator = properties.get("headers.separator", ",").encode()
+        self._headers_key_separator = properties.get("headers.key.separator", ":").encode()
+        marker = properties.get("null.marker")
+        self._null_marker = None if marker is None else marker.encode()
+        self._line_number = 0
+        self._validate_separators()
+        self.is_value_only = not (self._parse_key or self._parse_headers or self._null_marker is not None)
+        """Whether each line is used as the record value without parsing."""
+
+    def read_records(self, lines: list[bytes]) -> Iterator[ProducerRecord]:
+        """Yield one record per line, raising CommandError if a required separator is missing."""
+        if self.is_value_only:
+            self._line_number += len(lines)
+            for line in lines:
+                yield None, line, None
+            return
+        for line in lines:
+            self._line_number += 1
+            yield self._parse_line(line)
+
+    def _parse_line(self, line: bytes) -> ProducerRecord:
+        headers = key = None
+        rest = line
+        if self._parse_headers:
+            headers, rest = self._split_field(line, rest, self._headers_delimiter, "headers delimiter")
+        if self._parse_key:
+            key, rest = self._split_field(line, rest, self._key_separator, "key separator")
+        value = None if rest == self._null_marker else rest
+        parsed = None if headers is None or headers == self._null_marker else list(self._split_headers(headers))
+        return None if key == self._null_marker else key, value, parsed
+
+    def _split_field(self, line: bytes, rest: bytes, separator: bytes, name: str) -> tuple[bytes | None, bytes]:
+        part, found, after = rest.partition(separator)
+        if found:
+            return part, after
+        if self._ignore_errors:
+            return None, rest
+        raise CommandError(f"No {name} found on line number {self._line_number}: '{_excerpt(line)}'")
+
+    def _split_headers(self, text: bytes) -> Iterator[tuple[str, bytes | None]]:
+        pairs = text.split(self._headers_separator)
+        while len(pairs) > 1 and not pairs[-1]:
+            pairs.pop()  # Java's String.split drops trailing empty strings
+        for pair in pairs:
+            name, found, value = pair.partition(self._headers_key_separator)
+            if not found and not self._ignore_errors:
+                raise CommandError(
+                    f"No header key separator found in pair '{_excerpt(pair)}' on line number {self._line_number}"
+                )
+            if found and name == self._null_marker:
+                raise CommandError(f"Header keys should not be equal to the null marker '{_excerpt(name)}'")
+            yield name.decode("utf-8", "surrogateescape"), value if found and value != self._null_marker else None
+
+    def _validate_separators(self) -> None:
+        separators = {
+            "headers.delimiter": self._headers_delimiter,
+            "headers.separator": self._headers_separator,
+            "headers.key.separator": self._headers_key_separator,
+        }
+        for name, separator in {**separators, "key.separator": self._key_separator}.items():
+            if not separator:
+                raise CommandError(f"{name} may not be empty")
+            if separator == self._null_marker:
+                raise CommandError(f"null.marker and {name} may not be equal")
+        names = list(separators)
+        for index, name in enumerate(names):
+            for other in names[index + 1 :]:
+                if separators[name] == separators[other]:
+                    raise CommandError(f"{name} and {other} may not be equal")
+
+
+def read_lines(read: Callable[[], bytes]) -> Iterator[list[bytes]]:
+    """Yield the lines of each chunk without terminators (LF, CRLF or CR, as in Java)."""
+    rest = b""
+    while chunk := read():
+        if b"\r" in chunk or rest.endswith(b"\r"):
+            ends_with_cr = chunk.endswith(b"\r")  # a CRLF may be split across chunks
+            text = rest + (chunk[:-1] if ends_with_cr else chunk)
+            lines = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
+            rest = lines.pop() + (b"\r" if ends_with_cr else b"")
+        else:
+            lines = (rest + chunk).split(b"\n")
+            rest = lines.pop()
+        if len(rest) > MAX_LINE_BYTES:
+            raise CommandError(f"input line is longer than {MAX_LINE_BYTES} bytes")
+        yield lines
+    if rest:
+        yield [rest.removesuffix(b"\r")]
+
+
+def _is_true(properties: Mapping[str, str], name: str) -> bool:
+    return properties.get(name, "").strip().lower() == "true"
+
+
+def _excerpt(text: bytes) -> str:
+    return text[:200].decode("utf-8", "replace")
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Send all input lines, raising CommandError if any record could not be delivered."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    check_required(parser, options, "topic")
+    if options.line_reader not in (None, *LINE_READER_CLASSES):
+        raise CommandError(f"--line-reader {options.line_reader} is not supported: only LineMessageReader is available")
+    properties = _producer_properties(options)
+    config = _build_producer_config(options, properties)
+    reader = LineMessageReader(_reader_properties(options))
+    defaults = ClientConfig(client_id="console-producer")
+    with open_client(options, defaults, properties) as client:
+        producer = TopicProducer(client, options.topic, config)
+        _produce_from_stdin(producer, reader, options)
+        if options.delay_ms is not None:
+            warn_if_not_scheduled(client, options.topic)
+    if options.json:
+        print_json({"topic": options.topic, "sent": producer.sent_count, "failed": producer.failed_count})
+    if producer.failed_count:
+        raise CommandError(
+            f"{producer.failed_count} of {producer.failed_count + producer.sent_count} records were not sent: "
+            f"{producer.first_error}"
+        )
+    return 0
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser("produce", "Read lines from standard input and produce each one as a record.")
+    add_connection_options(parser, "--producer.config", bootstrap_aliases=("--broker-list",))
+    add = parser.add_argument
+    add("--topic", metavar="TOPIC", help="topic to produce to (required)")
+    add(
+        "--reader-property",
+        "--property",
+        action="append",
+        default=[],
+        dest="reader_property",
+        metavar="KEY=VALUE",
+        help="line reader property (repeatable): parse.key, key.separator, parse.headers, headers.delimiter, "
+        "headers.separator, "
+        "headers.key.separator, null.marker, ignore.error",
+    )
+    add("--reader-config", metavar="FILE", help="line reader properties file")
+    add(
+        "--command-property",
+        "--producer-property",
+        action="append",
+        default=[],
+        dest="command_property",
+        metavar="KEY=VALUE",
+        help="producer property (repeatable): acks, compression.type, batch.size, max.request.size, retries, "
+        "delivery.timeout.ms, max.block.ms, enable.idempotence, client.id, request.timeout.ms",
+    )
+    add(
+        "--compression-codec",
+        nargs="?",
+        const="gzip",
+        metavar="CODEC",
+        help="compression codec: none, gzip, snappy, lz4 or zstd (gzip if CODEC is omitted)",
+    )
+    add("--sync", action="store_true", help="send records synchronously, one at a time")
+    add(
+        "--delay-ms",
+        metavar="MS",
+        help="set record timestamps MS milliseconds in the future, for topics with delivery.mode=scheduled",
+    )
+    add("--request-required-acks", metavar="ACKS", help="required acknowledgements: all (-1), 1 or 0 (default: all)")
+    add(
+        "--batch-size",
+        "--max-partition-memory-bytes",
+        type=int,
+        dest="batch_size",
+        metavar="BYTES",
+        help="maximum batch size in bytes (default: 65536)",
+    )
+    add("--message-send-max-retries", type=int, metavar="N", help="maximum number of retries for a failed batch")
+    add("--request-timeout-ms", metavar="MS", help="request timeout in milliseconds (default: 30000)")
+    add(
+        "--max-block-ms", metavar="MS", help="maximum time to wait for topic metadata, in milliseconds (default: 10000)"
+    )
+    add("--line-reader", help=SUPPRESS)
+    for name in IGNORED_OPTIONS:
+        add(f"--{name}", help=SUPPRESS)
+    return parser
+
+
+# --- configuration
+
+
+def _reader_properties(options: Namespace) -> dict[str, str]:
+    return {
+        **read_property_file(options.reader_config),
+        **parse_key_values("--reader-property", options.reader_property),
+    }
+
+
+def _producer_properties(options: Namespace) -> dict[str, str]:
+    """Merge the config file, --command-property values and options, in increasing precedence."""
+    overrides = {
+        "compression.type": options.compression_codec,
+        "acks": options.request_required_acks,
+        "request.timeout.ms": options.request_timeout_ms,
+        "max.block.ms": options.max_block_ms,
+        "batch.size": options.batch_size,
+        "retries": options.message_send_max_retries,
+    }
+    return {
+        **read_property_file(options.command_config),
+        **parse_key_values("--command-property", options.command_property),
+        **{name: str(value) for name, value in overrides.items() if value is not None},
+    }
+
+
+def _build_producer_config(options: Namespace, properties: Mapping[str, str]) -> TopicProducerConfig:
+    if "transactional.id" in properties:
+        raise CommandError("transactional.id is not supported: this tool does not use transactions")
+    defaults = TopicProducerConfig(max_block_s=DEFAULT_MAX_BLOCK_S)
+    acks = properties.get("acks", "all").strip().lower()
+    if acks not in ("all", "-1", "0", "1"):
+        raise CommandError(f"Invalid value {acks} for configuration acks: expected all, -1, 0 or 1")
+    codec = properties.get("compression.type", "none").strip()
+    if codec.upper() not in CompressionType.__members__:
+        raise CommandError(
+            f"Invalid value {codec} for configuration compression.type: expected none, gzip, snappy, lz4 or zstd"
+        )
+    return defaults._replace(
+        acks=ACKS_ALL if acks == "all" else int(acks),
+        codec=int(CompressionType[codec.upper()]),
+        batch_size_bytes=max(_int_property(properties, "batch.size", defaults.batch_size_bytes), 1),
+        max_request_size_bytes=_int_property(properties, "max.request.size", defaults.max_request_size_bytes),
+        retries=_int_property(properties, "retries", defaults.retries),
+        delivery_timeout_s=_int_property(properties, "delivery.timeout.ms", int(defaults.delivery_timeout_s * 1000))
+        / 1000,
+        max_block_s=_int_property(properties, "max.block.ms", int(defaults.max_block_s * 1000)) / 1000,
+        is_idempotent=properties.get("enable.idempotence", "true").strip().lower() != "false",
+        now_ms=defaults.now_ms if options.delay_ms is None else create_shifted_clock(defaults.now_ms, options.delay_ms),
+    )
+
+
+def _int_property(properties: Mapping[str, str], name: str, default: int) -> int:
+    text = properties.get(name)
+    if text is None:
+        return default
+    number = parse_non_negative_int(text.strip())
+    if number is None:
+        raise CommandError(f"Invalid value {text} for configuration {name}: expected a number")
+    return number
+
+
+# --- sending
+
+
+def _produce_from_stdin(producer: TopicProducer, reader: LineMessageReader, options: Namespace) -> None:
+    """Produce until end of input. Buffered records are flushed even after an error or Ctrl-C."""
+    read, has_pending_input = _open_stdin()
+    with ProgressBar("sending") as progress:
+        try:
+            for lines in read_lines(read):
+                for key, value, headers in reader.read_records(lines):
+                    producer.send(key, value, headers)
+                    if options.sync:
+                        producer.flush()
+                        if producer.failed_count:
+                            return
+                progress.advance(len(lines))
+                if not has_pending_input():
+                    producer.flush()
+        finally:
+            producer.flush()
+
+
+def _open_stdin() -> tuple[Callable[[], bytes], Callable[[], bool]]:
+    """Return two functions: one reads a chunk from stdin, the other polls for more input."""
+    descriptor = sys.stdin.fileno()
+    is_interactive = os.isatty(descriptor) and sys.stdout.isatty()
+
+    def read() -> bytes:
+        if is_interactive:
+            sys.stdout.write(">")
+            sys.stdout.flush()
+        return os.read(descriptor, READ_CHUNK_BYTES)
+
+    def has_pending_input() -> bool:
+        return bool(select.select([descriptor], [], [], 0)[0])
+
+    return read, has_pending_input

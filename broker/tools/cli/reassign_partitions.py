@@ -1,0 +1,441 @@
+"""`odradek reassign-partitions`: move replicas between log directories.
+
+Options match kafka-reassign-partitions.sh, except that the multi-broker options `--generate` and `--throttle` are not
+supported. A plan that names other existing brokers is submitted unchanged. The plan file has this format:
+
+    {"version": 1, "partitions": [{"topic": "t", "partition": 0, "replicas": [1], "log_dirs": ["/disk2"]}]}
+
+The broker chooses the log directory if it is "any" or if `log_dirs` is omitted.
+"""
+
+from __future__ import annotations
+
+import json
+from argparse import SUPPRESS, Namespace
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.config_resources import alter
+from odradek.broker.tools.cli.configs import BROKERS, TOPICS, ConfigEntity
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_one_action, check_required
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.partition_json import FORMAT_VERSION, read_partition_entries
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.cluster import TopicPartition
+from odradek.broker.tools.client.errors import format_error_code
+from odradek.broker.tools.client.reassignments import (
+    ReplicaLogDirInfo,
+    alter_partition_reassignments,
+    alter_replica_log_dirs,
+    describe_replica_log_dirs,
+    list_partition_reassignments,
+)
+from odradek.protocol.errors import ErrorCode
+
+ANY_LOG_DIR = "any"
+
+ACTIONS = ("execute", "verify", "cancel", "list", "generate")
+LOG_DIR_THROTTLE = "replica.alter.log.dirs.io.max.bytes.per.second"
+BROKER_THROTTLES = ["leader.replication.throttled.rate", "follower.replication.throttled.rate", LOG_DIR_THROTTLE]
+TOPIC_THROTTLES = ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"]
+ALLOWED_ACTIONS = {
+    "reassignment-json-file": ("execute", "verify", "cancel"),
+    "replica-alter-log-dirs-throttle": ("execute",),
+    "additional": ("execute",),
+    "timeout": ("execute", "cancel"),
+    "preserve-throttles": ("verify", "cancel"),
+}
+DEFAULT_TIMEOUT_MS = 10_000
+
+
+class TopicPartitionReplica(NamedTuple):
+    """A replica of a partition on a broker. Sorts in the output order of Kafka's tool."""
+
+    broker: int
+    partition: TopicPartition
+
+    def __str__(self) -> str:
+        return f"{self.partition}-{self.broker}"
+
+
+class ReassignmentPlan(NamedTuple):
+    """Target replicas by partition, and target log directories for replicas that specify one."""
+
+    replicas: dict[TopicPartition, list[int]]
+    log_dirs: dict[TopicPartitionReplica, str]
+
+    @property
+    def topics(self) -> list[str]:
+        """Return the topics of the plan, sorted."""
+        return sorted({partition.topic for partition in self.replicas})
+
+
+def read_plan(path: str) -> ReassignmentPlan:
+    """Parse a reassignment JSON file, raising CommandError if it is invalid."""
+    plan = ReassignmentPlan({}, {})
+    for row in read_partition_entries(path):
+        try:
+            _add_plan_entry(plan, row)
+        except (KeyError, TypeError, ValueError) as error:
+            raise CommandError(f"{path}: expected topic, partition and replicas in {row}") from error
+    if not plan.replicas:
+        raise CommandError("Partition reassignment list cannot be empty")
+    return plan
+
+
+def _add_plan_entry(plan: ReassignmentPlan, row: Any) -> None:
+    partition = TopicPartition(str(row["topic"]), int(row["partition"]))
+    replicas = [int(broker) for broker in row["replicas"]]
+    log_dirs = [str(path) for path in row.get("log_dirs", [ANY_LOG_DIR] * len(replicas))]
+    if not replicas:
+        raise CommandError("Partition replica list cannot be empty")
+    if len(log_dirs) != len(replicas):
+        raise CommandError(
+            f"Size of replicas list {replicas} is different from size of log dirs list {log_dirs} "
+            f"for partition {partition}"
+        )
+    if len(set(replicas)) != len(replicas):
+        raise CommandError(f"Partition replica lists may not contain duplicate entries: {partition} {replicas}")
+    if partition in plan.replicas:
+        raise CommandError(f"Partition reassignment contains duplicate topic partitions: {partition}")
+    plan.replicas[partition] = replicas
+    for broker, path in zip(replicas, log_dirs, strict=True):
+        if path != ANY_LOG_DIR:
+            plan.log_dirs[TopicPartitionReplica(broker, partition)] = path
+
+
+def format_plan(
+    replicas: Mapping[TopicPartition, list[int]], log_dirs: Mapping[TopicPartitionReplica, str | None]
+) -> str:
+    """Format a plan as Kafka's reassignment JSON, using "any" for unknown log directories."""
+    rows = [
+        {
+            "topic": partition.topic,
+            "partition": partition.partition,
+            "replicas": brokers,
+            "log_dirs": [log_dirs.get(TopicPartitionReplica(broker, partition)) or ANY_LOG_DIR for broker in brokers],
+        }
+        for partition, brokers in sorted(replicas.items())
+    ]
+    return json.dumps({"version": FORMAT_VERSION, "partitions": rows}, separators=(",", ":"))
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    action = check_one_action(parser, options, *ACTIONS)
+    if action == "generate":
+        parser.error("--generate is not supported: it requires multiple brokers")
+    check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
+    if options.throttle is not None:
+        parser.error("--throttle is not supported: there is no inter-broker replication")
+    if action == "list":
+        with open_client(options) as client:
+            _list(client, options)
+        return 0
+    check_required(parser, options, "reassignment-json-file")
+    plan = read_plan(options.reassignment_json_file)
+    with open_client(options) as client:
+        _ACTION_HANDLERS[action](client, plan, options)
+    return 0
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser("reassign-partitions", "Move partitions between log directories.")
+    add_connection_options(parser)
+    add = parser.add_argument
+    add("--execute", action="store_true", help="start the reassignment in --reassignment-json-file")
+    add("--verify", action="store_true", help="show the reassignment status and remove throttles once it is complete")
+    add("--cancel", action="store_true", help="cancel an active reassignment and remove throttles")
+    add("--list", action="store_true", help="list active reassignments between brokers")
+    add(
+        "--reassignment-json-file",
+        metavar="FILE",
+        help="JSON file with the target replicas and log directories of each partition",
+    )
+    add(
+        "--replica-alter-log-dirs-throttle",
+        type=int,
+        metavar="RATE",
+        help="throttle log directory moves to RATE bytes per second; removed by --verify or --cancel",
+    )
+    add("--preserve-throttles", action="store_true", help="with --verify or --cancel: do not remove throttles")
+    add("--additional", action="store_true", help="with --execute: start even if another reassignment is in progress")
+    add(
+        "--timeout",
+        type=int,
+        metavar="MS",
+        help="maximum time to wait for moves to start, in milliseconds (default: 10000)",
+    )
+    add("--generate", action="store_true", help=SUPPRESS)
+    add("--throttle", type=int, help=SUPPRESS)
+    add("--disallow-replication-factor-change", action="store_true", help=SUPPRESS)
+    for name in ("--topics-to-move-json-file", "--broker-list"):
+        add(name, help=SUPPRESS)
+    add("--disable-rack-aware", action="store_true", help=SUPPRESS)
+    return parser
+
+
+# --- actions
+
+
+def _execute(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -> None:
+    if not options.additional and list_partition_reassignments(client):
+        raise CommandError(
+            "Cannot execute because there is an existing partition assignment. "
+            "Use --additional to override this and create a new partition assignment in addition to the existing one."
+        )
+    report = _discard_output if options.json else print
+    current = _fetch_current_assignment(client, plan)
+    dir_infos = _fetch_log_dir_infos(
+        client, [TopicPartitionReplica(broker, partition) for partition, ids in current.items() for broker in ids]
+    )
+    log_dirs = {replica: dir_info.current for replica, dir_info in dir_infos.items()}
+    report(f"Current partition replica assignment\n\n{format_plan(current, log_dirs)}\n")
+    report("Save this to use as the --reassignment-json-file option during rollback")
+    throttle = options.replica_alter_log_dirs_throttle
+    if throttle is not None and throttle >= 0:
+        report("Warning: You must run --verify periodically, until the reassignment completes,", end=" ")
+        report("to ensure the throttle is removed.")
+        for broker in sorted({replica.broker for replica in plan.log_dirs}):
+            alter(client, [ConfigEntity(BROKERS, str(broker))], {LOG_DIR_THROTTLE: str(throttle)}, [])
+        report(f"The replica-alter-dir throttle limit was set to {throttle} B/s")
+    _reassign(client, plan.replicas, allow_replication_factor_change=not options.disallow_replication_factor_change)
+    started = ",".join(map(str, sorted(plan.replicas)))
+    report(f"Successfully started partition reassignment{_plural_suffix(plan.replicas)} for {started}")
+    _start_moves(client, plan.log_dirs, options, report)
+    if options.json:
+        print_json({"partitions": _partition_names(plan.replicas), "moves": list(map(str, sorted(plan.log_dirs)))})
+
+
+def _verify(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -> None:
+    report = _discard_output if options.json else print
+    ongoing = list_partition_reassignments(client)
+    current = client.metadata(plan.topics)
+    report("Status of partition reassignment:")
+    rows = []
+    for partition, target_replicas in sorted(plan.replicas.items()):
+        row = current.partition(partition)
+        state, message = _assignment_state(
+            partition, target_replicas, [] if row is None else row.replica_nodes, ongoing
+        )
+        report(message)
+        rows.append({"topic": partition.topic, "partition": partition.partition, "state": state})
+    moves = []
+    dir_infos = _fetch_log_dir_infos(client, plan.log_dirs)
+    messages = []
+    for replica, target in sorted(plan.log_dirs.items()):
+        state, message = _move_state(replica, target, dir_infos[replica])
+        messages.append(message)
+        moves.append({"replica": str(replica), "state": state})
+    report("\n".join(messages))
+    is_done = not ongoing and not any(dir_info.future for dir_info in dir_infos.values())
+    if is_done and not options.preserve_throttles:
+        _clear_throttles(client, plan, report)
+    if options.json:
+        print_json({"partitions": rows, "moves": moves, "done": is_done})
+
+
+def _cancel(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -> None:
+    report = _discard_output if options.json else print
+    active = [partition for partition in list_partition_reassignments(client) if partition in plan.replicas]
+    if active:
+        _reassign(client, dict.fromkeys(active))
+        names = ",".join(map(str, sorted(active)))
+        report(f"Successfully cancelled partition reassignment{_plural_suffix(active)} for: {names}")
+    else:
+        report("None of the specified partition reassignments are active.")
+    dir_infos = _fetch_log_dir_infos(client, plan.log_dirs)
+    # Moving a replica to its current log directory cancels the move in progress.
+    moving = {
+        replica: dir_info.current for replica, dir_info in dir_infos.items() if dir_info.current and dir_info.future
+    }
+    if moving:
+        _start_moves(client, moving, options, report)
+    else:
+        report("None of the specified partition moves are active.", end="")
+    if not options.preserve_throttles:
+        _clear_throttles(client, plan, report)
+    if options.json:
+        print_json({"partitions": _partition_names(active), "moves": list(map(str, sorted(moving)))})
+
+
+def _list(client: ClusterClient, options: Namespace) -> None:
+    ongoing = list_partition_reassignments(client)
+    if options.json:
+        rows = [
+            {
+                "topic": partition.topic,
+                "partition": partition.partition,
+                "replicas": row.replicas,
+                "adding": row.adding_replicas,
+                "removing": row.removing_replicas,
+            }
+            for partition, row in sorted(ongoing.items())
+        ]
+        print_json({"reassignments": rows})
+        return
+    print("Current partition reassignments:" if ongoing else "No partition reassignments found.")
+    for partition, row in sorted(ongoing.items()):
+        adding = f" adding: {_format_ids(row.adding_replicas)}." if row.adding_replicas else ""
+        removing = f" removing: {_format_ids(row.removing_replicas)}." if row.removing_replicas else ""
+        print(f"{partition}: replicas: {_format_ids(row.replicas)}.{adding}{removing}")
+
+
+_ACTION_HANDLERS = {"execute": _execute, "verify": _verify, "cancel": _cancel}
+
+
+# --- states
+
+
+def _assignment_state(
+    partition: TopicPartition, target_replicas: list[int], current: list[int], ongoing: Container[TopicPartition]
+) -> tuple[str, str]:
+    if partition in ongoing:
+        return "active", f"Reassignment of partition {partition} is still in progress."
+    if current == target_replicas:
+        return "done", f"Reassignment of partition {partition} is completed."
+    return (
+        "different",
+        f"There is no active reassignment of partition {partition}, "
+        f"but replica set is {_format_ids(current)} rather than {_format_ids(target_replicas)}.",
+    )
+
+
+def _move_state(replica: TopicPartitionReplica, target: str, dir_info: ReplicaLogDirInfo) -> tuple[str, str]:
+    broker, partition = replica
+    if dir_info.current is None:
+        return (
+            "missing",
+            f"Partition {partition} is not found in any live log dir on broker {broker}. "
+            "There is likely an offline log directory on the broker.",
+        )
+    if dir_info.future == target:
+        return "active", f"Reassignment of replica {replica} is still in progress."
+    if dir_info.future is not None:
+        return (
+            "elsewhere",
+            f"Partition {partition} on broker {broker} is being moved to log dir {dir_info.future} instead of "
+            f"{target}.",
+        )
+    if dir_info.current == target:
+        return "done", f"Reassignment of replica {replica} completed successfully."
+    return (
+        "none",
+        f"Partition {partition} on broker {broker} is not being moved from log dir {dir_info.current} to {target}.",
+    )
+
+
+# --- helpers
+
+
+def _fetch_current_assignment(client: ClusterClient, plan: ReassignmentPlan) -> dict[TopicPartition, list[int]]:
+    """Return the current replicas of the plan's partitions, rejecting unknown partitions and brokers."""
+    cluster = client.metadata(plan.topics)
+    unknown = {broker for brokers in plan.replicas.values() for broker in brokers} - set(cluster.brokers)
+    if unknown:
+        raise CommandError(f"Unknown broker id {min(unknown)}")
+    current = {}
+    missing = []
+    for partition in plan.replicas:
+        row = cluster.partition(partition)
+        if row is None:
+            missing.append(partition)
+        else:
+            current[partition] = list(row.replica_nodes)
+    if missing:
+        raise CommandError(f"Unable to find partition: {', '.join(map(str, sorted(missing)))}")
+    return current
+
+
+def _reassign(
+    client: ClusterClient,
+    replicas: Mapping[TopicPartition, list[int] | None],
+    *,
+    allow_replication_factor_change: bool = True,
+) -> None:
+    errors = alter_partition_reassignments(
+        client, replicas, allow_replication_factor_change=allow_replication_factor_change
+    )
+    if errors:
+        reasons = "; ".join(f"{partition}: {reason}" for partition, reason in errors.items())
+        raise CommandError(f"Error reassigning partition(s): {reasons}")
+
+
+def _start_moves(
+    client: ClusterClient,
+    log_dirs: Mapping[TopicPartitionReplica, str],
+    options: Namespace,
+    report: Callable[..., None],
+) -> None:
+    """Start log directory moves, retrying REPLICA_NOT_AVAILABLE until the timeout."""
+    pending = dict(log_dirs)
+    timeout_ms = DEFAULT_TIMEOUT_MS if options.timeout is None else options.timeout
+    backoff = client.new_backoff(timeout_ms / 1000)
+    while True:
+        for broker, partitions in _group_by_broker(pending).items():
+            for partition, code in alter_replica_log_dirs(client, broker, partitions).items():
+                replica = TopicPartitionReplica(broker, partition)
+                if code == ErrorCode.REPLICA_NOT_AVAILABLE:
+                    continue
+                if code:
+                    raise CommandError(f"Failed to alter dir for {replica}: {format_error_code(code)}")
+                path = pending.pop(replica)
+                report(
+                    f"Successfully started moving log directory to {path} for replica {partition} with broker {broker} "
+                )
+        if not pending:
+            return
+        if not backoff.can_retry():
+            names = ",".join(map(str, sorted(pending)))
+            raise CommandError(
+                f"Timed out before log directory move{_plural_suffix(pending)} could be started for: {names}"
+            )
+        backoff.sleep()
+
+
+def _fetch_log_dir_infos(
+    client: ClusterClient, replicas: Iterable[TopicPartitionReplica]
+) -> dict[TopicPartitionReplica, ReplicaLogDirInfo]:
+    dir_infos = {}
+    for broker, partitions in _group_by_broker(dict.fromkeys(replicas, "")).items():
+        for partition, dir_info in describe_replica_log_dirs(client, broker, partitions).items():
+            dir_infos[TopicPartitionReplica(broker, partition)] = dir_info
+    return dir_infos
+
+
+def _group_by_broker(log_dirs: Mapping[TopicPartitionReplica, str]) -> dict[int, dict[TopicPartition, str]]:
+    grouped: dict[int, dict[TopicPartition, str]] = {}
+    for (broker, partition), path in sorted(log_dirs.items()):
+        grouped.setdefault(broker, {})[partition] = path
+    return grouped
+
+
+def _clear_throttles(client: ClusterClient, plan: ReassignmentPlan, report: Callable[..., None]) -> None:
+    """Remove all throttles, since there is no record of which ones this plan set."""
+    brokers = sorted({*client.metadata([]).brokers, *(broker for ids in plan.replicas.values() for broker in ids)})
+    report(f"Clearing broker-level throttles on broker{_plural_suffix(brokers)} {_format_ids(brokers)}")
+    for broker in brokers:
+        alter(client, [ConfigEntity(BROKERS, str(broker))], {}, BROKER_THROTTLES)
+    report(f"Clearing topic-level throttles on topic{_plural_suffix(plan.topics)} {','.join(plan.topics)}")
+    for topic in plan.topics:
+        alter(client, [ConfigEntity(TOPICS, topic)], {}, TOPIC_THROTTLES)
+
+
+def _discard_output(*_: object, **__: object) -> None:
+    """Replace print() under --json, which prints only the final result."""
+
+
+def _partition_names(partitions: Iterable[TopicPartition]) -> list[str]:
+    return list(map(str, sorted(partitions)))
+
+
+def _format_ids(brokers: Iterable[int]) -> str:
+    return ",".join(map(str, brokers))
+
+
+def _plural_suffix(items: Collection[object]) -> str:
+    return "" if len(items) == 1 else "s"

@@ -1,0 +1,24 @@
+"""`odradek serve`: run the broker in the foreground.
+
+Accepts the environment variables of the official Kafka image. Exits with the broker's status, which is 0 after a clean
+shutdown.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Sequence
+
+from odradek.broker.runtime.gc_tuning import load_modules
+from odradek.broker.tools.cli.broker_options import load_broker_config
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the broker until shutdown and return its exit status."""
+    resolver = load_broker_config("serve", "Run the broker in the foreground.", arguments)
+    # PID 1 in a container receives only signals it handles. The broker installs its own handler once it runs.
+    signal.signal(signal.SIGTERM, lambda signum, _: os._exit(128 + signum))
+    (broker,) = load_modules("odradek.broker.server.main")  # imported after parsing so that usage errors are fast
+    status: int = broker.run(resolver)
+    return status

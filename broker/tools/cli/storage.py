@@ -1,0 +1,110 @@
+"""`odradek storage`: the `random-uuid`, `format` and `info` subcommands of kafka-storage.sh.
+
+The broker formats new log directories at startup, so `format` is only needed to set the cluster id in advance. Options
+for features, voters and credentials are ignored with a warning.
+"""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from collections.abc import Sequence
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, has_option
+from odradek.broker.tools.cli.output import print_lines
+from odradek.config.builders import build_broker_config
+from odradek.config.errors import InvalidConfig
+from odradek.config.loader import load_config
+from odradek.config.views import BrokerConfig
+from odradek.protocol.uuids import format_uuid, random_uuid
+from odradek.storage.checkpoints.metadata_files import read_meta_properties
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import SystemClock, SystemRng
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import StorageError
+
+IGNORED_OPTIONS = ("--release-version", "--feature", "--initial-controllers", "--add-scram")
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    options = _build_parser().parse_args(arguments)
+    for name in IGNORED_OPTIONS:
+        if has_option(options, name.removeprefix("--")):
+            print(f"odradek: warning: {name} is ignored", file=sys.stderr)
+    if options.action == "random-uuid":
+        print_lines([_random_id()])
+        return 0
+    if options.config is None:
+        raise CommandError(f"{options.action} requires --config")
+    if options.action == "format" and options.cluster_id is None:
+        raise CommandError("format requires --cluster-id")
+    try:
+        config = build_broker_config(load_config(options.config, {}, []).resolver)
+        return _format(config, options) if options.action == "format" else _print_info(config)
+    except (StorageError, InvalidConfig, OSError) as error:
+        raise CommandError(str(error)) from error
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser("storage", "Generate cluster IDs, and format or inspect log directories.")
+    parser.add_argument(
+        "action",
+        choices=("random-uuid", "format", "info"),
+        help="print a random UUID, format the log directories, or show their cluster and node IDs",
+    )
+    parser.add_argument("--config", "-c", metavar="FILE", help="broker properties file (required for format and info)")
+    parser.add_argument("--cluster-id", "-t", metavar="ID", help="cluster ID to use (required for format)")
+    parser.add_argument(
+        "--ignore-formatted", "-g", action="store_true", help="skip directories that are already formatted"
+    )
+    for name in ("--standalone", "--no-initial-controllers"):
+        parser.add_argument(name, action="store_true", help="ignored; this node is always the only controller")
+    for name in IGNORED_OPTIONS:
+        parser.add_argument(name, action="append", metavar="VALUE", help="ignored; accepted for compatibility")
+    return parser
+
+
+def _random_id() -> str:
+    """Generate an id without a leading dash, which would be parsed as an option."""
+    rng = SystemRng()
+    while (cluster_id := format_uuid(random_uuid(rng.random_bytes))).startswith("-"):
+        pass
+    return cluster_id
+
+
+def _format(config: BrokerConfig, options: Namespace) -> int:
+    fs = PosixFileSystem()
+    formatted = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
+    for path, meta_properties in formatted.items():
+        if meta_properties is not None and not options.ignore_formatted:
+            raise CommandError(
+                f"Log directory {path} is already formatted. "
+                "Use --ignore-formatted to ignore this directory and format the others."
+            )
+    manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
+    cluster_id = manager.open_dirs(config.node_id, options.cluster_id)
+    for log_dir in manager.online_dirs():
+        log_dir.write_identity()
+    manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
+    newly_formatted = [path for path in config.log_dirs if formatted.get(path) is None]
+    print_lines(f"Formatting log directory {path} with cluster.id {cluster_id}." for path in newly_formatted)
+    if not newly_formatted:
+        print_lines(["All of the log directories are already formatted."])
+    return 0
+
+
+def _print_info(config: BrokerConfig) -> int:
+    fs = PosixFileSystem()
+    unformatted = 0
+    for path in config.log_dirs:
+        meta_properties = read_meta_properties(fs, path) if fs.exists(path) else None
+        unformatted += meta_properties is None
+        identity = (
+            "not formatted"
+            if meta_properties is None
+            else f"cluster.id={meta_properties.cluster_id} node.id={meta_properties.node_id}"
+        )
+        print_lines([f"{path}: {identity}"])
+    return int(bool(unformatted))

@@ -1,0 +1,402 @@
+"""The create, alter, delete and describe actions of `odradek topics`.
+
+Imported on demand so that `--list` does not load their protocol messages.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any, NamedTuple
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.broker.tools.cli.topic_filter import resolve_topics
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.cluster import TopicPartition
+from odradek.broker.tools.client.errors import ResponseError, UnsupportedApiError, raise_for_error
+from odradek.broker.tools.client.reassignments import OngoingReassignments, list_partition_reassignments
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.create_partitions import (
+    CreatePartitionsAssignment,
+    CreatePartitionsRequest,
+    CreatePartitionsTopic,
+)
+from odradek.protocol.messages.create_topics import (
+    CreatableReplicaAssignment,
+    CreatableTopic,
+    CreatableTopicConfig,
+    CreateTopicsRequest,
+)
+from odradek.protocol.messages.delete_topics import DeleteTopicsRequest, DeleteTopicState
+from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
+from odradek.protocol.messages.describe_topic_partitions import (
+    DescribeTopicPartitionsRequest,
+    RequestCursor,
+    TopicRequest,
+)
+from odradek.protocol.uuids import ZERO_UUID, format_uuid, parse_uuid
+
+TIMEOUT_MS = 30_000
+MAX_REPLICATION_FACTOR = 32767
+USE_BROKER_DEFAULT = -1
+
+TOPIC_RESOURCE = 2
+DEFAULT_CONFIG = 5
+MIN_ISR = "min.insync.replicas"
+MAX_TOPICS_PER_REQUEST = 200
+"""Limits the size of a DescribeConfigs response, which contains every config of each topic."""
+
+
+def create(client: ClusterClient, options: Namespace) -> None:
+    """Create the topic."""
+    if options.replication_factor is not None and not 1 <= options.replication_factor <= MAX_REPLICATION_FACTOR:
+        raise CommandError(f"The replication factor must be between 1 and {MAX_REPLICATION_FACTOR} inclusive")
+    if options.partitions is not None and options.partitions < 1:
+        raise CommandError("The partitions must be greater than 0")
+    topic = CreatableTopic(
+        name=options.topic,
+        num_partitions=options.partitions or USE_BROKER_DEFAULT,
+        replication_factor=options.replication_factor or USE_BROKER_DEFAULT,
+        assignments=[
+            CreatableReplicaAssignment(partition_index=index, broker_ids=brokers)
+            for index, brokers in enumerate(_parse_replica_assignment(options.replica_assignment))
+        ],
+        configs=[CreatableTopicConfig(name=name, value=value) for name, value in map(_parse_config, options.config)],
+    )
+    request = CreateTopicsRequest(topics=[topic], timeout_ms=TIMEOUT_MS)
+    [row] = client.request_with_retries(
+        request, broker=client.find_controller(), get_error_codes=_error_code_getter("topics")
+    ).topics
+    already_exists = row.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
+    if not (already_exists and options.if_not_exists):
+        raise_for_error(row.error_code, row.error_message)
+    if options.json:
+        print_json({"topic": options.topic, "created": not already_exists})
+    elif not already_exists:
+        print(f"Created topic {options.topic}.")
+
+
+def alter(client: ClusterClient, options: Namespace) -> None:
+    """Increase the partition count of the matching topics."""
+    names = resolve_topics(client, options.topic, allow_empty=options.if_exists)
+    assignment = _parse_replica_assignment(options.replica_assignment)
+    if names:
+        cluster = client.metadata(names)
+        topics = [
+            CreatePartitionsTopic(
+                name=name,
+                count=options.partitions,
+                # The option lists all partitions, but the request takes only the new ones.
+                assignments=[
+                    CreatePartitionsAssignment(broker_ids=brokers)
+                    for brokers in assignment[len(cluster.partitions_for_topic(name)) :]
+                ]
+                if assignment
+                else None,
+            )
+            for name in names
+        ]
+        request = CreatePartitionsRequest(topics=topics, timeout_ms=TIMEOUT_MS)
+        response = client.request_with_retries(
+            request, broker=client.find_controller(), get_error_codes=_error_code_getter("results")
+        )
+        for row in response.results:
+            raise_for_error(row.error_code, row.error_message)
+    if options.json:
+        print_json({"topics": names, "partitions": options.partitions})
+
+
+def delete(client: ClusterClient, options: Namespace) -> None:
+    """Delete the topics."""
+    names = resolve_topics(client, options.topic, allow_empty=options.if_exists)
+    if names:
+        request = DeleteTopicsRequest(
+            topics=[DeleteTopicState(name=name) for name in names], topic_names=names, timeout_ms=TIMEOUT_MS
+        )
+        response = client.request_with_retries(
+            request, broker=client.find_controller(), get_error_codes=_error_code_getter("responses")
+        )
+        for row in response.responses:
+            raise_for_error(row.error_code, row.error_message)
+    if options.json:
+        print_json({"deleted": names})
+
+
+def _error_code_getter(field: str) -> Any:
+    """Return a function that extracts the per-topic error codes from a response field."""
+    return lambda response: [row.error_code for row in getattr(response, field)]
+
+
+def _parse_config(text: str) -> tuple[str, str]:
+    name, equals, value = (part.strip() for part in text.partition("="))
+    if not equals or not name or not value:
+        raise CommandError('Invalid topic config: all configs to be added must be in the format "key=val".')
+    return name, value
+
+
+def _parse_replica_assignment(text: str | None) -> list[list[int]]:
+    """Parse `0:1,1:0` into one replica list per partition, preferred leader first."""
+    assignment: list[list[int]] = []
+    for index, part in enumerate((text or "").split(",")) if text else ():
+        try:
+            brokers = [int(broker) for broker in part.split(":")]
+        except ValueError as error:
+            raise CommandError(f"Invalid replica assignment {text}: expected broker ids, as in 1:2,2:1") from error
+        if len(set(brokers)) != len(brokers):
+            raise CommandError(f"Partition replica lists may not contain duplicate entries: {part}")
+        if assignment and len(brokers) != len(assignment[0]):
+            raise CommandError(f"Partition {index} has different replication factor: {brokers}")
+        assignment.append(brokers)
+    return assignment
+
+
+class PartitionDescription(NamedTuple):
+    """A partition's leader and replicas. The ELR fields are None if the broker does not report them."""
+
+    partition_id: int
+    leader: int
+    replicas: list[int]
+    isr: list[int]
+    elr: list[int] | None
+    last_known_elr: list[int] | None
+
+
+class TopicDescription(NamedTuple):
+    """A topic's partitions, non-default configs and effective min.insync.replicas."""
+
+    name: str
+    topic_id: bytes
+    partitions: list[PartitionDescription]
+    configs: dict[str, str | None]
+    min_isr: int
+
+
+def describe(client: ClusterClient, options: Namespace) -> None:
+    """Describe the matching topics."""
+    names = _select_by_id(client, options) if options.topic_id else _select_by_name(client, options)
+    live_brokers = set(client.metadata([]).brokers)
+    results = []
+    with ProgressBar("describing topics", len(names)) as progress:
+        remaining = iter(names)
+        while chunk := list(islice(remaining, MAX_TOPICS_PER_REQUEST)):
+            topics = list(_fetch_topics(client, chunk, options.partition_size_limit_per_response))
+            ongoing = _fetch_reassignments(client, topics)
+            for topic in topics:
+                if options.json:
+                    results.append(_as_json(topic, ongoing, options, live_brokers))
+                else:
+                    print_lines(_as_text(topic, ongoing, options, live_brokers))
+            progress.advance(len(chunk))
+    if options.json:
+        print_json({"topics": [topic for topic in results if topic is not None]})
+
+
+def _select_by_name(client: ClusterClient, options: Namespace) -> list[str]:
+    return resolve_topics(
+        client, options.topic, include_internal=not options.exclude_internal, allow_empty=options.if_exists
+    )
+
+
+def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:
+    try:
+        topic_id = parse_uuid(options.topic_id)
+    except ValueError as error:
+        raise CommandError(str(error)) from error
+    topics = client.metadata().topics.values()
+    names = [row.name for row in topics if row.topic_id == topic_id and row.name and topic_id != ZERO_UUID]
+    if not names and not options.if_exists:
+        raise CommandError(f"TopicId '{options.topic_id}' does not exist as expected")
+    return names
+
+
+# --- requests
+
+
+def _fetch_topics(client: ClusterClient, names: list[str], limit: int) -> Iterator[TopicDescription]:
+    partitions = _fetch_partitions(client, names, limit)
+    resources = [
+        DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=name, configuration_keys=None)
+        for name in names
+    ]
+    response = client.request(DescribeConfigsRequest(resources=resources))
+    for row in response.results:
+        raise_for_error(row.error_code, row.error_message)
+        if row.resource_name not in partitions:
+            continue  # created or deleted between the two requests
+        topic_id, topic_partitions = partitions[row.resource_name]
+        values = {config.name: config.value for config in row.configs}
+        overrides = {config.name: config.value for config in row.configs if config.config_source != DEFAULT_CONFIG}
+        yield TopicDescription(
+            row.resource_name,
+            topic_id,
+            topic_partitions,
+            dict(sorted(overrides.items())),
+            int(values.get(MIN_ISR) or 1),
+        )
+
+
+def _fetch_partitions(
+    client: ClusterClient, names: list[str], limit: int
+) -> dict[str, tuple[bytes, list[PartitionDescription]]]:
+    """Fetch partitions with DescribeTopicPartitions, falling back to Metadata on older brokers."""
+    try:
+        rows = _fetch_all_pages(client, names, limit)
+    except UnsupportedApiError:
+        rows = list(client.metadata(names).topics.values())
+    by_topic: dict[str, tuple[bytes, list[PartitionDescription]]] = {}
+    for row in rows:
+        raise_for_error(row.error_code)
+        _, partitions = by_topic.setdefault(row.name, (row.topic_id, []))
+        partitions += [
+            PartitionDescription(
+                partition.partition_index,
+                partition.leader_id,
+                partition.replica_nodes,
+                partition.isr_nodes,
+                getattr(partition, "eligible_leader_replicas", None),
+                getattr(partition, "last_known_elr", None),
+            )
+            for partition in row.partitions
+        ]
+    for _, partitions in by_topic.values():
+        partitions.sort()
+    return by_topic
+
+
+def _fetch_all_pages(client: ClusterClient, names: list[str], limit: int) -> list[Any]:
+    rows: list[Any] = []
+    cursor = None
+    while True:
+        topics = [TopicRequest(name=name) for name in names if cursor is None or name >= cursor.topic_name]
+        request = DescribeTopicPartitionsRequest(topics=topics, response_partition_limit=limit, cursor=cursor)
+        response = client.request(request)
+        rows += response.topics
+        if response.next_cursor is None:
+            return rows
+        next_cursor = response.next_cursor
+        cursor = RequestCursor(topic_name=next_cursor.topic_name, partition_index=next_cursor.partition_index)
+
+
+def _fetch_reassignments(client: ClusterClient, topics: Sequence[TopicDescription]) -> OngoingReassignments:
+    try:
+        return list_partition_reassignments(
+            client,
+            [TopicPartition(topic.name, partition.partition_id) for topic in topics for partition in topic.partitions],
+        )
+    except ResponseError:
+        return {}  # permission to describe a topic does not imply permission to list reassignments
+
+
+# --- output
+
+
+def _matches_filter(
+    topic: TopicDescription,
+    partition: PartitionDescription,
+    ongoing: OngoingReassignments,
+    options: Namespace,
+    live_brokers: set[int],
+) -> bool:
+    """Return whether the partition matches any of the requested partition filters."""
+    isr_size = len(partition.isr)
+    has_leader = partition.leader >= 0
+    return (
+        (options.under_replicated_partitions and isr_size < _replication_factor(topic, partition, ongoing))
+        or (options.unavailable_partitions and not (has_leader and partition.leader in live_brokers))
+        or (options.under_min_isr_partitions and (not has_leader or isr_size < topic.min_isr))
+        or (options.at_min_isr_partitions and isr_size == topic.min_isr)
+    )
+
+
+def _replication_factor(topic: TopicDescription, partition: PartitionDescription, ongoing: OngoingReassignments) -> int:
+    """Return the replication factor, excluding replicas that a reassignment is adding."""
+    reassignment = ongoing.get(TopicPartition(topic.name, partition.partition_id))
+    if reassignment is None or not {*reassignment.adding_replicas, *reassignment.removing_replicas} & set(
+        partition.replicas
+    ):
+        return len(partition.replicas)
+    return len(reassignment.replicas) - len(reassignment.adding_replicas)
+
+
+def _select_output(
+    topic: TopicDescription, ongoing: OngoingReassignments, options: Namespace, live_brokers: set[int]
+) -> tuple[bool, list[PartitionDescription]]:
+    """Return whether to print the topic's summary line, and the partitions to print."""
+    if options.topics_with_overrides:
+        return bool(topic.configs), []
+    has_filter = (
+        options.under_replicated_partitions
+        or options.unavailable_partitions
+        or options.under_min_isr_partitions
+        or options.at_min_isr_partitions
+    )
+    if not has_filter:
+        return True, topic.partitions
+    return False, [
+        partition for partition in topic.partitions if _matches_filter(topic, partition, ongoing, options, live_brokers)
+    ]
+
+
+def _as_text(
+    topic: TopicDescription, ongoing: OngoingReassignments, options: Namespace, live_brokers: set[int]
+) -> Iterator[str]:
+    show_summary, partitions = _select_output(topic, ongoing, options, live_brokers)
+    if show_summary:
+        topic_id = "" if topic.topic_id == ZERO_UUID else f"\tTopicId: {format_uuid(topic.topic_id)}"
+        replication_factor = _replication_factor(topic, topic.partitions[0], ongoing) if topic.partitions else 0
+        configs = ",".join(f"{name}={value}" for name, value in topic.configs.items())
+        yield (
+            f"Topic: {topic.name}{topic_id}\tPartitionCount: {len(topic.partitions)}"
+            f"\tReplicationFactor: {replication_factor}\tConfigs: {configs}"
+        )
+    for partition in partitions:
+        reassignment = ongoing.get(TopicPartition(topic.name, partition.partition_id))
+        reassignment_text = (
+            f"\tAdding Replicas: {_format_ids(reassignment.adding_replicas)}\tRemoving Replicas: "
+            f"{_format_ids(reassignment.removing_replicas)}"
+            if reassignment
+            else ""
+        )
+        yield (
+            f"\tTopic: {topic.name}\tPartition: {partition.partition_id}\tLeader: "
+            f"{partition.leader if partition.leader >= 0 else 'none'}"
+            f"\tReplicas: {_format_ids(partition.replicas)}\tIsr: {_format_ids(partition.isr)}{reassignment_text}"
+            f"\tElr: {_format_ids(partition.elr)}\tLastKnownElr: {_format_ids(partition.last_known_elr)}"
+        )
+
+
+def _format_ids(brokers: list[int] | None) -> str:
+    return "N/A" if brokers is None else ",".join(map(str, brokers))
+
+
+def _as_json(
+    topic: TopicDescription, ongoing: OngoingReassignments, options: Namespace, live_brokers: set[int]
+) -> dict[str, Any] | None:
+    show_summary, partitions = _select_output(topic, ongoing, options, live_brokers)
+    if not show_summary and not partitions:
+        return None
+    rows = []
+    for partition in partitions:
+        reassignment = ongoing.get(TopicPartition(topic.name, partition.partition_id))
+        row: dict[str, Any] = {
+            "partition": partition.partition_id,
+            "leader": partition.leader if partition.leader >= 0 else None,
+            "replicas": partition.replicas,
+            "isr": partition.isr,
+            "elr": partition.elr,
+            "lastKnownElr": partition.last_known_elr,
+        }
+        if reassignment:
+            row |= {"addingReplicas": reassignment.adding_replicas, "removingReplicas": reassignment.removing_replicas}
+        rows.append(row)
+    return {
+        "topic": topic.name,
+        "topicId": format_uuid(topic.topic_id),
+        "partitionCount": len(topic.partitions),
+        "replicationFactor": _replication_factor(topic, topic.partitions[0], ongoing) if topic.partitions else 0,
+        "configs": topic.configs,
+        "partitions": rows,
+    }

@@ -1,0 +1,50 @@
+"""Topic selection by a comma-separated list of regular expressions."""
+
+from __future__ import annotations
+
+import re
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.cluster import ClusterMetadata
+
+
+class TopicFilter:
+    """Matches entire topic names against a `--topic` option.
+
+    Args:
+        text: Comma-separated regular expressions. None matches all topics.
+
+    Raises:
+        CommandError: The regular expression is invalid.
+    """
+
+    def __init__(self, text: str | None) -> None:
+
+        pattern = ".*" if text is None else text.strip().replace(",", "|").replace(" ", "").strip("\"'")
+        try:
+            self._expression = re.compile(pattern)
+        except re.error as error:
+            raise CommandError(f"{text} is not a regular expression: {error}") from error
+
+    def matches(self, topic: str) -> bool:
+        """Return whether the entire topic name matches."""
+        return self._expression.fullmatch(topic) is not None
+
+
+def filter_topics(cluster: ClusterMetadata, pattern: str | None, *, include_internal: bool = True) -> list[str]:
+    """Return the sorted names of the matching topics."""
+    topic_filter = TopicFilter(pattern)
+    rows = cluster.topics.values()
+    names = (row.name for row in rows if row.name and (include_internal or not row.is_internal))
+    return sorted(filter(topic_filter.matches, names))
+
+
+def resolve_topics(
+    client: ClusterClient, pattern: str | None, *, include_internal: bool = True, allow_empty: bool = False
+) -> list[str]:
+    """Fetch the matching topic names. Raise CommandError if none match, unless `allow_empty` is set."""
+    names = filter_topics(client.metadata(), pattern, include_internal=include_internal)
+    if pattern and not names and not allow_empty:
+        raise CommandError(f"Topic '{pattern}' does not exist as expected")
+    return names

@@ -1,0 +1,113 @@
+"""`odradek topics`: list, create, describe, alter and delete topics, like kafka-topics.sh.
+
+Intentional differences from Kafka: errors are a single line on standard error, topics are sorted by name and configs by
+key, and there is no warning about periods and underscores because the broker rejects colliding names.
+"""
+
+from __future__ import annotations
+
+from argparse import SUPPRESS
+from collections.abc import Sequence
+
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.imports import fast_import
+from odradek.broker.tools.cli.options import (
+    CommandParser,
+    check_allowed_options,
+    check_mutually_exclusive,
+    check_one_action,
+    check_required,
+)
+from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.topic_filter import filter_topics
+
+ACTIONS = ("list", "describe", "create", "alter", "delete")
+PARTITION_FILTERS = {
+    "under-replicated-partitions": "under-replicated partitions",
+    "unavailable-partitions": "partitions whose leader is unavailable",
+    "under-min-isr-partitions": "partitions whose ISR size is below min.insync.replicas",
+    "at-min-isr-partitions": "partitions whose ISR size equals min.insync.replicas",
+}
+ALLOWED_ACTIONS = {
+    "partitions": ("create", "alter"),
+    "replication-factor": ("create",),
+    "replica-assignment": ("create", "alter"),
+    "if-exists": ("alter", "delete", "describe"),
+    "if-not-exists": ("create",),
+    "exclude-internal": ("list", "describe"),
+    "topic-id": ("describe",),
+    "topics-with-overrides": ("describe",),
+    **dict.fromkeys(PARTITION_FILTERS, ("describe",)),
+}
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    action = check_one_action(parser, options, *ACTIONS)
+    if action not in ("list", "describe"):
+        check_required(parser, options, "topic")
+    if options.config and action != "create":
+        parser.error(f'Option "[config]" can\'t be used with option "[{action}]"; use `odradek configs` instead')
+    if action == "alter":
+        check_required(parser, options, "partitions")
+    check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
+    if action == "create":
+        check_mutually_exclusive(parser, options, "replica-assignment", "partitions", "replication-factor")
+    check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
+    with open_client(options) as client:
+        if action == "list":
+            names = filter_topics(client.metadata(), options.topic, include_internal=not options.exclude_internal)
+            print_json({"topics": names}) if options.json else print_lines(names or [""])
+        elif action == "describe":
+            fast_import("odradek.broker.tools.cli.topic_admin").describe(client, options)
+        else:
+            # Imported lazily so that --list does not load unneeded protocol messages.
+            getattr(fast_import("odradek.broker.tools.cli.topic_admin"), action)(client, options)
+    return 0
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser("topics", "List, create, describe, alter and delete topics.")
+    add_connection_options(parser)
+    add = parser.add_argument
+    add("--list", action="store_true", help="list topics")
+    add("--describe", action="store_true", help="describe topics, including their partitions and configs")
+    add("--create", action="store_true", help="create a topic")
+    add("--alter", action="store_true", help="increase the number of partitions")
+    add("--delete", action="store_true", help="delete topics")
+    add("--topic", metavar="TOPIC", help="topic name; also accepts a regular expression, except with --create")
+    add("--topic-id", metavar="ID", help="ID of the topic to describe")
+    add("--partitions", type=int, metavar="N", help="number of partitions (default: the broker's num.partitions)")
+    add(
+        "--replication-factor",
+        type=int,
+        metavar="N",
+        help="replication factor (default: the broker's default.replication.factor)",
+    )
+    add(
+        "--replica-assignment",
+        metavar="ASSIGNMENT",
+        help="manual replica assignment: colon-separated broker IDs for each partition, e.g. 1:2,2:1",
+    )
+    add(
+        "--config",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="with --create: topic config override (repeatable)",
+    )
+    add("--if-not-exists", action="store_true", help="with --create: do not fail if the topic already exists")
+    add(
+        "--if-exists",
+        action="store_true",
+        help="with --describe, --alter or --delete: do not fail if the topic does not exist",
+    )
+    add("--exclude-internal", action="store_true", help="with --list or --describe: exclude internal topics")
+    add("--topics-with-overrides", action="store_true", help="with --describe: show only topics with config overrides")
+    for name, text in PARTITION_FILTERS.items():
+        add(f"--{name}", action="store_true", help=f"with --describe: show only {text}")
+    add("--partition-size-limit-per-response", type=int, default=2000, metavar="number", help=SUPPRESS)
+    add("--delete-config", help=SUPPRESS)  # Kafka's tool ignores it as well
+    return parser

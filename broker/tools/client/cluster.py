@@ -1,0 +1,59 @@
+"""The client's view of cluster metadata."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponsePartition, MetadataResponseTopic
+
+NO_LEADER = -1
+
+
+class TopicPartition(NamedTuple):
+    """A topic name and partition index, ordered by topic and then by index."""
+
+    topic: str
+    partition: int
+
+    def __str__(self) -> str:
+        return f"{self.topic}-{self.partition}"
+
+
+class BrokerNode(NamedTuple):
+    """A broker's id, advertised address and rack."""
+
+    id: int
+    host: str
+    port: int
+    rack: str | None
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}"
+
+
+class ClusterMetadata:
+    """A Metadata response indexed by broker id and topic name."""
+
+    def __init__(self, response: MetadataResponse) -> None:
+        self.cluster_id = response.cluster_id
+        self.controller_id = response.controller_id
+        self.brokers = {row.node_id: BrokerNode(row.node_id, row.host, row.port, row.rack) for row in response.brokers}
+        self.topics: dict[str, MetadataResponseTopic] = {row.name: row for row in response.topics if row.name}
+
+    def partition(self, partition: TopicPartition) -> MetadataResponsePartition | None:
+        """Return a partition's metadata, or None if the topic or partition is unknown."""
+        topic = self.topics.get(partition.topic)
+        if topic is None:
+            return None
+        return next((row for row in topic.partitions if row.partition_index == partition.partition), None)
+
+    def leader(self, partition: TopicPartition) -> int:
+        """Return the broker id of a partition's leader, or NO_LEADER."""
+        row = self.partition(partition)
+        return NO_LEADER if row is None else row.leader_id
+
+    def partitions_for_topic(self, topic: str) -> list[TopicPartition]:
+        """Return a topic's partitions in order, or an empty list if the topic is unknown."""
+        row = self.topics.get(topic)
+        indexes = sorted(part.partition_index for part in row.partitions) if row is not None else []
+        return [TopicPartition(topic, index) for index in indexes]

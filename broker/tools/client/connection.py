@@ -1,0 +1,209 @@
+"""A blocking connection to one broker. Responses arrive in request order.
+
+The connection starts with an ApiVersions request in the latest version, repeated in an older version if the broker does
+not support it (KIP-35). Other requests use the latest version that both sides support, unless the caller sets a lower
+limit.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections import deque
+from typing import Any, NamedTuple
+
+from odradek._version import VERSION
+from odradek.broker.tools.client.config import ClientConfig
+from odradek.broker.tools.client.errors import BrokerConnectionError, ClientError, UnsupportedApiError, raise_for_error
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.serde import decode, encode
+from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, unpack_size
+from odradek.protocol.messages import RESPONSES, VERSIONS
+from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
+
+CORRELATION_ID_BYTES = 4
+MAX_CORRELATION_ID = (1 << 31) - 1
+CLIENT_SOFTWARE_NAME = "odradek"
+
+
+class InFlightRequest(NamedTuple):
+    """A request that is awaiting its response."""
+
+    api_key: ApiKey
+    version: int
+    correlation_id: int
+
+
+class BrokerConnection:
+    """A connected socket and its negotiated API versions. Not thread-safe.
+
+    The constructor blocks until version negotiation completes.
+
+    Args:
+        host: Broker host name or IP address.
+        port: Broker port.
+        config: Client id, timeouts and size limits.
+
+    Raises:
+        BrokerConnectionError: Connecting or negotiating versions failed.
+    """
+
+    def __init__(self, host: str, port: int, config: ClientConfig) -> None:
+
+        self.host = host
+        self.port = port
+        self.name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self._config = config
+        self._socket = _connect(host, port, self.name, config.connect_timeout_s)
+        self._correlation_id = 0  # last id used
+        self._in_flight: deque[InFlightRequest] = deque()  # oldest first
+        self.request_count = 0  # excludes version negotiation
+        self.api_versions: dict[int, tuple[int, int]] = {}
+        try:
+            rows = self._negotiate_versions().api_keys
+        except BaseException:
+            self.close()
+            raise
+        self.api_versions = {row.api_key: (row.min_version, row.max_version) for row in rows}
+        self.request_count = 0
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+    def latest_usable_version(self, api_key: ApiKey, max_version: int | None = None) -> int:
+        """Return the latest API version that both sides support, or raise UnsupportedApiError."""
+        client_versions = VERSIONS[api_key]
+        broker_min, broker_max = self.api_versions.get(api_key, (0, -1))
+        version = min(
+            broker_max,
+            client_versions.max_version if max_version is None else min(client_versions.max_version, max_version),
+        )
+        if version < max(broker_min, client_versions.min_version):
+            raise UnsupportedApiError(f"{self.name} supports no compatible version of {api_key.name}")
+        return version
+
+    def request(self, message: Any, *, max_version: int | None = None, timeout_s: float | None = None) -> Any:
+        """Send a request and return its response. See `ClusterClient.request` for arguments and errors."""
+        self.send(message, max_version=max_version)
+        return self.receive(timeout_s=timeout_s)
+
+    def send(self, message: Any, *, max_version: int | None = None, expect_response: bool = True) -> None:
+        """Send a request without waiting. Pass `expect_response=False` for Produce with acks=0."""
+        api_key: ApiKey = message.API_KEY
+        self._send(message, self.latest_usable_version(api_key, max_version), expect_response)
+
+    def receive(self, *, timeout_s: float | None = None) -> Any:
+        """Return the response to the oldest in-flight request, or raise BrokerConnectionError."""
+        in_flight = self._in_flight.popleft()
+        frame = self._receive_frame(self._config.request_timeout_s if timeout_s is None else timeout_s)
+        return self._decode(frame, in_flight)
+
+    # --- versions
+
+    def _negotiate_versions(self) -> ApiVersionsResponse:
+        request = ApiVersionsRequest(client_software_name=CLIENT_SOFTWARE_NAME, client_software_version=VERSION)
+        version = VERSIONS[ApiKey.API_VERSIONS].max_version
+        frame = self._request_api_versions(request, version)
+        response = self._decode(frame, self._in_flight.popleft())
+        if response.error_code == ErrorCode.UNSUPPORTED_VERSION:
+            rows = [row for row in response.api_keys if row.api_key == ApiKey.API_VERSIONS]
+            version = min(version, rows[0].max_version) if rows else 0
+            frame = self._request_api_versions(request, version)
+            response = self._decode(frame, self._in_flight.popleft())
+        raise_for_error(response.error_code)
+        assert isinstance(response, ApiVersionsResponse), "the response type matches the request"
+        return response
+
+    def _request_api_versions(self, request: ApiVersionsRequest, version: int) -> bytearray:
+        """Send ApiVersions. A failure here suggests that the peer is not a plaintext Kafka listener."""
+        self._send(request, version, expect_response=True)
+        try:
+            return self._receive_frame(self._config.request_timeout_s)
+        except BrokerConnectionError as failure:
+            hint = "check that the listener does not require TLS or SASL"
+            raise BrokerConnectionError(f"{failure.message} during version negotiation ({hint})") from failure
+
+    # --- frames
+
+    def _send(self, message: Any, version: int, expect_response: bool) -> None:
+        self._correlation_id = self._correlation_id % MAX_CORRELATION_ID + 1
+        header = encode_request_header(message.API_KEY, version, self._correlation_id, self._config.client_id)
+        # Reserve the size prefix and fill it in after encoding.
+        try:
+            chunks: list[Any] = encode(message, version, bytes(SIZE_PREFIX_BYTES) + header)
+        except struct.error as error:
+            raise ClientError(f"value out of range in {message.API_KEY.name}: {error}") from error
+        size = sum(map(len, chunks)) - SIZE_PREFIX_BYTES
+        chunks[0][:SIZE_PREFIX_BYTES] = size.to_bytes(SIZE_PREFIX_BYTES, "big")
+        self._socket.settimeout(self._config.request_timeout_s)
+        try:
+            for chunk in chunks:
+                self._socket.sendall(chunk)
+        except OSError as error:
+            raise BrokerConnectionError(f"lost connection to {self.name}: {_format_os_error(error)}") from error
+        self.request_count += 1
+        if expect_response:
+            self._in_flight.append(InFlightRequest(message.API_KEY, version, self._correlation_id))
+
+    def _receive_frame(self, timeout_s: float) -> bytearray:
+        """Read a complete response frame under a single deadline."""
+        deadline_s = self._config.now_s() + timeout_s
+        (size,) = unpack_size(self._receive_exactly(SIZE_PREFIX_BYTES, deadline_s, timeout_s))
+        if not CORRELATION_ID_BYTES <= size <= self._config.max_response_bytes:
+            raise BrokerConnectionError(f"{self.name} is not a Kafka broker: invalid response size {size}")
+        return self._receive_exactly(size, deadline_s, timeout_s)
+
+    def _receive_exactly(self, size: int, deadline_s: float, timeout_s: float) -> bytearray:
+        data = bytearray(size)
+        view = memoryview(data)
+        received = 0
+        while received < size:
+            remaining_s = deadline_s - self._config.now_s()
+            try:
+                self._socket.settimeout(max(remaining_s, 0.001))
+                count = self._socket.recv_into(view[received:])
+            except TimeoutError as error:
+                raise BrokerConnectionError(f"{self.name} did not respond within {timeout_s:g} s") from error
+            except OSError as error:
+                raise BrokerConnectionError(f"lost connection to {self.name}: {_format_os_error(error)}") from error
+            if not count:
+                raise BrokerConnectionError(f"{self.name} closed the connection")
+            received += count
+        return data
+
+    def _decode(self, frame: bytearray, in_flight: InFlightRequest) -> Any:
+        correlation_id = int.from_bytes(frame[:CORRELATION_ID_BYTES], "big", signed=True)
+        if correlation_id != in_flight.correlation_id:
+            raise BrokerConnectionError(f"{self.name} sent a response with an unexpected correlation id")
+        position = CORRELATION_ID_BYTES
+        version = in_flight.version
+        try:
+            if in_flight.api_key == ApiKey.API_VERSIONS:
+                # An UNSUPPORTED_VERSION response is encoded as version 0. The error code is always the first field.
+                code = int.from_bytes(frame[position : position + 2], "big", signed=True)
+                version = 0 if code == ErrorCode.UNSUPPORTED_VERSION else version
+            elif version >= VERSIONS[in_flight.api_key].flexible_since:
+                position = read_tags(frame, position, len(frame))[1]
+            return decode(RESPONSES[in_flight.api_key], version, frame, position)
+        except (ProtocolError, IndexError) as error:
+            raise BrokerConnectionError(f"{self.name} sent a malformed response: {error}") from error
+
+
+def _connect(host: str, port: int, name: str, timeout_s: float) -> socket.socket:
+    try:
+        sock = socket.create_connection((host, port), timeout=timeout_s)
+    except TimeoutError as error:
+        raise BrokerConnectionError(f"cannot connect to {name}: timed out after {timeout_s:g} s") from error
+    except OSError as error:
+        raise BrokerConnectionError(f"cannot connect to {name}: {_format_os_error(error)}") from error
+    except UnicodeError as error:
+        raise ClientError(f"cannot connect to {name}: invalid host name") from error
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return sock
+
+
+def _format_os_error(error: OSError) -> str:
+    return (error.strerror or str(error)).lower()

@@ -1,0 +1,353 @@
+"""Admin operations on consumer groups, for both the classic and the consumer protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from odradek.broker.tools.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.tools.client.cluster import BrokerNode, TopicPartition
+from odradek.broker.tools.client.errors import (
+    ClientError,
+    ResponseError,
+    UnsupportedApiError,
+    raise_for_error,
+    single_result,
+)
+from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
+from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
+from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
+from odradek.protocol.messages.list_groups import ListGroupsRequest
+from odradek.protocol.messages.offset_commit import (
+    OffsetCommitRequest,
+    OffsetCommitRequestPartition,
+    OffsetCommitRequestTopic,
+)
+from odradek.protocol.messages.offset_delete import (
+    OffsetDeleteRequest,
+    OffsetDeleteRequestPartition,
+    OffsetDeleteRequestTopic,
+)
+from odradek.protocol.messages.offset_fetch import OffsetFetchRequest, OffsetFetchRequestGroup
+from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment
+from odradek.protocol.stored.framing import decode_versioned
+
+CONSUMER_PROTOCOL = "consumer"
+NO_PROTOCOL = ""
+"""Protocol type of a simple consumer group, which only commits offsets."""
+CLASSIC = "Classic"
+CONSUMER_MEMBER_TYPE = 1
+"""Member type for the consumer protocol. Classic members have type 0."""
+MAX_OFFSET_FETCH_VERSION = 9
+MAX_OFFSET_COMMIT_VERSION = 9
+"""The last versions that identify topics by name, which also works for offsets of deleted topics."""
+
+
+class ConsumerGroupListing(NamedTuple):
+    """An entry in a ListGroups response."""
+
+    group_id: str
+    protocol_type: str
+    state: str
+    type: str
+
+
+class MemberDescription(NamedTuple):
+    """A group member and its assignment. Epochs and target apply only to the consumer protocol."""
+
+    member_id: str
+    instance_id: str
+    client_id: str
+    host: str
+    partitions: list[TopicPartition]
+    epoch: int | None = None
+    target_epoch: int | None = None
+    target: tuple[TopicPartition, ...] = ()
+    is_upgraded: bool | None = None
+
+
+class ConsumerGroupDescription(NamedTuple):
+    """A consumer group's state, members and coordinator."""
+
+    group_id: str
+    coordinator: BrokerNode
+    type: str
+    state: str
+    assignor: str
+    members: list[MemberDescription]
+    epoch: int | None = None
+    assignment_epoch: int | None = None
+
+
+class FetchedOffset(NamedTuple):
+    """A committed offset. The leader epoch is -1 if none was committed."""
+
+    offset: int
+    leader_epoch: int
+    metadata: str
+
+
+def list_groups(
+    client: ClusterClient, states: Iterable[str] = (), types: Iterable[str] = ()
+) -> list[ConsumerGroupListing]:
+    """List the consumer groups on all brokers.
+
+    Args:
+        client: Cluster client.
+        states: Group states to include. Empty means all.
+        types: Group types to include. Empty means all.
+
+    Returns:
+        The groups, sorted by group id.
+
+    Raises:
+        ResponseError: A broker returned an error.
+    """
+    request = ListGroupsRequest(states_filter=list(states), types_filter=list(types))
+    listings = {}
+    for broker in client.metadata([]).brokers:
+        response = client.request_with_retries(request, broker=broker)
+        raise_for_error(response.error_code)
+        for row in response.groups:
+            if row.protocol_type in (CONSUMER_PROTOCOL, NO_PROTOCOL):
+                listings[row.group_id] = ConsumerGroupListing(
+                    row.group_id, row.protocol_type, row.group_state or "Unknown", row.group_type.title() or CLASSIC
+                )
+    return [listings[name] for name in sorted(listings)]
+
+
+def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescription:
+    """Return the description of a consumer group of either protocol.
+
+    Args:
+        client: Cluster client.
+        group_id: The group to describe.
+
+    Raises:
+        ResponseError: The coordinator returned an error, or the group is not a consumer group.
+    """
+    try:
+        request = ConsumerGroupDescribeRequest(group_ids=[group_id])
+        row = single_result(
+            client.request_from_coordinator(
+                GROUP_KEY_TYPE, group_id, request, get_error_codes=_group_error_codes
+            ).groups
+        )
+        if row.error_code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
+            raise_for_error(row.error_code, row.error_message)
+            return _parse_consumer_group(row, _find_coordinator_node(client, group_id))
+    except UnsupportedApiError:
+        pass  # an older broker has classic groups only
+    row = single_result(
+        client.request_from_coordinator(
+            GROUP_KEY_TYPE, group_id, DescribeGroupsRequest(groups=[group_id]), get_error_codes=_group_error_codes
+        ).groups
+    )
+    raise_for_error(row.error_code, row.error_message)
+    return _parse_classic_group(row, _find_coordinator_node(client, group_id))
+
+
+def fetch_committed_offsets(client: ClusterClient, group: str) -> dict[TopicPartition, FetchedOffset]:
+    """Return a group's committed offsets, sorted by partition.
+
+    Args:
+        client: Cluster client.
+        group: Group id.
+
+    Raises:
+        ResponseError: The coordinator returned a group-level error.
+    """
+    request = OffsetFetchRequest(
+        group_id=group, topics=None, groups=[OffsetFetchRequestGroup(group_id=group, topics=None)]
+    )
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE,
+        group,
+        request,
+        get_error_codes=lambda response: [_extract_group_offsets(response).error_code],
+        max_version=MAX_OFFSET_FETCH_VERSION,
+    )
+    group_offsets = _extract_group_offsets(response)
+    raise_for_error(group_offsets.error_code)
+    committed = {
+        TopicPartition(topic.name, row.partition_index): FetchedOffset(
+            row.committed_offset, row.committed_leader_epoch, row.metadata or ""
+        )
+        for topic in group_offsets.topics
+        for row in topic.partitions
+        if not row.error_code and row.committed_offset >= 0
+    }
+    return dict(sorted(committed.items()))
+
+
+def commit_offsets(
+    client: ClusterClient,
+    group: str,
+    offsets: Mapping[TopicPartition, int],
+    *,
+    member_id: str = "",
+    member_epoch: int = -1,
+) -> None:
+    """Commit offsets for a group.
+
+    Args:
+        client: Cluster client.
+        group: Group id.
+        offsets: Next offset to consume, by partition.
+        member_id: Id of the committing member. Empty for a group without members.
+        member_epoch: Epoch of the committing member. -1 for a group without members.
+
+    Raises:
+        ResponseError: The commit failed for at least one partition.
+    """
+    topics: dict[str, OffsetCommitRequestTopic] = {}
+    for (name, index), offset in offsets.items():
+        topic = topics.setdefault(name, OffsetCommitRequestTopic(name=name, partitions=[]))
+        row = OffsetCommitRequestPartition(partition_index=index, committed_offset=offset, committed_metadata="")
+        topic.partitions.append(row)
+    request = OffsetCommitRequest(
+        group_id=group,
+        member_id=member_id,
+        generation_id_or_member_epoch=member_epoch,
+        topics=list(topics.values()),
+    )
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group, request, get_error_codes=_partition_error_codes, max_version=MAX_OFFSET_COMMIT_VERSION
+    )
+    for code in _partition_error_codes(response):
+        raise_for_error(code)
+
+
+def delete_offsets(
+    client: ClusterClient, group: str, partitions: Iterable[TopicPartition]
+) -> dict[TopicPartition, int]:
+    """Delete committed offsets.
+
+    Args:
+        client: Cluster client.
+        group: Group id.
+        partitions: Partitions whose offsets to delete.
+
+    Returns:
+        The error code for each partition, 0 on success.
+
+    Raises:
+        ResponseError: The whole request was rejected.
+    """
+    topics: dict[str, OffsetDeleteRequestTopic] = {}
+    for name, index in partitions:
+        topic = topics.setdefault(name, OffsetDeleteRequestTopic(name=name, partitions=[]))
+        topic.partitions.append(OffsetDeleteRequestPartition(partition_index=index))
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group, OffsetDeleteRequest(group_id=group, topics=list(topics.values()))
+    )
+    raise_for_error(response.error_code)
+    return {
+        TopicPartition(topic.name, row.partition_index): row.error_code
+        for topic in response.topics
+        for row in topic.partitions
+    }
+
+
+def delete_group(client: ClusterClient, group: str) -> None:
+    """Delete an empty group.
+
+    Args:
+        client: Cluster client.
+        group: Group id.
+
+    Raises:
+        ResponseError: The coordinator rejected the deletion.
+    """
+    request = DeleteGroupsRequest(groups_names=[group])
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group, request, get_error_codes=lambda response: [row.error_code for row in response.results]
+    )
+    raise_for_error(single_result(response.results).error_code)
+
+
+def _find_coordinator_node(client: ClusterClient, name: str) -> BrokerNode:
+    node_id = client.find_coordinator(GROUP_KEY_TYPE, name)
+    broker = client.metadata([]).brokers.get(node_id)
+    if broker is None:
+        raise ClientError(f"Broker {node_id}, which coordinates group '{name}', is not in the cluster.")
+    return broker
+
+
+def _parse_consumer_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
+    members = [
+        MemberDescription(
+            member.member_id,
+            member.instance_id or "",
+            member.client_id,
+            member.client_host,
+            _flatten_assignment(member.assignment),
+            member.member_epoch,
+            row.assignment_epoch,
+            tuple(_flatten_assignment(member.target_assignment)),
+            None if member.member_type < 0 else member.member_type == CONSUMER_MEMBER_TYPE,
+        )
+        for member in row.members
+    ]
+    return ConsumerGroupDescription(
+        row.group_id,
+        coordinator,
+        "Consumer",
+        row.group_state,
+        row.assignor_name,
+        members,
+        row.group_epoch,
+        row.assignment_epoch,
+    )
+
+
+def _parse_classic_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
+    if row.protocol_type not in (CONSUMER_PROTOCOL, NO_PROTOCOL):
+        raise ResponseError(
+            ErrorCode.INCONSISTENT_GROUP_PROTOCOL,
+            f"GroupId {row.group_id} is not a consumer group ({row.protocol_type}).",
+        )
+    members = [
+        MemberDescription(
+            member.member_id,
+            member.group_instance_id or "",
+            member.client_id,
+            member.client_host,
+            _decode_classic_assignment(member.member_assignment),
+        )
+        for member in row.members
+    ]
+    return ConsumerGroupDescription(row.group_id, coordinator, CLASSIC, row.group_state, row.protocol_data, members)
+
+
+def _decode_classic_assignment(data: bytes) -> list[TopicPartition]:
+    """Decode a classic member's assignment. Empty during a rebalance or if it cannot be decoded."""
+    if not data:
+        return []
+    try:
+        assignment, _ = decode_versioned(ConsumerProtocolAssignment, data)
+    except ProtocolError:
+        return []
+    return sorted(
+        TopicPartition(row.topic, index) for row in assignment.assigned_partitions for index in row.partitions
+    )
+
+
+def _flatten_assignment(assignment: Any) -> list[TopicPartition]:
+    return sorted(
+        TopicPartition(row.topic_name, index) for row in assignment.topic_partitions for index in row.partitions
+    )
+
+
+def _group_error_codes(response: Any) -> list[int]:
+    return [row.error_code for row in response.groups]
+
+
+def _extract_group_offsets(response: Any) -> Any:
+    """Return the single group's result from a batched or unbatched OffsetFetch response."""
+    return single_result(response.groups) if response.groups else response
+
+
+def _partition_error_codes(response: Any) -> list[int]:
+    return [row.error_code for topic in response.topics for row in topic.partitions]

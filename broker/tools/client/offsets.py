@@ -1,0 +1,73 @@
+"""Offset lookups with the ListOffsets API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from odradek.broker.tools.client.client import ClusterClient, PartitionResult
+from odradek.broker.tools.client.cluster import TopicPartition
+from odradek.broker.tools.client.errors import ResponseError
+from odradek.protocol.messages.list_offsets import (
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+    ListOffsetsTopic,
+)
+
+LATEST = -1
+EARLIEST = -2
+NO_OFFSET = -1
+"""Returned if there is no record at or after the timestamp."""
+CONSUMER_REPLICA_ID = -1
+"""Replica id that identifies the caller as a consumer, which sees only committed records."""
+
+OffsetResults = dict[TopicPartition, tuple[ResponseError | None, int | None]]
+
+
+def list_offsets(
+    client: ClusterClient, timestamps: Mapping[TopicPartition, int], *, isolation_level: int = 0
+) -> OffsetResults:
+    """Look up partition offsets by timestamp.
+
+    Args:
+        client: Cluster client.
+        timestamps: LATEST, EARLIEST or epoch milliseconds, by partition.
+        isolation_level: 0 for read_uncommitted, 1 for read_committed.
+
+    Returns:
+        An (error, offset) pair for each partition. The error is None on success.
+
+    Raises:
+        BrokerConnectionError: A leader is unreachable.
+    """
+
+    def build(leader_partitions: list[TopicPartition]) -> ListOffsetsRequest:
+        topics: dict[str, ListOffsetsTopic] = {}
+        for partition in leader_partitions:
+            topic = topics.setdefault(partition.topic, ListOffsetsTopic(name=partition.topic, partitions=[]))
+            row = ListOffsetsPartition(partition_index=partition.partition, timestamp=timestamps[partition])
+            topic.partitions.append(row)
+        return ListOffsetsRequest(
+            replica_id=CONSUMER_REPLICA_ID,
+            isolation_level=isolation_level,
+            topics=list(topics.values()),
+            timeout_ms=int(client.config.request_timeout_s * 1000),
+        )
+
+    return client.request_from_leaders(timestamps, build, _partition_results)
+
+
+def end_offsets(client: ClusterClient, partitions: Iterable[TopicPartition]) -> OffsetResults:
+    """Look up the latest offset of each partition. See `list_offsets`."""
+    return list_offsets(client, dict.fromkeys(partitions, LATEST))
+
+
+def start_offsets(client: ClusterClient, partitions: Iterable[TopicPartition]) -> OffsetResults:
+    """Look up the earliest offset of each partition. See `list_offsets`."""
+    return list_offsets(client, dict.fromkeys(partitions, EARLIEST))
+
+
+def _partition_results(response: ListOffsetsResponse) -> Iterator[PartitionResult[int]]:
+    for topic in response.topics:
+        for row in topic.partitions:
+            yield TopicPartition(topic.name, row.partition_index), row.error_code, row.offset

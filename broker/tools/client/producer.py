@@ -1,0 +1,443 @@
+"""A single-topic producer with batching, pipelining and idempotent retries.
+
+Batches are numbered as they are closed and sent in that order, with up to `MAX_IN_FLIGHT` requests in flight. Before a
+retry, all outstanding responses are drained; failed batches are then resent in their original order. With acks=all, the
+broker detects duplicates by producer id and sequence number (KIP-98). A permanently failed batch leaves a sequence gap,
+so the remaining batches are sent under a new producer id.
+
+Example:
+    with TopicProducer(client, "topic", TopicProducerConfig()) as producer:
+        producer.send(key, value, headers)
+    print(producer.failed_count, producer.first_error)
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from struct import unpack_from
+from typing import NamedTuple
+
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.cluster import NO_LEADER
+from odradek.broker.tools.client.config import RETRY_BACKOFF_S
+from odradek.broker.tools.client.errors import (
+    BrokerConnectionError,
+    ResponseError,
+    format_error_code,
+    is_retriable,
+    raise_for_error,
+)
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
+from odradek.protocol.messages.produce import (
+    PartitionProduceData,
+    PartitionProduceResponse,
+    ProduceRequest,
+    TopicProduceData,
+)
+from odradek.protocol.records.builder import build_batch, build_key_value_batch
+
+MURMUR2_SEED = 0x9747B28C
+MURMUR2_MULTIPLIER = 0x5BD1E995
+UINT32_MASK = 0xFFFFFFFF
+POSITIVE_MASK = 0x7FFFFFFF
+KEY_CACHE_SIZE = 8192
+
+Headers = Sequence[tuple[str, bytes | None]]
+ProducerRecord = tuple[bytes | None, bytes | None, Headers | None]
+
+ACKS_ALL = -1
+ACKS_NONE = 0
+MAX_IN_FLIGHT = 5
+"""In-flight requests per broker. Equals the batches a broker retains per producer to deduplicate."""
+RECORD_OVERHEAD_BYTES = 16
+MAX_SEQUENCE = (1 << 31) - 1
+NO_PRODUCER = (-1, -1)
+SEQUENCE_ERRORS = frozenset(
+    {ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID, ErrorCode.INVALID_PRODUCER_EPOCH}
+)
+
+
+@lru_cache(KEY_CACHE_SIZE)
+def partition_for_key(key: bytes, partition_count: int) -> int:
+    """Return the same partition for a key as Kafka's BuiltInPartitioner."""
+    return (murmur2(key) & POSITIVE_MASK) % partition_count if partition_count > 1 else 0
+
+
+def murmur2(data: bytes) -> int:
+    """Return the unsigned 32-bit MurmurHash2 of the data. Mirrors Kafka's Utils.murmur2."""
+    size = len(data)
+    aligned_size = size & ~3
+    value = MURMUR2_SEED ^ size
+    for block in unpack_from(f"<{size >> 2}I", data):
+        block = block * MURMUR2_MULTIPLIER & UINT32_MASK
+        value = value * MURMUR2_MULTIPLIER & UINT32_MASK ^ (block ^ block >> 24) * MURMUR2_MULTIPLIER & UINT32_MASK
+    if size > aligned_size:
+        value = (value ^ int.from_bytes(data[aligned_size:], "little")) * MURMUR2_MULTIPLIER & UINT32_MASK
+    value = (value ^ value >> 13) * MURMUR2_MULTIPLIER & UINT32_MASK
+    return value ^ value >> 15
+
+
+class TopicProducerConfig(NamedTuple):
+    """Producer configuration. Names and defaults follow Kafka, except for the batch size."""
+
+    acks: int = ACKS_ALL
+    codec: int = 0
+    batch_size_bytes: int = 64 << 10
+    max_request_size_bytes: int = 1 << 20
+    """Maximum size of a single record."""
+    retries: int = MAX_SEQUENCE
+    delivery_timeout_s: float = 120.0
+    max_block_s: float = 60.0
+    """Maximum time to wait for the topic to exist."""
+    is_idempotent: bool = True
+    now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+
+
+class ProducerBatch:
+    """Records for one partition that are sent together."""
+
+    __slots__ = (
+        "attempts",
+        "deadline_s",
+        "error_code",
+        "error_message",
+        "partition",
+        "records",
+        "send_order",
+        "sequence",
+        "size",
+        "timestamp_ms",
+    )
+
+    def __init__(self, partition: int, timestamp_ms: int, deadline_s: float) -> None:
+        self.partition = partition
+        self.timestamp_ms = timestamp_ms
+        self.deadline_s = deadline_s
+        self.records: list[ProducerRecord] = []
+        self.size = 0
+        self.send_order = (0, 0)  # (batch number, index of the first record in the unsplit batch)
+        self.sequence = -1
+        self.attempts = 0
+        self.error_code = 0
+        self.error_message = ""
+
+    def split(self) -> list[ProducerBatch]:
+        """Split the batch in half after the broker rejected it as too large."""
+        middle = len(self.records) // 2
+        parts = []
+        for start, records in ((0, self.records[:middle]), (middle, self.records[middle:])):
+            part = ProducerBatch(self.partition, self.timestamp_ms, self.deadline_s)
+            part.records = records
+            part.send_order = (self.send_order[0], self.send_order[1] + start)
+            part.sequence = self.sequence if self.sequence < 0 else _increment_sequence(self.sequence, start)
+            parts.append(part)
+        return parts
+
+    def encode(self, id_and_epoch: tuple[int, int], codec: int) -> bytes | bytearray:
+        """Serialize the records as a record batch."""
+        producer_id, epoch = id_and_epoch
+        if not codec and not any(record[2] for record in self.records):
+            return build_key_value_batch(
+                self.records,
+                timestamp=self.timestamp_ms,
+                producer_id=producer_id,
+                producer_epoch=epoch,
+                base_sequence=self.sequence,
+            )
+        return build_batch(
+            self.records,
+            timestamp=self.timestamp_ms,
+            codec=codec,
+            producer_id=producer_id,
+            producer_epoch=epoch,
+            base_sequence=self.sequence,
+        )
+
+
+def _error_message(row: PartitionProduceResponse) -> str:
+    """Join the batch error message and the first record error message, if present."""
+    messages = [row.error_message, *(error.batch_index_error_message for error in row.record_errors[:1])]
+    return ": ".join(text for text in messages if text)
+
+
+def _increment_sequence(sequence: int, count: int) -> int:
+    return (sequence + count) & MAX_SEQUENCE
+
+
+class TopicProducer:
+    """Sends records to one topic. Not thread-safe.
+
+    The constructor blocks until topic metadata is available.
+
+    Args:
+        client: Cluster client.
+        topic: Topic name. The broker may auto-create the topic.
+        config: Producer configuration.
+
+    Raises:
+        ResponseError: The topic is unavailable, or no producer id could be allocated.
+        BrokerConnectionError: The cluster is unreachable.
+    """
+
+    def __init__(self, client: ClusterClient, topic: str, config: TopicProducerConfig) -> None:
+
+        self._client = client
+        self._topic = topic
+        self._config = config
+        self._is_idempotent = config.is_idempotent and config.acks == ACKS_ALL
+        self.sent_count = 0  # records delivered
+        self.failed_count = 0  # records that failed permanently
+        self.first_error = ""
+        self._topic_id = bytes(16)
+        self._leaders: dict[int, int] = {}
+        self._refresh_leaders()
+        self._partition_count = len(self._leaders)
+        self._sticky_partition = int.from_bytes(os.urandom(4), "big") % self._partition_count
+        self._open_batches: dict[int, ProducerBatch] = {}  # by partition
+        self._ready: deque[ProducerBatch] = deque()  # in send order
+        self._in_flight: dict[int, deque[list[ProducerBatch]]] = {}  # by leader, oldest request first
+        self._retry_batches: list[ProducerBatch] = []
+        self._batch_count = 0
+        self._next_sequence: dict[int, int] = {}  # by partition
+        self._has_sequence_gap = False  # set when a batch fails permanently
+        self._producer_id_and_epoch = self._init_producer_id() if self._is_idempotent else NO_PRODUCER
+
+    def __enter__(self) -> TopicProducer:
+        return self
+
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        if exc_type is None:
+            self.flush()
+
+    def send(self, key: bytes | None, value: bytes | None, headers: Headers | None = None) -> None:
+        """Buffer a record until its batch is full or `flush` is called. May block on the network.
+
+        Args:
+            key: Record key. None selects the sticky partition.
+            value: Record value. None is a tombstone.
+            headers: (name, value) pairs, or None.
+        """
+        size = RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0)
+        if headers:
+            size += sum(len(name) + len(content or b"") + 4 for name, content in headers)
+        if size > self._config.max_request_size_bytes:
+            self._record_failure(1, f"a record of {size} bytes is larger than max.request.size")
+            return
+        partition = self._sticky_partition if key is None else partition_for_key(key, self._partition_count)
+        batch = self._open_batches.get(partition)
+        if batch is not None and batch.size + size > self._config.batch_size_bytes:
+            self._close_batch(batch)
+            self._send_ready_batches()
+            if key is None:
+                partition = self._sticky_partition
+            batch = self._open_batches.get(partition)
+        if batch is None:
+            deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
+            batch = self._open_batches[partition] = ProducerBatch(partition, self._config.now_ms(), deadline_s)
+        batch.records.append((key, value, headers))
+        batch.size += size
+
+    def flush(self) -> None:
+        """Send all buffered records and block until each is delivered or has failed permanently."""
+        for batch in list(self._open_batches.values()):
+            self._close_batch(batch)
+        self._send_ready_batches()
+        while any(self._in_flight.values()) or self._retry_batches or self._ready:
+            self._receive_all()
+            self._requeue_retries()
+            self._send_ready_batches()
+
+    # --- requests
+
+    def _close_batch(self, batch: ProducerBatch) -> None:
+        del self._open_batches[batch.partition]
+        self._batch_count += 1
+        batch.send_order = (self._batch_count, 0)
+        if self._is_idempotent:
+            self._assign_sequence(batch)
+        self._ready.append(batch)
+        if batch.partition == self._sticky_partition:
+            self._sticky_partition = (self._sticky_partition + 1) % self._partition_count
+
+    def _assign_sequence(self, batch: ProducerBatch) -> None:
+        batch.sequence = self._next_sequence.get(batch.partition, 0)
+        self._next_sequence[batch.partition] = _increment_sequence(batch.sequence, len(batch.records))
+
+    def _send_ready_batches(self) -> None:
+        """Send all ready batches, waiting for responses when the in-flight limit is reached."""
+        while self._ready:
+            by_leader: dict[int, dict[int, ProducerBatch]] = {}
+            deferred: deque[ProducerBatch] = deque()
+            for batch in self._ready:
+                leader = self._leaders.get(batch.partition, NO_LEADER)
+                if leader == NO_LEADER:
+                    batch.error_code = ErrorCode.LEADER_NOT_AVAILABLE
+                    self._retry_batches.append(batch)
+                elif batch.partition in by_leader.setdefault(leader, {}):
+                    deferred.append(batch)  # at most one batch per partition in a request
+                else:
+                    by_leader[leader][batch.partition] = batch
+            self._ready = deferred
+            for leader, batches in by_leader.items():
+                self._send_to(leader, list(batches.values()))
+            self._requeue_retries()
+
+    def _send_to(self, leader: int, batches: list[ProducerBatch]) -> None:
+        in_flight = self._in_flight.setdefault(leader, deque())
+        while len(in_flight) >= MAX_IN_FLIGHT:
+            self._receive(leader)
+        if self._retry_batches:
+            self._retry_batches += batches  # queue after the pending retries to preserve ordering
+            return
+        rows = [
+            PartitionProduceData(
+                index=batch.partition, records=batch.encode(self._producer_id_and_epoch, self._config.codec)
+            )
+            for batch in batches
+        ]
+        request = ProduceRequest(
+            acks=self._config.acks,
+            timeout_ms=int(self._client.config.request_timeout_s * 1000),
+            topic_data=[TopicProduceData(name=self._topic, topic_id=self._topic_id, partition_data=rows)],
+        )
+        expect_response = self._config.acks != ACKS_NONE
+        try:
+            self._client.connection(leader).send(request, expect_response=expect_response)
+        except BrokerConnectionError as failure:
+            in_flight.append(batches)
+            self._handle_disconnect(leader, failure)
+            return
+        if expect_response:
+            in_flight.append(batches)
+        else:
+            self._complete_batches(batches)
+
+    # --- responses
+
+    def _receive_all(self) -> None:
+        for leader, in_flight in self._in_flight.items():
+            while in_flight:
+                self._receive(leader)
+
+    def _receive(self, leader: int) -> None:
+        """Handle the response to a broker's oldest in-flight request."""
+        try:
+            response = self._client.connection(leader).receive()
+        except BrokerConnectionError as failure:
+            self._handle_disconnect(leader, failure)
+            return
+        batches = {batch.partition: batch for batch in self._in_flight[leader].popleft()}
+        for topic in response.responses:
+            for row in topic.partition_responses:
+                batch = batches.pop(row.index, None)
+                if batch is None:
+                    continue
+                batch.error_code, batch.error_message = row.error_code, _error_message(row)
+                if row.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
+                    self._complete_batches([batch])
+                else:
+                    self._handle_batch_error(batch)
+        for batch in batches.values():
+            batch.error_code, batch.error_message = (
+                ErrorCode.UNKNOWN_SERVER_ERROR,
+                "Partition missing from the Produce response.",
+            )
+            self._fail_batch(batch)
+
+    def _handle_disconnect(self, leader: int, failure: BrokerConnectionError) -> None:
+        """Retry or fail every batch that was in flight on a failed connection."""
+        self._client.disconnect(leader)
+        in_flight = self._in_flight[leader]
+        for batches in in_flight:
+            for batch in batches:
+                batch.error_code, batch.error_message = ErrorCode.NETWORK_EXCEPTION, failure.message
+                self._handle_batch_error(batch)
+        in_flight.clear()
+
+    def _handle_batch_error(self, batch: ProducerBatch) -> None:
+        """Split, retry or fail a batch, depending on its error."""
+        batch.attempts += 1
+        is_too_large = batch.error_code in (ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LARGE)
+        can_retry = is_retriable(batch.error_code) or (self._is_idempotent and batch.error_code in SEQUENCE_ERRORS)
+        if is_too_large and len(batch.records) > 1:
+            self._retry_batches += batch.split()
+        elif can_retry and batch.attempts <= self._config.retries:
+            self._retry_batches.append(batch)
+        else:
+            self._fail_batch(batch)
+
+    def _complete_batches(self, batches: Iterable[ProducerBatch]) -> None:
+        self.sent_count += sum(len(batch.records) for batch in batches)
+
+    def _fail_batch(self, batch: ProducerBatch) -> None:
+        self._has_sequence_gap = self._is_idempotent
+        self._record_failure(len(batch.records), batch.error_message or format_error_code(batch.error_code))
+
+    def _record_failure(self, count: int, reason: str) -> None:
+        self.failed_count += count
+        self.first_error = self.first_error or reason
+
+    # --- retries
+
+    def _requeue_retries(self) -> None:
+        """Back off and requeue failed batches in order, reassigning sequence numbers after a gap."""
+        if not self._retry_batches and not self._has_sequence_gap:
+            return
+        self._receive_all()
+        retries = sorted(self._retry_batches, key=lambda batch: batch.send_order)
+        self._retry_batches = []
+        now_s = self._client.config.now_s()
+        for batch in retries:
+            if batch.deadline_s <= now_s:
+                self._fail_batch(batch)
+        retries = [batch for batch in retries if batch.deadline_s > now_s]
+        is_split_only = not any(batch.error_code for batch in retries)
+        first_by_partition: dict[int, ProducerBatch] = {}
+        for batch in retries:
+            first_by_partition.setdefault(batch.partition, batch)
+        self._ready = deque(sorted([*retries, *self._ready], key=lambda batch: batch.send_order))
+        if retries and not is_split_only:
+            self._client.config.sleep(RETRY_BACKOFF_S)
+            # Tolerate a broker restart until the delivery timeout expires.
+            with suppress(BrokerConnectionError):
+                self._refresh_leaders()
+        if self._has_sequence_gap or any(batch.error_code in SEQUENCE_ERRORS for batch in first_by_partition.values()):
+            self._reset_producer_id()
+
+    def _reset_producer_id(self) -> None:
+        """Obtain a new producer id and reassign sequence numbers to the remaining batches."""
+        self._has_sequence_gap = False
+        self._producer_id_and_epoch = self._init_producer_id()
+        self._next_sequence = {}
+        for batch in self._ready:
+            self._assign_sequence(batch)
+
+    def _init_producer_id(self) -> tuple[int, int]:
+        response = self._client.request_with_retries(
+            InitProducerIdRequest(transactional_id=None, transaction_timeout_ms=-1)
+        )
+        raise_for_error(response.error_code)
+        return response.producer_id, response.producer_epoch
+
+    def _refresh_leaders(self) -> None:
+        """Fetch the partition leaders, waiting up to `max_block_s` for the topic to exist."""
+        backoff = self._client.new_backoff(self._config.max_block_s)
+        while True:
+            cluster = self._client.metadata([self._topic], allow_auto_create=True)
+            row = cluster.topics.get(self._topic)
+            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if row is None else row.error_code
+            if row is not None and not code and row.partitions:
+                break
+            if not is_retriable(code) or not backoff.can_retry():
+                raise ResponseError(code, f"Topic {self._topic}: {format_error_code(code)}")
+            backoff.sleep()
+        self._topic_id = row.topic_id
+        self._leaders = {
+            partition.partition: cluster.leader(partition) for partition in cluster.partitions_for_topic(self._topic)
+        }

@@ -1,0 +1,143 @@
+"""Decoders that convert record keys and values into printable form.
+
+A decoder returns a (key, value) pair whose elements are None, bytes, str or JSON-serializable. As in Kafka's
+DumpLogSegments, a corrupt record yields an error message in their place.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Any
+
+from odradek.broker.tools.offline.dump.json_converter import to_json
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.record import Record
+from odradek.protocol.stored import consumer_group, group, transaction
+from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment, ConsumerProtocolSubscription
+from odradek.protocol.stored.framing import UnknownRecord, decode_key, decode_metadata_record, decode_versioned
+from odradek.protocol.stored.group import GroupMetadataValue
+
+DecodedKeyValue = tuple[Any, Any]
+RecordDecoder = Callable[[Record], DecodedKeyValue]
+
+TOMBSTONE_LABEL = "<DELETE>"
+_EMBEDDED_PROTOCOL = "consumer"
+_WORD_START = re.compile(r"(?<!^)(?=[A-Z])")
+
+
+def raw_decoder(record: Record) -> DecodedKeyValue:
+    """Return the key and value unchanged."""
+    return record.key, record.value
+
+
+def _collect_record_types(*modules: Any) -> dict[int, tuple[type, type]]:
+    """Map coordinator record type ids to their key and value classes."""
+    types: dict[int, tuple[type, type]] = {}
+    for module in modules:
+        for name, key_type in vars(module).items():
+            if name.endswith("Key") and hasattr(key_type, "RECORD_TYPE"):
+                types[key_type.RECORD_TYPE] = (key_type, getattr(module, f"{name.removesuffix('Key')}Value"))
+    return types
+
+
+@cache
+def group_record_types() -> dict[int, tuple[type, type]]:
+    """Return the key and value classes of `__consumer_offsets` by record type."""
+    return _collect_record_types(group, consumer_group)
+
+
+@cache
+def transaction_record_types() -> dict[int, tuple[type, type]]:
+    """Return the key and value classes of `__transaction_state` by record type."""
+    return _collect_record_types(transaction)
+
+
+def decode_coordinator_record(record: Record, types: dict[int, tuple[type, type]]) -> tuple[Any, Any, int]:
+    """Decode a group or transaction coordinator record.
+
+    Args:
+        record: The stored record.
+        types: Key and value classes by record type.
+
+    Returns:
+        (key, value, value version). The value is None for a tombstone.
+
+    Raises:
+        UnknownRecord: The record type or version is unknown.
+        ProtocolError: The record is malformed.
+    """
+    if record.key is None:
+        raise ProtocolError("the record has no key")
+    key = decode_key(record.key, (key_type for key_type, _ in types.values()))
+    if record.value is None:
+        return key, None, 0
+    value_type: Any = types[key.RECORD_TYPE][1]
+    value, version = decode_versioned(value_type, record.value)
+    return key, value, version
+
+
+def offsets_decoder(record: Record) -> DecodedKeyValue:
+    """Return the printable key and value of a `__consumer_offsets` record."""
+    return _coordinator_record_to_json(record, group_record_types())
+
+
+def transaction_log_decoder(record: Record) -> DecodedKeyValue:
+    """Return the printable key and value of a `__transaction_state` record."""
+    return _coordinator_record_to_json(record, transaction_record_types())
+
+
+def _coordinator_record_to_json(record: Record, types: dict[int, tuple[type, type]]) -> DecodedKeyValue:
+    try:
+        key, value, version = decode_coordinator_record(record, types)
+    except UnknownRecord:
+        record_type = int.from_bytes((record.key or b"")[:2], "big", signed=True)
+        return f"Unknown record type {record_type} at offset {record.offset}, skipping.", None
+    except (ProtocolError, ValueError) as error:
+        return f"Error at offset {record.offset}, skipping. {error}", None
+    key_json = {"type": str(key.RECORD_TYPE), "data": to_json(key, 0)}
+    if value is None:
+        return key_json, TOMBSTONE_LABEL
+    data = to_json(value, version)
+    if isinstance(value, GroupMetadataValue) and value.protocol_type == _EMBEDDED_PROTOCOL:
+        for member, member_json in zip(value.members, data["members"], strict=True):
+            _decode_embedded_field(member_json, "subscription", ConsumerProtocolSubscription, member.subscription)
+            _decode_embedded_field(member_json, "assignment", ConsumerProtocolAssignment, member.assignment)
+    return key_json, {"version": str(version), "data": data}
+
+
+def _decode_embedded_field(member_json: dict[str, Any], name: str, message_type: Any, data: bytes) -> None:
+    """Replace a Base64 field with its decoded form if it is a valid consumer protocol message."""
+    try:
+        message, version = decode_versioned(message_type, data)
+    except (ProtocolError, ValueError):
+        return
+    member_json[name] = to_json(message, version)
+
+
+def cluster_metadata_decoder(record: Record) -> DecodedKeyValue:
+    """Return (None, printable value) for a `__cluster_metadata` record, which has no key."""
+    try:
+        message, version = decode_metadata_record(record.value or b"")
+    except (ProtocolError, ValueError) as error:
+        return None, f"Error at {record.offset}, skipping. {error}"
+    name = _WORD_START.sub("_", type(message).__name__).upper()
+    return None, {"type": name, "version": version, "data": to_json(message, version)}
+
+
+def decode_control(message_type: Any, data: bytes) -> dict[str, Any]:
+    """Return the value of a KRaft control record as a JSON object.
+
+    Args:
+        message_type: Message class for the control type.
+        data: Record value, which starts with its version.
+
+    Raises:
+        ProtocolError: The value is malformed.
+    """
+    version = int.from_bytes(data[:2], "big", signed=True)
+    versions: Iterable[int] = range(message_type.MIN_VERSION, message_type.MAX_VERSION + 1)
+    supported_version = version if version in versions else max(versions)
+    return to_json(decode(message_type, supported_version, data), supported_version)

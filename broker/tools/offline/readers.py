@@ -1,0 +1,185 @@
+"""Memory-bounded reading of untrusted log segments, snapshots and other files.
+
+Batches, valid or corrupt, are located by their length fields. A file is read in 1 MiB windows into a reused buffer. A
+larger batch gets its own buffer of up to `MAX_BUFFERED_BYTES`. Beyond that, its CRC is computed in chunks and its data
+is not returned, so file contents cannot force a larger allocation.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from struct import Struct
+from typing import NamedTuple
+
+from odradek.protocol.records.batch import (
+    CRC_START,
+    HEADER_SIZE,
+    LOG_OVERHEAD,
+    MAGIC_V2,
+    MIN_LEGACY_LENGTH,
+    BatchHeader,
+)
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.log_file import MIN_LEGACY_SIZE, has_valid_crc, parse_any_header
+
+MAX_READ_FILE_BYTES = (1 << 31) - 1
+"""No valid index, snapshot or checkpoint is larger. Segments are read incrementally."""
+
+_INT32 = Struct(">i")
+_LENGTH_OFFSET = 8
+
+WINDOW_BYTES = 1 << 20
+LOOKUP_WINDOW_BYTES = 1 << 13
+"""Window size for callers that read only a few batches."""
+MAX_BUFFERED_BYTES = 128 << 20
+"""Memory limit for one batch, both as stored and after decompression."""
+
+
+class SizeLimitedFileSystem(PosixFileSystem):
+    """A file system that limits whole-file reads, because tools may be given arbitrary files."""
+
+    __slots__ = ()
+
+    def read_file(self, path: str) -> bytes:
+        """Return a file's contents.
+
+        Raises:
+            OSError: The file is unreadable, not a regular file, or larger than MAX_READ_FILE_BYTES.
+        """
+        if os.stat(path).st_size > MAX_READ_FILE_BYTES:
+            raise OSError(errno.EFBIG, "File too large", path)
+        return super().read_file(path)
+
+
+class FileBatch(NamedTuple):
+    """A record batch and its position in a file."""
+
+    position: int
+    header: BatchHeader
+    data: memoryview | None
+    """The batch bytes, valid until the next batch is read. None if the batch is too large to buffer."""
+    is_valid: bool
+    """Whether the CRC matches."""
+
+
+class BatchFileReader:
+    """Single-use iterator over a file's batches. Afterwards, its attributes describe where it stopped.
+
+    Args:
+        fs: File system.
+        path: Log segment or metadata snapshot.
+        start: Byte position of the first batch.
+        end: Exclusive byte limit. None means the end of the file.
+        window_bytes: Read buffer size.
+
+    Raises:
+        OSError: The file cannot be opened.
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        path: str,
+        *,
+        start: int = 0,
+        end: int | None = None,
+        window_bytes: int = WINDOW_BYTES,
+    ) -> None:
+
+        self._file: File = fs.open(path, writable=False)
+        self._window_bytes = window_bytes
+        self.path = path
+        self.size = self._file.size()
+        self._limit = self.size if end is None else min(end, self.size)
+        # End position of the last complete batch.
+        self.end = start
+        # Why iteration stopped before the limit; empty if it did not.
+        self.corruption = ""
+        # Whether the cause is a partially written batch rather than other corruption.
+        self.is_truncated = False
+
+    def __iter__(self) -> Iterator[FileBatch]:
+        """Yield the batches and close the file. Read failures raise OSError."""
+        buffer = memoryview(bytearray(min(self._window_bytes, max(self._limit - self.end, 0))))
+        try:
+            while self.end < self._limit and not self.corruption:
+                window = buffer[: self._limit - self.end]
+                window = window[: self._file.read_into(window, self.end)]
+                if not window:  # the file was truncated concurrently
+                    return
+                yield from self._scan_window(window)
+        finally:
+            self._file.close()
+
+    def _scan_window(self, window: memoryview) -> Iterator[FileBatch]:
+        """Yield the window's batches. One that extends past the window is read only if it comes first."""
+        start, position, size = self.end, 0, len(window)
+        reaches_limit = start + size >= self._limit
+        while position < size:
+            if size - position < HEADER_SIZE and not reaches_limit and position:
+                return
+            try:
+                header = parse_any_header(window, position)
+            except CorruptBatch as error:
+                self.corruption = str(error)
+                self.is_truncated = _is_truncated_header(window[position:])
+                return
+            length = header.batch_length + LOG_OVERHEAD
+            batch_end = position + length
+            if start + batch_end > self._limit:
+                self.corruption = f"batch of {length} bytes is truncated after {self._limit - start - position} bytes"
+                self.is_truncated = True
+                return
+            if batch_end > size:
+                if position:
+                    return
+                yield self._read_large_batch(header, window)
+                self.end = start + length
+                return
+            batch = window[position:batch_end]
+            yield FileBatch(start + position, header, batch, has_valid_crc(header, batch))
+            position = batch_end
+            self.end = start + position
+
+    def _read_large_batch(self, header: BatchHeader, window: memoryview) -> FileBatch:
+        length = header.batch_length + LOG_OVERHEAD
+        if length <= MAX_BUFFERED_BYTES or header.magic != MAGIC_V2:
+            data = memoryview(self._file.read_at(min(length, MAX_BUFFERED_BYTES), self.end))
+            is_complete = len(data) == length
+            return FileBatch(
+                self.end, header, data if is_complete else None, is_complete and has_valid_crc(header, data)
+            )
+        crc, bytes_read = crc32c(window[CRC_START:]), len(window)
+        buffer = memoryview(bytearray(WINDOW_BYTES))
+        while bytes_read < length:
+            count = self._file.read_into(buffer[: length - bytes_read], self.end + bytes_read)
+            if not count:
+                break
+            crc, bytes_read = crc32c(buffer[:count], crc), bytes_read + count
+        return FileBatch(self.end, header, None, crc == header.crc)
+
+    def has_zero_filled_tail(self, fs: FileSystem) -> bool:
+        """Return whether only zeros, as left by preallocation, follow the last complete batch."""
+        file = fs.open(self.path, writable=False)
+        try:
+            position, zeros = self.end, bytes(WINDOW_BYTES)
+            while chunk := file.read_at(WINDOW_BYTES, position):
+                if chunk != zeros[: len(chunk)]:
+                    return False
+                position += len(chunk)
+            return True
+        finally:
+            file.close()
+
+
+def _is_truncated_header(tail: memoryview) -> bool:
+    """Return whether unparsable bytes could be the prefix of a valid batch header."""
+    if len(tail) < MIN_LEGACY_SIZE:
+        return True
+    (length,) = _INT32.unpack_from(tail, _LENGTH_OFFSET)
+    return len(tail) < HEADER_SIZE and length >= MIN_LEGACY_LENGTH and LOG_OVERHEAD + length > len(tail)

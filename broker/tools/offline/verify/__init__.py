@@ -1,0 +1,1 @@
+"""Read-only integrity checks that cross-check all redundant information in log directories."""

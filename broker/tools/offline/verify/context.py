@@ -1,0 +1,81 @@
+"""Inputs and results of verifying one log."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC
+from odradek.storage.types import TopicPartition
+
+GROUP_TOPIC = "__consumer_offsets"
+TRANSACTION_TOPIC = "__transaction_state"
+SHARE_TOPIC = "__share_group_state"
+COMPACTED_TOPICS = (GROUP_TOPIC, TRANSACTION_TOPIC, SHARE_TOPIC)
+
+
+class LogContentType(Enum):
+    """The kind of records in a log."""
+
+    CLIENTS = "clients"
+    GROUPS = "groups"
+    TRANSACTIONS = "transactions"
+    METADATA = "metadata"
+
+
+_CONTENT_TYPE_BY_TOPIC = {
+    GROUP_TOPIC: LogContentType.GROUPS,
+    TRANSACTION_TOPIC: LogContentType.TRANSACTIONS,
+    CLUSTER_METADATA_TOPIC: LogContentType.METADATA,
+}
+
+
+class LogCheckContext(NamedTuple):
+    """The expected state of a log, according to checkpoints and cluster metadata."""
+
+    tp: TopicPartition
+    directory: str
+    had_clean_shutdown: bool = True
+    """If true, no inconsistency can be attributed to a crash."""
+    recovery_point: int = 0
+    """Offsets below this are durable even after an unclean shutdown."""
+    log_start_offset: int = 0
+    """Offsets below this are logically deleted, even if they are still on disk."""
+    may_have_gaps: bool = False
+    """Whether the log is or was compacted."""
+    topic_id: bytes | None = None
+    """Topic id from the cluster metadata, or None if unknown."""
+
+    @property
+    def content_type(self) -> LogContentType:
+        """The kind of records in the log."""
+        return _CONTENT_TYPE_BY_TOPIC.get(self.tp.topic, LogContentType.CLIENTS)
+
+    def is_recoverable(self, offset: int) -> bool:
+        """Return whether corruption at an offset is explained by a crash and repaired by recovery."""
+        return not self.had_clean_shutdown and offset >= self.recovery_point
+
+    def will_rebuild_indexes(self, next_base_offset: int | None) -> bool:
+        """Return whether recovery rebuilds a segment's indexes.
+
+        Indexes are rebuilt if the segment extends past the recovery point, and completed if it ends exactly there.
+
+        Args:
+            next_base_offset: Base offset of the next segment, or None for the active segment.
+        """
+        return not self.had_clean_shutdown and (next_base_offset is None or next_base_offset >= self.recovery_point)
+
+
+class LogCheckResult(NamedTuple):
+    """Offset range and statistics of a verified log."""
+
+    tp: TopicPartition
+    directory: str
+    start_offset: int = 0
+    end_offset: int = 0
+    is_corrupt: bool = False
+    """If true, `end_offset` is unreliable."""
+    segments: int = 0
+    batches: int = 0
+    records: int = 0
+    size_bytes: int = 0

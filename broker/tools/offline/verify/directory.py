@@ -1,0 +1,217 @@
+"""Checks of a log directory's meta.properties, clean shutdown marker and checkpoints."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import struct
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from odradek.broker.tools.offline.verify.context import LogCheckResult
+from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.offline.verify.metadata import check_snapshot
+from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets
+from odradek.storage.checkpoints.metadata_files import MetaProperties, read_meta_properties
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.segment.names import (
+    CLEAN_SHUTDOWN_FILE,
+    CLEANER_CHECKPOINT,
+    DELETE_DIR_SUFFIX,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOCK_FILE,
+    LOG_START_CHECKPOINT,
+    LOG_SUFFIX,
+    META_PROPERTIES,
+    RECOVERY_POINT_CHECKPOINT,
+    STRAY_DIR_SUFFIX,
+    parse_partition_dir,
+)
+from odradek.storage.types import TopicPartition
+
+_CHECKPOINTS = (RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, LOG_START_CHECKPOINT, CLEANER_CHECKPOINT)
+_BOOTSTRAP_SNAPSHOT = "bootstrap.checkpoint"
+_INACTIVE_DIR_SUFFIXES = (DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX)
+_FLOCK = struct.Struct("hhqqi4x")
+_CHECKPOINT_DESCRIPTIONS = {
+    RECOVERY_POINT_CHECKPOINT: "the recovery point is {offset}",
+    HIGH_WATERMARK_CHECKPOINT: "the high watermark is {offset}",
+    LOG_START_CHECKPOINT: "the log start offset is {offset}",
+    CLEANER_CHECKPOINT: "the cleaner checkpoint is {offset}",
+}
+
+
+class DiscoveredLog(NamedTuple):
+    """A partition directory found in a log directory."""
+
+    tp: TopicPartition
+    path: str
+    dir_suffix: str
+    """`-future` for the future log of a log directory move, otherwise empty."""
+
+
+class LogDirContents(NamedTuple):
+    """A log directory's metadata files and partition directories."""
+
+    path: str
+    had_clean_shutdown: bool
+    properties: MetaProperties | None
+    checkpoints: dict[str, dict[TopicPartition, int]]
+    logs: list[DiscoveredLog]
+
+    def recovery_point(self, tp: TopicPartition) -> int:
+        """Return a partition's checkpointed recovery point, or 0."""
+        return self.checkpoints[RECOVERY_POINT_CHECKPOINT].get(tp, 0)
+
+    def log_start_offset(self, tp: TopicPartition) -> int:
+        """Return a partition's checkpointed log start offset, or 0."""
+        return self.checkpoints[LOG_START_CHECKPOINT].get(tp, 0)
+
+
+def is_locked(directory: str) -> bool:
+    """Return whether Odradek (flock) or Apache Kafka (fcntl) holds the directory lock."""
+    try:
+        lock = os.open(os.path.join(directory, LOCK_FILE), os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    except OSError:
+        return False
+    try:
+        lock_info = fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        if _FLOCK.unpack(lock_info)[0] != fcntl.F_UNLCK:
+            return True
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError:
+        return False  # a file system without locks
+    finally:
+        os.close(lock)
+    return False
+
+
+def is_partition_dir(fs: FileSystem, path: str) -> bool:
+    """Return whether the path is a partition directory with at least one segment."""
+    parsed = parse_partition_dir(os.path.basename(path))
+    return parsed is not None and any(entry.name.endswith(LOG_SUFFIX) for entry in fs.list_dir(path))
+
+
+def read_directory(fs: FileSystem, path: str, findings: FindingCollector) -> LogDirContents:
+    """Read a log directory's metadata files and list its logs. Raise OSError if listing fails."""
+    checkpoints = {name: _read_checkpoint(fs, os.path.join(path, name), findings) for name in _CHECKPOINTS}
+    logs = []
+    for entry in fs.list_dir(path):
+        full_path = os.path.join(path, entry.name)
+        if entry.is_dir:
+            parsed = parse_partition_dir(entry.name)
+            if parsed is not None and parsed.suffix in _INACTIVE_DIR_SUFFIXES:
+                findings.add_note("leftover", full_path, f"log is no longer in use ({parsed.suffix})")
+            elif parsed is not None and parsed.tp is not None:
+                logs.append(DiscoveredLog(parsed.tp, full_path, parsed.suffix))
+        elif entry.name.endswith(TMP_SUFFIX):
+            findings.add_note("leftover", full_path, "temporary file from an interrupted write")
+        elif entry.name == _BOOTSTRAP_SNAPSHOT:
+            _check_bootstrap(fs, full_path, findings)
+    properties = _read_properties(fs, path, findings, has_logs=bool(logs))
+    return LogDirContents(path, _check_clean_shutdown_file(fs, path, findings), properties, checkpoints, logs)
+
+
+def _check_bootstrap(fs: FileSystem, path: str, findings: FindingCollector) -> None:
+    try:
+        check_snapshot(fs, path, findings, require_header_and_footer=False)
+    except OSError as error:
+        findings.add_io_error(path, error)
+
+
+def _read_checkpoint(fs: FileSystem, path: str, findings: FindingCollector) -> dict[TopicPartition, int]:
+    try:
+        return read_offsets(fs, path)
+    except CorruptCheckpoint as error:
+        findings.add_fault("checkpoint", path, error.reason)
+    except OSError as error:
+        findings.add_io_error(path, error)
+    return {}
+
+
+def _read_properties(fs: FileSystem, path: str, findings: FindingCollector, *, has_logs: bool) -> MetaProperties | None:
+    full_path = os.path.join(path, META_PROPERTIES)
+    try:
+        properties = read_meta_properties(fs, path)
+    except CorruptCheckpoint as error:
+        findings.add_fault("identity", full_path, error.reason)
+        return None
+    except OSError as error:
+        findings.add_io_error(full_path, error)
+        return None
+    if properties is None and has_logs:
+        findings.add_fault("identity", full_path, "file is missing, so the cluster and node ids are unknown")
+    return properties
+
+
+def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingCollector) -> bool:
+    full_path = os.path.join(path, CLEAN_SHUTDOWN_FILE)
+    try:
+        content = fs.read_file(full_path)
+    except FileNotFoundError:
+        return False
+    except OSError as error:
+        findings.add_io_error(full_path, error)
+        return True
+    try:
+        if content.strip() and not isinstance(json.loads(content), dict):
+            findings.add_fault("clean-shutdown", full_path, "not a JSON object")
+    except (ValueError, RecursionError) as error:
+        findings.add_fault("clean-shutdown", full_path, f"invalid JSON: {error}")
+    return True
+
+
+def check_identities(directories: Iterable[LogDirContents], findings: FindingCollector) -> None:
+    """Check that all directories have the same cluster and node ids and distinct directory ids."""
+    first: tuple[str, MetaProperties] | None = None
+    seen: dict[bytes, str] = {}
+    for directory in directories:
+        properties = directory.properties
+        if properties is None:
+            continue
+        path = os.path.join(directory.path, META_PROPERTIES)
+        if first is None:
+            first = path, properties
+        elif properties.cluster_id != first[1].cluster_id:
+            findings.add_fault(
+                "identity", path, f"cluster.id is {properties.cluster_id}, but {first[0]} has {first[1].cluster_id}"
+            )
+        elif properties.node_id != first[1].node_id:
+            findings.add_fault(
+                "identity", path, f"node.id is {properties.node_id}, but {first[0]} has {first[1].node_id}"
+            )
+        if properties.directory_id is None:
+            continue
+        if properties.directory_id in seen:
+            findings.add_fault("identity", path, f"same directory.id as {seen[properties.directory_id]}")
+        seen.setdefault(properties.directory_id, path)
+
+
+def check_offsets(
+    directory: LogDirContents,
+    results: dict[TopicPartition, LogCheckResult],
+    findings: FindingCollector,
+    *,
+    all_topics_checked: bool,
+) -> None:
+    """Compare the checkpoints of a directory with the logs in it."""
+    present = {log.tp for log in directory.logs}
+    for name, offsets in directory.checkpoints.items():
+        path = os.path.join(directory.path, name)
+        for tp, offset in offsets.items():
+            result = results.get(tp)
+            description = f"{tp.topic}-{tp.partition}: " + _CHECKPOINT_DESCRIPTIONS[name].format(offset=offset)
+            if offset < 0:
+                findings.add_fault("checkpoint-offset", path, description)
+            elif result is None:
+                if all_topics_checked and tp not in present:
+                    findings.add_note("checkpoint-unknown", path, f"{description}, but there is no such log")
+            elif offset > result.end_offset and not result.is_corrupt:
+                # Data below the recovery point must exist even after an unclean shutdown.
+                is_recoverable = not directory.had_clean_shutdown and name != RECOVERY_POINT_CHECKPOINT
+                description += f", but the log ends at {result.end_offset}"
+                findings.add_fault("checkpoint-offset", path, description, is_recoverable=is_recoverable)

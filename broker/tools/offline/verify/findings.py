@@ -1,0 +1,151 @@
+"""Verification findings and their effect on broker startup.
+
+A fault is a state that no shutdown, clean or unclean, can produce. A note is harmless: either a result of an unclean
+shutdown that recovery repairs, or a leftover file that startup removes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+MAX_FINDINGS_PER_KIND = 10
+"""Maximum number of findings reported individually per kind and file."""
+
+_NOT_CHECKED = "not checked after a clean shutdown"
+_LAST_ENTRY_ONLY = "only the last entry is checked after a clean shutdown"
+
+STARTUP_EFFECTS: dict[str, str] = {
+    # Batches.
+    "batch-crc": f"{_NOT_CHECKED}, so consumers fail here; truncated here after an unclean shutdown",
+    "batch-structure": f"{_NOT_CHECKED}, so later data is unreadable; truncated here after an unclean shutdown",
+    "batch-torn": f"{_NOT_CHECKED}, so new data is appended after it; truncated here after an unclean shutdown",
+    "batch-offsets": f"{_NOT_CHECKED}; consumers see duplicate or missing offsets",
+    "batch-epoch": f"{_NOT_CHECKED}; OffsetForLeaderEpoch returns a wrong offset",
+    "records": f"{_NOT_CHECKED}; consumers fail at this batch",
+    "records-count": f"{_NOT_CHECKED}; consumers fail at this batch",
+    "record-times": f"{_NOT_CHECKED}; timestamp lookups miss records",
+    "control": f"{_NOT_CHECKED}; read_committed consumers fail at this batch",
+    "record-decode": "replay of this topic fails or skips the record",
+    "producer-sequence": f"{_NOT_CHECKED}; the producer's records are duplicated or missing",
+    "producer-epoch": f"{_NOT_CHECKED}; the log contains writes from a fenced producer",
+    "unused-space": "truncated",
+    # Segments.
+    "segment-gap": f"{_NOT_CHECKED}; the records are lost, unless they had not been flushed before a crash",
+    "segment-overlap": f"{_NOT_CHECKED}; lookups return either of two batches with the same offset",
+    "segment-missing": "removed as an orphaned index",
+    # Indexes.
+    "index-size": "rebuilt from the log",
+    "index-order": f"{_LAST_ENTRY_ONLY}; lookups return wrong results",
+    "index-position": f"{_LAST_ENTRY_ONLY}; lookups read from the middle of a batch",
+    "index-offset": f"{_LAST_ENTRY_ONLY}; lookups miss their batch",
+    "index-missing": "rebuilt from the log",
+    "timeindex-size": "rebuilt from the log",
+    "timeindex-order": f"{_LAST_ENTRY_ONLY}; timestamp lookups return wrong results",
+    "timeindex-entry": f"{_LAST_ENTRY_ONLY}; timestamp lookups return wrong results",
+    "timeindex-incomplete": f"{_NOT_CHECKED}; timestamp lookups miss the newest records of the segment",
+    "timeindex-missing": "rebuilt from the log",
+    "txnindex": "rebuilt from the log if malformed; otherwise read_committed consumers see the wrong transactions",
+    # Snapshots and checkpoints.
+    "snapshot": "removed; the log is replayed from an older snapshot",
+    "snapshot-state": "loaded as is; producers may be rejected or write duplicates",
+    "leader-epochs": f"{_NOT_CHECKED}; ignored if malformed",
+    "partition-metadata": "the log is rejected or marked as stray",
+    "checkpoint": "ignored; every log of the directory is recovered",
+    "checkpoint-offset": "corrected to match the log",
+    "checkpoint-unknown": "omitted from the next checkpoint",
+    # Directories.
+    "identity": "the broker does not start",
+    "duplicate-log": "the broker does not start, or stops using one of the copies",
+    "missing-log": "an empty log is created",
+    "stray-log": "marked as stray",
+    "metadata-snapshot": "the broker does not start, or uses an older snapshot",
+    "quorum-state": "the broker does not start",
+    "clean-shutdown": "treated as a clean shutdown regardless of the file's contents",
+    "leftover": "removed, or the interrupted operation is completed",
+    "unreadable": "the broker takes the directory offline",
+}
+"""Effect on the next broker startup, by finding kind."""
+
+_TRUNCATED = "recovery truncates the log here"
+_REBUILT = "rebuilt during recovery"
+RECOVERY_EFFECTS: dict[str, str] = {
+    **dict.fromkeys(("batch-crc", "batch-structure", "batch-torn", "batch-offsets", "segment-gap"), _TRUNCATED),
+    **dict.fromkeys(("batch-epoch", "leader-epochs", "txnindex", "snapshot", "snapshot-state"), _REBUILT),
+    **dict.fromkeys((kind for kind in STARTUP_EFFECTS if kind.startswith(("index-", "timeindex-"))), _REBUILT),
+    "segment-overlap": _TRUNCATED,
+}
+"""Recovery action by finding kind, for findings that an unclean shutdown explains."""
+
+
+class Finding(NamedTuple):
+    """A fault or note about a file. `position` is a byte position, or None for the whole file."""
+
+    is_fault: bool
+    kind: str
+    path: str
+    position: int | None
+    description: str
+
+    @property
+    def startup_effect(self) -> str:
+        """How the next broker startup handles this finding."""
+        return (
+            STARTUP_EFFECTS[self.kind] if self.is_fault else RECOVERY_EFFECTS.get(self.kind, STARTUP_EFFECTS[self.kind])
+        )
+
+    def format_line(self) -> str:
+        """Return the finding as one line of text."""
+        location = self.path if self.position is None else f"{self.path}:{self.position}"
+        severity = "fault" if self.is_fault else "note"
+        return f"{severity}: {location}: {self.description} [{self.kind}]; on startup: {self.startup_effect}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the finding as a JSON-serializable dict."""
+        return {
+            "type": "fault" if self.is_fault else "note",
+            "kind": self.kind,
+            "path": self.path,
+            "position": self.position,
+            "what": self.description,
+            "atStart": self.startup_effect,
+        }
+
+
+class FindingCollector:
+    """Collects up to MAX_FINDINGS_PER_KIND findings per kind and file, and counts the rest."""
+
+    def __init__(self) -> None:
+        self._findings: list[Finding] = []
+        self._counts: Counter[tuple[bool, str, str]] = Counter()
+
+    def add_fault(
+        self, kind: str, path: str, description: str, position: int | None = None, *, is_recoverable: bool = False
+    ) -> None:
+        """Record a fault, or a note if `is_recoverable` indicates that an unclean shutdown explains it."""
+        key = (not is_recoverable, kind, path)
+        self._counts[key] += 1
+        if self._counts[key] <= MAX_FINDINGS_PER_KIND:
+            self._findings.append(Finding(not is_recoverable, kind, path, position, description))
+
+    def add_note(self, kind: str, path: str, description: str, position: int | None = None) -> None:
+        """Record a harmless finding."""
+        self.add_fault(kind, path, description, position, is_recoverable=True)
+
+    def add_io_error(self, path: str, error: OSError) -> None:
+        """Record a fault for an unreadable file or directory."""
+        self.add_fault("unreadable", error.filename or path, str(error.strerror))
+
+    def extend(self, findings: Iterable[Finding]) -> None:
+        """Add the findings of another collector."""
+        self._findings += findings
+
+    def to_list(self) -> list[Finding]:
+        """Return the recorded findings, followed by summaries of the suppressed ones."""
+        summaries = [
+            Finding(is_fault, kind, path, None, f"{count - MAX_FINDINGS_PER_KIND} similar findings omitted")
+            for (is_fault, kind, path), count in self._counts.items()
+            if count > MAX_FINDINGS_PER_KIND
+        ]
+        return self._findings + summaries

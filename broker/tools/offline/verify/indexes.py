@@ -1,0 +1,179 @@
+"""Single-pass checks of a segment's offset and time indexes against its batches.
+
+Each `.index` entry must point to the start of a batch and hold a batch's last offset. Each `.timeindex` entry must hold
+the largest timestamp up to its batch. Trailing zeros are preallocated space in an active segment's index.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import NamedTuple
+
+from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.protocol.records.batch import NO_TIMESTAMP, BatchHeader
+from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
+
+
+class IndexSource(NamedTuple):
+    """An index file's contents and the tolerances for checking it."""
+
+    path: str
+    base_offset: int
+    data: bytes
+    findings: FindingCollector
+    may_be_preallocated: bool
+    """True for the active segment after an unclean shutdown."""
+    is_recoverable: bool
+    """Whether recovery will rebuild the index."""
+
+
+def read_entries(source: IndexSource, entry: Struct, kind: str) -> list[tuple[int, ...]]:
+    """Return the index entries, reporting an invalid file size or unexpected trailing zeros."""
+    data = source.data
+    trailing_bytes = len(data) % entry.size
+    if trailing_bytes:
+        description = f"size {len(data)} is not a multiple of {entry.size}"
+        source.findings.add_fault(
+            f"{kind}-size", source.path, description, len(data) - trailing_bytes, is_recoverable=source.is_recoverable
+        )
+    aligned_size = len(data) - trailing_bytes
+    used_size = len(data[:aligned_size].rstrip(b"\0"))
+    used_size += -used_size % entry.size
+    if aligned_size > used_size:
+        if not source.may_be_preallocated:
+            description = f"{aligned_size - used_size} unexpected trailing zero bytes"
+            source.findings.add_fault(
+                f"{kind}-size", source.path, description, used_size, is_recoverable=source.is_recoverable
+            )
+        aligned_size = used_size
+    return list(entry.iter_unpack(data[:aligned_size]))
+
+
+class OffsetIndexChecker:
+    """Checks a `.index` file."""
+
+    def __init__(self, source: IndexSource) -> None:
+        self._source = source
+        entries = read_entries(source, OFFSET_ENTRY, "index")
+        self._entries = [(source.base_offset + relative_offset, position) for relative_offset, position in entries]
+        self._next_slot = 0
+        # The entry whose offset has not been reached yet. Older versions wrote one entry per multi-batch append.
+        self._pending_entry: tuple[int, int] | None = None
+        self._is_ordered = self._check_order()
+
+    def _check_order(self) -> bool:
+        for slot in range(1, len(self._entries)):
+            offset, position = self._entries[slot]
+            previous_offset, previous_position = self._entries[slot - 1]
+            if offset <= previous_offset or position <= previous_position:
+                self._report(
+                    "index-order",
+                    slot,
+                    f"offset {offset} at {position} follows {previous_offset} at {previous_position}",
+                )
+                return False
+        return True
+
+    def check_batch(self, position: int, header: BatchHeader) -> None:
+        """Check the index against the segment's next batch."""
+        if not self._is_ordered:
+            return
+        entries = self._entries
+        while self._next_slot < len(entries) and entries[self._next_slot][1] < position:
+            offset, indexed_position = entries[self._next_slot]
+            self._report(
+                "index-position",
+                self._next_slot,
+                f"position {indexed_position} of offset {offset} is not a batch boundary",
+            )
+            self._next_slot += 1
+        if self._next_slot < len(entries) and entries[self._next_slot][1] == position:
+            self._close_pending_entry()
+            self._pending_entry = entries[self._next_slot]
+            self._next_slot += 1
+        if self._pending_entry is not None and header.last_offset >= self._pending_entry[0]:
+            if header.last_offset != self._pending_entry[0]:
+                self._report_pending_entry(f"the batch there ends at {header.last_offset}")
+            self._pending_entry = None
+
+    def finish(self, end: int) -> None:
+        """Report entries that matched no batch. `end` is the end position of the last batch."""
+        if self._is_ordered:
+            self._close_pending_entry()
+            for slot in range(self._next_slot, len(self._entries)):
+                offset, position = self._entries[slot]
+                self._report("index-position", slot, f"position {position} of offset {offset}: batches end at {end}")
+
+    def _close_pending_entry(self) -> None:
+        if self._pending_entry is not None:
+            self._report_pending_entry("no batch ends there")
+            self._pending_entry = None
+
+    def _report_pending_entry(self, detail: str) -> None:
+        assert self._pending_entry is not None
+        offset, position = self._pending_entry
+        self._report("index-offset", self._next_slot - 1, f"offset {offset} at position {position}: {detail}")
+
+    def _report(self, kind: str, slot: int, description: str) -> None:
+        source = self._source
+        source.findings.add_fault(
+            kind, source.path, description, slot * OFFSET_ENTRY.size, is_recoverable=source.is_recoverable
+        )
+
+
+class TimeIndexChecker:
+    """Checks a `.timeindex` file."""
+
+    def __init__(self, source: IndexSource) -> None:
+        self._source = source
+        entries = read_entries(source, TIME_ENTRY, "timeindex")
+        self._entries = [(timestamp, source.base_offset + relative_offset) for timestamp, relative_offset in entries]
+        self._next_slot = 0
+        self._max_timestamp = NO_TIMESTAMP
+        self._is_ordered = self._check_order()
+
+    def _check_order(self) -> bool:
+        for slot in range(1, len(self._entries)):
+            timestamp, offset = self._entries[slot]
+            previous_timestamp, previous_offset = self._entries[slot - 1]
+            if timestamp <= previous_timestamp or offset < previous_offset:
+                self._report(
+                    "timeindex-order",
+                    slot,
+                    f"{timestamp} at {offset} follows {previous_timestamp} at {previous_offset}",
+                )
+                return False
+        return True
+
+    def check_batch(self, header: BatchHeader) -> None:
+        """Check the index against the segment's next batch."""
+        entries, max_timestamp = self._entries, max(self._max_timestamp, header.max_timestamp)
+        while self._is_ordered and self._next_slot < len(entries) and entries[self._next_slot][1] <= header.last_offset:
+            timestamp, offset = entries[self._next_slot]
+            if header.max_timestamp != timestamp or max_timestamp > timestamp:
+                description = (
+                    f"{timestamp} at offset {offset}: the largest timestamp up to that offset is {max_timestamp}"
+                )
+                self._report("timeindex-entry", self._next_slot, description)
+            self._next_slot += 1
+        self._max_timestamp = max_timestamp
+
+    def finish(self) -> None:
+        """Report entries beyond the last batch and a missing final entry."""
+        if not self._is_ordered:
+            return
+        for slot in range(self._next_slot, len(self._entries)):
+            timestamp, offset = self._entries[slot]
+            self._report("timeindex-entry", slot, f"{timestamp} at offset {offset}: no batch contains that offset")
+        last_timestamp = self._entries[-1][0] if self._entries else NO_TIMESTAMP
+        if last_timestamp < self._max_timestamp and not self._source.may_be_preallocated:
+            description = (
+                f"last indexed timestamp is {last_timestamp}, but the segment's largest is {self._max_timestamp}"
+            )
+            self._report("timeindex-incomplete", len(self._entries), description)
+
+    def _report(self, kind: str, slot: int, description: str) -> None:
+        source = self._source
+        source.findings.add_fault(
+            kind, source.path, description, slot * TIME_ENTRY.size, is_recoverable=source.is_recoverable
+        )

@@ -1,0 +1,143 @@
+"""Checks the records in a batch, including control records and internal topic records."""
+
+from __future__ import annotations
+
+from odradek.broker.tools.offline.dump.decoders import (
+    decode_control,
+    decode_coordinator_record,
+    group_record_types,
+    transaction_record_types,
+)
+from odradek.broker.tools.offline.dump.dumper import KRAFT_CONTROL_TYPES
+from odradek.broker.tools.offline.readers import MAX_BUFFERED_BYTES, FileBatch
+from odradek.broker.tools.offline.verify.context import LogContentType
+from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.batch import MAGIC_V2, BatchHeader, TimestampType
+from odradek.protocol.records.control import ControlRecordType, EndTxnMarker, parse_control_type
+from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.record import Record, iter_uncompressed_records, read_uncompressed_records
+from odradek.protocol.records.scan import scan_records
+from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record
+from odradek.storage.log.legacy_records import iter_legacy_records
+
+_TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
+_MARKER_VALUE_BYTES = 6
+
+
+class RecordChecker:
+    """Checks the records in the batches of one file."""
+
+    def __init__(self, path: str, content_type: LogContentType, findings: FindingCollector) -> None:
+        self._path = path
+        self._content_type = content_type
+        self._findings = findings
+        # The transaction marker and decoded metadata records of the most recently checked batch.
+        self.marker: EndTxnMarker | None = None
+        self.messages: list[tuple[int, object]] = []
+
+    def check(self, batch: FileBatch) -> int | None:
+        """Check a batch with a valid CRC. Return its record count, or None if it is unreadable."""
+        self.marker = None
+        self.messages = []
+        if batch.data is None:
+            self._findings.add_note("records", self._path, "batch is too large to check its records", batch.position)
+            return batch.header.record_count
+        try:
+            if batch.header.magic < MAGIC_V2:
+                return len(iter_legacy_records(bytes(batch.data)))
+            return self._check(batch, batch.data)
+        except RecordsError as error:
+            self._findings.add_fault("records", self._path, str(error), batch.position)
+        return None
+
+    def _check(self, batch: FileBatch, data: memoryview) -> int | None:
+        header = batch.header
+        if not 0 <= header.record_count <= header.last_offset_delta + 1:
+            description = f"{header.record_count} records in {header.last_offset_delta + 1} offsets"
+            self._findings.add_fault("records-count", self._path, description, batch.position)
+            return None
+        section = read_uncompressed_records(data, 0, header, max_size=MAX_BUFFERED_BYTES)
+        is_contiguous = header.record_count == header.last_offset_delta + 1
+        if is_contiguous and not header.is_control and self._content_type is LogContentType.CLIENTS:
+            _, max_timestamp_delta, _ = scan_records(section, header.record_count)
+            self._check_max_timestamp(batch, header.base_timestamp + max_timestamp_delta)
+            return header.record_count
+        records = list(iter_uncompressed_records(header, section))
+        previous_offset = header.base_offset - 1
+        for record in records:
+            if not previous_offset < record.offset <= header.last_offset:
+                description = (
+                    f"a record has offset {record.offset} after {previous_offset}, in a batch ending at "
+                    f"{header.last_offset}"
+                )
+                self._findings.add_fault("records", self._path, description, batch.position)
+                return None
+            previous_offset = record.offset
+        if records:
+            self._check_max_timestamp(batch, max(record.timestamp for record in records))
+        if header.is_control:
+            if not self._check_control(batch.position, header, records):
+                return None
+        elif self._content_type is not LogContentType.CLIENTS:
+            self._decode(batch.position, records)
+        return len(records)
+
+    def _check_max_timestamp(self, batch: FileBatch, max_timestamp: int) -> None:
+        header = batch.header
+        if header.timestamp_type is TimestampType.CREATE_TIME and max_timestamp > header.max_timestamp:
+            description = f"record timestamp {max_timestamp} exceeds the batch's max timestamp {header.max_timestamp}"
+            self._findings.add_fault("record-times", self._path, description, batch.position)
+
+    def _check_control(self, position: int, header: BatchHeader, records: list[Record]) -> bool:
+        """Check control records. Return False if their effect on transactions cannot be determined."""
+        is_valid = True
+        if header.is_transactional and len(records) > 1:
+            is_valid = False
+            self._findings.add_fault("control", self._path, f"{len(records)} markers in one batch", position)
+        for record in records:
+            control_type = parse_control_type(record.key)
+            if control_type in _TXN_MARKER_TYPES:
+                is_valid &= self._check_marker(position, header, ControlRecordType(control_type), record.value or b"")
+            elif control_type in KRAFT_CONTROL_TYPES and self._content_type is LogContentType.METADATA:
+                try:
+                    decode_control(KRAFT_CONTROL_TYPES[control_type][2], record.value or b"")
+                    self.messages.append((record.offset, ControlRecordType(control_type)))
+                except (ProtocolError, ValueError) as error:
+                    self._findings.add_fault("record-decode", self._path, f"offset {record.offset}: {error}", position)
+            elif control_type in KRAFT_CONTROL_TYPES:
+                is_valid = False
+                description = f"offset {record.offset}: control type {control_type} belongs to the metadata log"
+                self._findings.add_fault("control", self._path, description, position)
+        return is_valid
+
+    def _check_marker(self, position: int, header: BatchHeader, control_type: ControlRecordType, value: bytes) -> bool:
+        if len(value) < _MARKER_VALUE_BYTES:
+            self._findings.add_fault(
+                "control", self._path, f"transaction marker is too short: {len(value)} bytes", position
+            )
+        elif not header.is_transactional or not header.has_producer_id:
+            self._findings.add_fault(
+                "control", self._path, "marker batch is not transactional or has no producer id", position
+            )
+        else:
+            self.marker = EndTxnMarker(control_type, int.from_bytes(value[2:6], "big", signed=True))
+            return True
+        return False
+
+    def _decode(self, position: int, records: list[Record]) -> None:
+        for record in records:
+            try:
+                if self._content_type is LogContentType.METADATA:
+                    self.messages.append((record.offset, decode_metadata_record(record.value or b"")[0]))
+                else:
+                    types = (
+                        group_record_types()
+                        if self._content_type is LogContentType.GROUPS
+                        else transaction_record_types()
+                    )
+                    decode_coordinator_record(record, types)
+            except UnknownRecord:
+                continue  # written by a newer release or for an unsupported group type
+            except (ProtocolError, ValueError) as error:
+                self._findings.add_fault("record-decode", self._path, f"offset {record.offset}: {error}", position)

@@ -1,0 +1,351 @@
+"""Verifies a set of log directories, checking logs in parallel worker processes.
+
+Processes are used because CRC and record checks are CPU-bound. Each worker has a pipe on which it receives log numbers
+and sends progress and results. This needs no threads, and a dead worker is detected by EOF on its pipe.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os.path
+import signal
+from collections.abc import Callable, Collection, Iterator, Sequence
+from multiprocessing.connection import Connection, wait
+from multiprocessing.context import ForkProcess
+from typing import NamedTuple
+
+from odradek.broker.tools.offline.verify.context import COMPACTED_TOPICS, LogCheckContext, LogCheckResult
+from odradek.broker.tools.offline.verify.directory import (
+    DiscoveredLog,
+    LogDirContents,
+    check_identities,
+    check_offsets,
+    is_locked,
+    is_partition_dir,
+    read_directory,
+)
+from odradek.broker.tools.offline.verify.findings import Finding, FindingCollector
+from odradek.broker.tools.offline.verify.log import LogChecker
+from odradek.broker.tools.offline.verify.metadata import MetadataDirChecker, ReplayedMetadata
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.segment.names import CLEANER_CHECKPOINT, CLUSTER_METADATA_TOPIC, LOG_SUFFIX, parse_partition_dir
+from odradek.storage.types import TopicPartition
+
+_PROGRESS_INTERVAL_BYTES = 4 << 20
+"""Number of bytes a worker reads between progress reports."""
+
+LogCheckOutcome = tuple[LogCheckResult, list[Finding]]
+
+_METADATA_PARTITION = TopicPartition(CLUSTER_METADATA_TOPIC, 0)
+
+
+class VerifyWorkerError(Exception):
+    """A worker process exited prematurely, for example because the system ran out of memory."""
+
+
+def check_logs(
+    fs: FileSystem, contexts: Sequence[LogCheckContext], jobs: int, on_progress: Callable[[int], None]
+) -> Iterator[LogCheckOutcome]:
+    """Check logs in up to `jobs` processes and yield the outcomes in completion order.
+
+    Raises:
+        VerifyWorkerError: A worker process died.
+    """
+    if jobs <= 1 or len(contexts) <= 1:
+        for context in contexts:
+            yield _check_log(fs, context, on_progress)
+        return
+    workers = _start_workers(fs, contexts, min(jobs, len(contexts)))
+    try:
+        yield from _collect_results(list(workers), len(contexts), on_progress)
+    finally:
+        for pipe, process in workers.items():
+            pipe.close()
+            process.terminate()
+            process.join()
+
+
+def _check_log(fs: FileSystem, context: LogCheckContext, on_progress: Callable[[int], None]) -> LogCheckOutcome:
+    findings = FindingCollector()
+    result = LogChecker(fs, context, findings, on_progress).run()
+    return result, findings.to_list()
+
+
+def _start_workers(fs: FileSystem, contexts: Sequence[LogCheckContext], count: int) -> dict[Connection, ForkProcess]:
+    context = multiprocessing.get_context("fork")
+    workers: dict[Connection, ForkProcess] = {}
+    for _ in range(count):
+        parent_pipe, child_pipe = context.Pipe()
+        process = context.Process(
+            target=_run_worker, args=(fs, contexts, child_pipe, [*workers, parent_pipe]), daemon=True
+        )
+        process.start()
+        child_pipe.close()  # otherwise the parent would never see EOF
+        workers[parent_pipe] = process
+    return workers
+
+
+def _collect_results(
+    pipes: list[Connection], count: int, on_progress: Callable[[int], None]
+) -> Iterator[LogCheckOutcome]:
+    """Dispatch logs to idle workers and yield their results."""
+    log_indexes = iter(range(count))
+    for pipe in pipes:
+        pipe.send(next(log_indexes))
+    remaining = count
+    while remaining:
+        ready = wait(pipes)
+        for pipe in [candidate for candidate in pipes if candidate in ready]:
+            try:
+                message: int | LogCheckOutcome = pipe.recv()
+            except EOFError:
+                raise VerifyWorkerError from None
+            if isinstance(message, int):
+                on_progress(message)
+                continue
+            remaining -= 1
+            next_index = next(log_indexes, None)
+            if next_index is not None:
+                pipe.send(next_index)
+            yield message
+
+
+def _run_worker(
+    fs: FileSystem, contexts: Sequence[LogCheckContext], pipe: Connection, inherited_pipes: list[Connection]
+) -> None:
+    """Check logs on request until the pipe closes. The parent process handles Ctrl-C."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for other in inherited_pipes:
+        other.close()
+    unreported_bytes = 0
+
+    def on_progress(count: int) -> None:
+        nonlocal unreported_bytes
+        unreported_bytes += count
+        if unreported_bytes >= _PROGRESS_INTERVAL_BYTES:
+            pipe.send(unreported_bytes)
+            unreported_bytes = 0
+
+    try:
+        while True:
+            outcome = _check_log(fs, contexts[pipe.recv()], on_progress)
+            pipe.send(unreported_bytes)
+            unreported_bytes = 0
+            pipe.send(outcome)
+    except (EOFError, BrokenPipeError):
+        return
+
+
+class VerificationError(Exception):
+    """Verification could not be performed."""
+
+
+class VerificationReport(NamedTuple):
+    """The findings and per-log results of a verification."""
+
+    findings: list[Finding]
+    results: list[LogCheckResult]
+
+    @property
+    def fault_count(self) -> int:
+        """Number of findings that are faults."""
+        return sum(finding.is_fault for finding in self.findings)
+
+
+class LogDirVerifier:
+    """Verifies a broker's log directories. Each instance runs once.
+
+    Args:
+        fs: File system.
+        paths: Log directories or individual partition directories.
+        topics: Topics to check. Empty means all.
+        jobs: Maximum number of worker processes. 1 checks logs in this process.
+        force: Whether to check directories that a running broker has locked.
+
+    Raises:
+        VerificationError: A directory is unreadable, or is locked and `force` is not set.
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        paths: Sequence[str],
+        *,
+        topics: Collection[str] = (),
+        jobs: int = 1,
+        force: bool = False,
+    ) -> None:
+        self._fs = fs
+        self._topics = frozenset(topics)
+        self._jobs = jobs
+        self._findings = FindingCollector()
+        self._metadata = ReplayedMetadata()
+        # Partition directories passed directly. The rest of their log directory is not checked.
+        self._standalone_logs: list[str] = []
+        self._directories: list[LogDirContents] = []
+        self._results: list[LogCheckResult] = []
+        self._open(paths, force=force)
+
+    def _open(self, paths: Sequence[str], *, force: bool) -> None:
+        for path in dict.fromkeys(os.path.abspath(path) for path in paths):
+            try:
+                if is_partition_dir(self._fs, path):
+                    self._standalone_logs.append(path)
+                    directory = os.path.dirname(path)
+                else:
+                    directory = path
+                    self._fs.list_dir(path)
+            except OSError as error:
+                raise VerificationError(f"cannot read {path}: {error.strerror}") from error
+            if not force and is_locked(directory):
+                raise VerificationError(
+                    f"{directory} is in use by a broker; stop it, verify a copy, or use --force and expect "
+                    "false positives for writes in progress"
+                )
+            if directory == path:
+                self._directories.append(read_directory(self._fs, path, self._findings))
+
+    @property
+    def size_bytes(self) -> int:
+        """Total size of the segments to check."""
+        partition_dirs = [
+            log.path for directory in self._directories for log in directory.logs if self._is_selected(log)
+        ]
+        return sum(
+            _log_size_bytes(self._fs, partition_dir) for partition_dir in (*partition_dirs, *self._standalone_logs)
+        )
+
+    def run(self, on_progress: Callable[[int], None] = lambda count: None) -> VerificationReport:
+        """Run all checks. I/O errors are recorded as faults instead of being raised.
+
+        Args:
+            on_progress: Called with the number of bytes read since the previous call.
+
+        Returns:
+            The report, with findings sorted by path and position.
+
+        Raises:
+            VerificationError: A worker process died.
+        """
+        check_identities(self._directories, self._findings)
+        self._read_metadata(on_progress)
+        contexts = [
+            self._build_context(directory, log)
+            for directory in self._directories
+            for log in self._selected_logs(directory)
+        ]
+        contexts += [self._build_standalone_context(path) for path in self._standalone_logs]
+        try:
+            for result, log_findings in check_logs(self._fs, contexts, self._jobs, on_progress):
+                self._results.append(result)
+                self._findings.extend(log_findings)
+        except VerifyWorkerError as error:
+            raise VerificationError("a worker process exited unexpectedly; retry with --jobs 1") from error
+        self._check_log_placement()
+        for directory in self._directories:
+            results = {
+                result.tp: result for result in self._results if os.path.dirname(result.directory) == directory.path
+            }
+            check_offsets(directory, results, self._findings, all_topics_checked=not self._topics)
+        findings = sorted(self._findings.to_list(), key=lambda finding: (finding.path, finding.position or 0))
+        return VerificationReport(findings, self._results)
+
+    def _is_selected(self, log: DiscoveredLog) -> bool:
+        return not self._topics or log.tp.topic in self._topics
+
+    def _selected_logs(self, directory: LogDirContents) -> list[DiscoveredLog]:
+        return [log for log in directory.logs if self._is_selected(log) and log.tp != _METADATA_PARTITION]
+
+    # --- the cluster's metadata
+
+    def _read_metadata(self, on_progress: Callable[[int], None]) -> None:
+        """Load the cluster metadata. Its findings are discarded if the topic filter excludes it."""
+        for directory in self._directories:
+            for log in directory.logs:
+                if log.tp == _METADATA_PARTITION and not log.dir_suffix:
+                    self._read_metadata_log(directory, log, on_progress)
+
+    def _read_metadata_log(
+        self, directory: LogDirContents, log: DiscoveredLog, on_progress: Callable[[int], None]
+    ) -> None:
+        is_selected = self._is_selected(log)
+        findings = self._findings if is_selected else FindingCollector()
+        # After an unclean shutdown, the metadata log is always recovered from offset 0.
+        context = LogCheckContext(log.tp, log.path, directory.had_clean_shutdown)
+        checker = LogChecker(self._fs, context, findings, on_progress if is_selected else lambda count: None)
+        result = checker.run()
+        try:
+            end_offset, messages = MetadataDirChecker(self._fs, log.path, findings).run(result.start_offset)
+        except OSError as error:
+            findings.add_io_error(log.path, error)
+            return
+        if is_selected:
+            self._results.append(result)
+        self._metadata.replay(messages)
+        self._metadata.replay((offset, message) for offset, message in checker.messages if offset >= end_offset)
+        self._metadata.is_complete = not result.is_corrupt
+
+    # --- logs
+
+    def _build_context(self, directory: LogDirContents, log: DiscoveredLog) -> LogCheckContext:
+        has_gaps = (
+            log.tp.topic in COMPACTED_TOPICS
+            or self._metadata.is_compacted(log.tp.topic)
+            or log.tp in directory.checkpoints[CLEANER_CHECKPOINT]
+        )
+        topic_id = self._metadata.topic_ids().get(log.tp.topic)
+        had_clean_shutdown = directory.had_clean_shutdown and not log.dir_suffix
+        return LogCheckContext(
+            log.tp,
+            log.path,
+            had_clean_shutdown,
+            directory.recovery_point(log.tp),
+            directory.log_start_offset(log.tp),
+            has_gaps,
+            topic_id,
+        )
+
+    def _build_standalone_context(self, path: str) -> LogCheckContext:
+        """Build a context from the parent directory, assuming a clean shutdown if it is unformatted."""
+        parsed = parse_partition_dir(os.path.basename(path))
+        assert parsed is not None, path
+        tp = parsed.tp or TopicPartition(os.path.basename(path), 0)
+        directory = read_directory(self._fs, os.path.dirname(path), FindingCollector())
+        had_clean_shutdown = (directory.had_clean_shutdown or directory.properties is None) and not parsed.suffix
+        has_gaps = tp.topic in COMPACTED_TOPICS or tp in directory.checkpoints[CLEANER_CHECKPOINT]
+        return LogCheckContext(
+            tp, path, had_clean_shutdown, directory.recovery_point(tp), directory.log_start_offset(tp), has_gaps
+        )
+
+    def _check_log_placement(self) -> None:
+        """Report duplicate, stray and missing logs."""
+        seen: dict[tuple[TopicPartition, str], str] = {}
+        for directory in self._directories:
+            for log in directory.logs:
+                other = seen.setdefault((log.tp, log.dir_suffix), log.path)
+                if other != log.path:
+                    self._findings.add_fault("duplicate-log", log.path, f"partition also exists at {other}")
+        if not self._metadata.is_complete:
+            return
+        topics = self._metadata.topic_ids()
+        present = {tp for tp, _ in seen}
+        for directory in self._directories:
+            for log in self._selected_logs(directory):
+                if log.tp.topic not in topics:
+                    self._findings.add_note("stray-log", log.path, "the cluster metadata has no such topic")
+            properties = directory.properties
+            if properties is None or properties.directory_id is None:
+                continue
+            for tp in self._metadata.assigned_partitions(properties.node_id, properties.directory_id):
+                if tp not in present and (not self._topics or tp.topic in self._topics):
+                    description = f"{tp.topic}-{tp.partition} is assigned to this directory but is missing"
+                    self._findings.add_fault(
+                        "missing-log", directory.path, description, is_recoverable=not directory.had_clean_shutdown
+                    )
+
+
+def _log_size_bytes(fs: FileSystem, partition_dir: str) -> int:
+    try:
+        return sum(entry.size_bytes for entry in fs.list_dir(partition_dir) if entry.name.endswith(LOG_SUFFIX))
+    except OSError:
+        return 0  # the error is reported when the log is checked

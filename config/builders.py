@@ -1,0 +1,348 @@
+"""Functions that build the broker-wide config views from a ConfigResolver."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+
+from odradek.config.errors import InvalidConfig, invalid_value
+from odradek.config.keys import GROUP_KEYS
+from odradek.config.listeners import inter_broker_listener, parse_listeners, resolvable_host_name
+from odradek.config.resolver import ConfigResolver
+from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
+from odradek.config.views import (
+    LONG_MAX,
+    AlterLogDirsConfig,
+    BrokerConfig,
+    CleanerConfig,
+    ConnectionLimits,
+    ConsumerGroupConfig,
+    GroupCoordinatorConfig,
+    ListenerLimits,
+    LogManagerConfig,
+    MetricsConfig,
+    NetworkConfig,
+    PerGroupConfig,
+    QuotaConfig,
+    TransactionConfig,
+    VerificationConfig,
+)
+
+
+def build_network_config(
+    resolver: ConfigResolver, get_host_name: Callable[[], str | None] = resolvable_host_name
+) -> NetworkConfig:
+    """Build the listener, socket and connection limit config.
+
+    Args:
+        resolver: Source of the effective values.
+        get_host_name: Returns the host name to advertise for wildcard listeners, or None if it does not resolve. The
+            default blocks on DNS.
+
+    Raises:
+        InvalidConfig: The listener configuration is invalid.
+    """
+    get = resolver.get
+    listeners = parse_listeners(resolver, get_host_name)
+    return NetworkConfig(
+        listeners=listeners.broker,
+        controller_listeners=listeners.controller,
+        inter_broker_listener_name=inter_broker_listener(resolver, listeners.broker),
+        socket_request_max_bytes=get("socket.request.max.bytes"),
+        socket_send_buffer_bytes=get("socket.send.buffer.bytes"),
+        socket_receive_buffer_bytes=get("socket.receive.buffer.bytes"),
+        socket_listen_backlog_size=get("socket.listen.backlog.size"),
+        connections_max_idle_ms=get("connections.max.idle.ms"),
+        limits=build_connection_limits(resolver),
+    )
+
+
+def build_connection_limits(resolver: ConfigResolver) -> ConnectionLimits:
+    """Build the connection count and connection creation rate limits."""
+    get = resolver.get
+    return ConnectionLimits(
+        max_connections=get("max.connections"),
+        max_connections_per_ip=get("max.connections.per.ip"),
+        max_connections_per_ip_overrides=_parse_per_ip_limits(get("max.connections.per.ip.overrides")),
+        max_connection_creation_rate=get("max.connection.creation.rate"),
+        listener_overrides=_build_listener_limits(resolver),
+    )
+
+
+def _build_listener_limits(resolver: ConfigResolver) -> tuple[tuple[str, ListenerLimits], ...]:
+    keys = ("max.connections", "max.connection.creation.rate")
+    inherited = ListenerLimits(*(resolver.get(key) for key in keys))
+    by_listener: dict[str, ListenerLimits] = {}
+    for field, key in zip(ListenerLimits._fields, keys, strict=True):
+        for listener, limit in resolver.get_listener_overrides(key).items():
+            by_listener[listener] = by_listener.get(listener, inherited)._replace(**{field: limit})
+    return tuple(sorted(by_listener.items()))
+
+
+def build_quota_config(resolver: ConfigResolver) -> QuotaConfig:
+    """Build the quota sampling window config."""
+    get = resolver.get
+    return QuotaConfig(
+        window_num=get("quota.window.num"),
+        window_size_seconds=get("quota.window.size.seconds"),
+        controller_window_num=get("controller.quota.window.num"),
+        controller_window_size_seconds=get("controller.quota.window.size.seconds"),
+    )
+
+
+def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
+    """Build the general broker config.
+
+    Args:
+        resolver: Source of the effective values.
+
+    Raises:
+        InvalidConfig: A log directory is listed more than once.
+    """
+    get = resolver.get
+    log_dirs = resolve_log_dirs(resolver)
+    metadata_log_dir = get("metadata.log.dir")
+    return BrokerConfig(
+        node_id=get("node.id"),
+        rack=get("broker.rack"),
+        cluster_id=get("odradek.cluster.id"),
+        log_dirs=log_dirs,
+        metadata_log_dir=log_dirs[0] if metadata_log_dir is None else os.path.abspath(metadata_log_dir),
+        num_partitions=get("num.partitions"),
+        default_replication_factor=get("default.replication.factor"),
+        min_insync_replicas=get("min.insync.replicas"),
+        auto_create_topics_enable=get("auto.create.topics.enable"),
+        delete_topic_enable=get("delete.topic.enable"),
+        message_max_bytes=get("message.max.bytes"),
+        fetch_max_bytes=get("fetch.max.bytes"),
+        max_incremental_fetch_session_cache_slots=get("max.incremental.fetch.session.cache.slots"),
+        max_request_partition_size_limit=get("max.request.partition.size.limit"),
+        request_timeout_ms=get("request.timeout.ms"),
+        controlled_shutdown_enable=get("controlled.shutdown.enable"),
+        metadata_log_segment_bytes=_metadata_segment_bytes(resolver),
+        metadata_log_segment_ms=get("metadata.log.segment.ms"),
+        metadata_max_retention_bytes=get("metadata.max.retention.bytes"),
+        metadata_max_retention_ms=get("metadata.max.retention.ms"),
+        metadata_log_max_record_bytes_between_snapshots=get("metadata.log.max.record.bytes.between.snapshots"),
+        metadata_log_max_snapshot_interval_ms=get("metadata.log.max.snapshot.interval.ms"),
+        metadata_delete_delay_ms=get("internal.metadata.delete.delay.millis"),
+        unstable_api_versions_enable=get("unstable.api.versions.enable"),
+        authorizer_class_name=get("authorizer.class.name"),
+        telemetry_max_bytes=get("telemetry.max.bytes"),
+        http_listener=_parse_http_listener(get("odradek.http.listener")),
+        logger_levels=_parse_logger_levels(get("odradek.logger.levels")),
+        http_status_page=get("odradek.http.status.page"),
+        shutdown_timeout_ms=get("odradek.shutdown.timeout.ms"),
+    )
+
+
+def build_metrics_config(resolver: ConfigResolver) -> MetricsConfig:
+    """Build the metrics endpoint config."""
+    return MetricsConfig(resolver.get("odradek.metrics.families"), resolver.get("odradek.metrics.per.partition"))
+
+
+def _parse_logger_levels(elements: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
+    pairs = (element.partition("=") for element in elements)
+    return tuple((name, level.upper()) for name, _, level in pairs)
+
+
+def build_log_manager_config(resolver: ConfigResolver) -> LogManagerConfig:
+    """Build the config for log recovery and periodic log maintenance."""
+    get = resolver.get
+    return LogManagerConfig(
+        retention_check_interval_ms=get("log.retention.check.interval.ms"),
+        flush_scheduler_interval_ms=get("log.flush.scheduler.interval.ms"),
+        flush_offset_checkpoint_interval_ms=get("log.flush.offset.checkpoint.interval.ms"),
+        flush_start_offset_checkpoint_interval_ms=get("log.flush.start.offset.checkpoint.interval.ms"),
+        high_watermark_checkpoint_interval_ms=get("replica.high.watermark.checkpoint.interval.ms"),
+        initial_task_delay_ms=get("log.initial.task.delay.ms"),
+        recovery_threads_per_data_dir=get("num.recovery.threads.per.data.dir"),
+        dir_failure_timeout_ms=get("log.dir.failure.timeout.ms"),
+        producer_id_expiration_ms=get("producer.id.expiration.ms"),
+        producer_id_expiration_check_interval_ms=get("producer.id.expiration.check.interval.ms"),
+    )
+
+
+def build_cleaner_config(resolver: ConfigResolver) -> CleanerConfig:
+    """Build the log cleaner config."""
+    get = resolver.get
+    return CleanerConfig(
+        enable=get("log.cleaner.enable"),
+        threads=get("log.cleaner.threads"),
+        dedupe_buffer_size=get("log.cleaner.dedupe.buffer.size"),
+        io_buffer_size=get("log.cleaner.io.buffer.size"),
+        io_buffer_load_factor=get("log.cleaner.io.buffer.load.factor"),
+        io_max_bytes_per_second=get("log.cleaner.io.max.bytes.per.second"),
+        backoff_ms=get("log.cleaner.backoff.ms"),
+    )
+
+
+def build_alter_log_dirs_config(resolver: ConfigResolver) -> AlterLogDirsConfig:
+    """Build the config for log directory moves."""
+    get = resolver.get
+    threads, rate = get("num.replica.alter.log.dirs.threads"), get("replica.alter.log.dirs.io.max.bytes.per.second")
+    return AlterLogDirsConfig(
+        threads=max(1, len(_log_dir_entries(resolver)) if threads is None else threads),
+        max_bytes_per_second=LONG_MAX if rate is None else rate,
+        backoff_ms=get("replica.fetch.backoff.ms"),
+        chunk_bytes=get("replica.fetch.max.bytes"),
+    )
+
+
+def build_group_coordinator_config(resolver: ConfigResolver) -> GroupCoordinatorConfig:
+    """Build the group coordinator and offsets topic config."""
+    get = resolver.get
+    return GroupCoordinatorConfig(
+        initial_rebalance_delay_ms=get("group.initial.rebalance.delay.ms"),
+        min_session_timeout_ms=get("group.min.session.timeout.ms"),
+        max_session_timeout_ms=get("group.max.session.timeout.ms"),
+        max_size=get("group.max.size"),
+        offset_metadata_max_bytes=get("offset.metadata.max.bytes"),
+        offset_commit_timeout_ms=get("offsets.commit.timeout.ms"),
+        offsets_topic_num_partitions=get("offsets.topic.num.partitions"),
+        offsets_topic_replication_factor=get("offsets.topic.replication.factor"),
+        offsets_topic_segment_bytes=get("offsets.topic.segment.bytes"),
+        offsets_topic_compression_codec=get("offsets.topic.compression.codec"),
+        offsets_load_buffer_size=get("offsets.load.buffer.size"),
+        offsets_retention_minutes=get("offsets.retention.minutes"),
+        offsets_retention_check_interval_ms=get("offsets.retention.check.interval.ms"),
+        rebalance_protocols=get("group.coordinator.rebalance.protocols"),
+        consumer=build_consumer_group_config(resolver),
+    )
+
+
+def build_transaction_config(resolver: ConfigResolver) -> TransactionConfig:
+    """Build the transaction coordinator config."""
+    get = resolver.get
+    return TransactionConfig(
+        max_timeout_ms=get("transaction.max.timeout.ms"),
+        id_expiration_ms=get("transactional.id.expiration.ms"),
+        abort_interval_ms=get("transaction.abort.timed.out.transaction.cleanup.interval.ms"),
+        expire_interval_ms=get("transaction.remove.expired.transaction.cleanup.interval.ms"),
+        topic_num_partitions=get("transaction.state.log.num.partitions"),
+        topic_segment_bytes=get("transaction.state.log.segment.bytes"),
+    )
+
+
+def build_verification_config(resolver: ConfigResolver) -> VerificationConfig:
+    """Build the transaction partition verification config."""
+    get = resolver.get
+    return VerificationConfig(
+        partition_verification_enable=get("transaction.partition.verification.enable"),
+        retry_backoff_ms=get("add.partitions.to.txn.retry.backoff.ms"),
+        retry_backoff_max_ms=get("add.partitions.to.txn.retry.backoff.max.ms"),
+    )
+
+
+def build_consumer_group_config(resolver: ConfigResolver) -> ConsumerGroupConfig:
+    """Build the KIP-848 consumer group config, in which only the assignment interval is dynamic."""
+    get = resolver.get
+    policy = get("group.consumer.migration.policy").lower()
+    return ConsumerGroupConfig(
+        defaults=PerGroupConfig(
+            get("group.consumer.session.timeout.ms"),
+            get("group.consumer.heartbeat.interval.ms"),
+            get("group.consumer.assignment.interval.ms"),
+        ),
+        minimums=PerGroupConfig(
+            get("group.consumer.min.session.timeout.ms"),
+            get("group.consumer.min.heartbeat.interval.ms"),
+            get("group.consumer.min.assignment.interval.ms"),
+        ),
+        maximums=PerGroupConfig(
+            get("group.consumer.max.session.timeout.ms"),
+            get("group.consumer.max.heartbeat.interval.ms"),
+            get("group.consumer.max.assignment.interval.ms"),
+        ),
+        max_size=get("group.consumer.max.size"),
+        assignors=get("group.consumer.assignors"),
+        allows_upgrade=policy in ("upgrade", "bidirectional"),
+        allows_downgrade=policy in ("downgrade", "bidirectional"),
+        regex_refresh_interval_ms=get("group.consumer.regex.refresh.interval.ms"),
+    )
+
+
+def build_per_group_config(config: ConsumerGroupConfig, overrides: Mapping[str, str]) -> PerGroupConfig:
+    """Apply a consumer group's overrides to the broker defaults.
+
+    Args:
+        config: Broker-level defaults and bounds.
+        overrides: Stored group configs. Unparsable values are ignored.
+
+    Returns:
+        The effective values, clamped to the broker's bounds, which may have changed since the overrides were stored.
+    """
+    if not overrides:
+        return config.defaults
+    return PerGroupConfig(
+        *(
+            min(max(_group_value(name, overrides, default), minimum), maximum)
+            for name, default, minimum, maximum in zip(
+                PER_GROUP_CONFIG_KEYS, config.defaults, config.minimums, config.maximums, strict=True
+            )
+        )
+    )
+
+
+PER_GROUP_CONFIG_KEYS = (
+    "consumer.session.timeout.ms",
+    "consumer.heartbeat.interval.ms",
+    "consumer.assignment.interval.ms",
+)
+"""Key names in the field order of PerGroupConfig."""
+
+
+def _group_value(name: str, overrides: Mapping[str, str], default: int) -> int:
+    if name not in overrides:
+        return default
+    try:
+        value: int = GROUP_KEYS[name].parse(overrides[name])
+    except InvalidConfig:  # invalid values are reported when they are set
+        return default
+    return value
+
+
+def resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
+    """Return the log directories as normalized absolute paths.
+
+    Raises:
+        InvalidConfig: Two entries refer to the same directory, directly or through symlinks, so its logs would be
+            opened twice.
+    """
+    key = log_dirs_key(resolver)
+    paths: dict[str, str] = {}
+    for entry in resolver.get(key):
+        path = os.path.abspath(entry)
+        if (real_path := os.path.realpath(path)) in paths:
+            raise invalid_value(key, ",".join(resolver.get(key)), f"the directory {path} is listed twice")
+        paths[real_path] = path
+    return tuple(paths.values())
+
+
+def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:
+    """Return the log directories that accept no new replicas, as normalized absolute paths."""
+    entries = resolver.get("cordoned.log.dirs")
+    return frozenset(map(os.path.abspath, _log_dir_entries(resolver) if ALL_LOG_DIRS in entries else entries))
+
+
+def _log_dir_entries(resolver: ConfigResolver) -> tuple[str, ...]:
+    entries: tuple[str, ...] = resolver.get(log_dirs_key(resolver))
+    return entries
+
+
+def _metadata_segment_bytes(resolver: ConfigResolver) -> int:
+    test_override: int | None = resolver.get("internal.metadata.log.segment.bytes")
+    segment_bytes: int = resolver.get("metadata.log.segment.bytes")
+    return segment_bytes if test_override is None else test_override
+
+
+def _parse_http_listener(text: str) -> tuple[str, int] | None:
+    if not text:
+        return None
+    host, _, port = text.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def _parse_per_ip_limits(text: str) -> tuple[tuple[str, int], ...]:
+    pairs = (pair.strip().rpartition(":") for pair in text.split(",") if pair.strip())
+    return tuple((host, int(count)) for host, _, count in pairs)

@@ -1,0 +1,161 @@
+"""DescribeConfigs entries for topics, groups, client metrics subscriptions and brokers.
+
+Mirrors Kafka's ConfigHelper.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from odradek.config.definition import ConfigKey
+from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.resolver import ConfigResolver, ConfigSource, ConfigSynonym, EffectiveValue
+
+TYPE_UNKNOWN = 0
+
+
+class ConfigEntry(NamedTuple):
+    """One config entry in a DescribeConfigs response."""
+
+    name: str
+    value: str | None
+    read_only: bool
+    source: ConfigSource
+    is_sensitive: bool
+    synonyms: tuple[ConfigSynonym, ...]
+    type_code: int
+    documentation: str | None
+
+
+def describe_topic(
+    resolver: ConfigResolver, overrides: Mapping[str, str], names: Collection[str] | None = None
+) -> list[ConfigEntry]:
+    """Describe a topic's config.
+
+    Args:
+        resolver: Broker config that the topic inherits from.
+        overrides: Stored topic configs.
+        names: Keys to describe; None or empty means all. Unknown names are skipped.
+
+    Returns:
+        One entry per key. Internal keys appear only if overridden.
+    """
+    return _describe_overridable(resolver, TOPIC_KEYS, overrides, ConfigSource.DYNAMIC_TOPIC, names)
+
+
+def describe_group(
+    resolver: ConfigResolver, overrides: Mapping[str, str], names: Collection[str] | None = None
+) -> list[ConfigEntry]:
+    """Describe a group's config.
+
+    Args:
+        resolver: Broker config that the group inherits from.
+        overrides: Stored group configs; empty if the group does not exist.
+        names: Keys to describe; None or empty means all.
+
+    Returns:
+        One entry per key. A key with no broker equivalent lists its own default as its last synonym.
+    """
+    return [
+        entry
+        if GROUP_KEYS[entry.name].synonyms
+        else entry._replace(synonyms=(*entry.synonyms, _default_synonym(GROUP_KEYS[entry.name])))
+        for entry in _describe_overridable(resolver, GROUP_KEYS, overrides, ConfigSource.GROUP, names)
+    ]
+
+
+def _default_synonym(config_key: ConfigKey) -> ConfigSynonym:
+    return ConfigSynonym(config_key.name, config_key.default_text, ConfigSource.DEFAULT)
+
+
+def describe_client_metrics(
+    resolver: ConfigResolver, overrides: Mapping[str, str], names: Collection[str] | None = None
+) -> list[ConfigEntry]:
+    """Describe a client metrics subscription's config.
+
+    Args:
+        resolver: Broker config.
+        overrides: Stored subscription configs; empty if the subscription does not exist.
+        names: Keys to describe; None or empty means all.
+
+    Returns:
+        One entry per key, with defaults for unset keys.
+    """
+    return _describe_overridable(resolver, CLIENT_METRICS_KEYS, overrides, ConfigSource.CLIENT_METRICS, names)
+
+
+def describe_broker(resolver: ConfigResolver, names: Collection[str] | None = None) -> list[ConfigEntry]:
+    """Describe this broker's config.
+
+    Args:
+        resolver: Broker config.
+        names: Keys to describe; None or empty means all.
+
+    Returns:
+        One entry per key, including unknown keys that are set in any layer. Sensitive values are None.
+    """
+    candidates = dict.fromkeys(name for name, config_key in BROKER_KEYS.items() if not config_key.internal)
+    for source in (ConfigSource.STATIC_BROKER, ConfigSource.DYNAMIC_DEFAULT_BROKER, ConfigSource.DYNAMIC_BROKER):
+        candidates |= dict.fromkeys(resolver.keys_in_layer(source))
+    return [
+        _build_entry(resolver.resolve(name), find_broker_key(name), is_broker=True)
+        for name in _filter_names(candidates, names)
+    ]
+
+
+def describe_broker_defaults(resolver: ConfigResolver, names: Collection[str] | None = None) -> list[ConfigEntry]:
+    """Describe the cluster-wide dynamic defaults.
+
+    Args:
+        resolver: Broker config.
+        names: Keys to describe; None or empty means all.
+
+    Returns:
+        Entries for only those keys that are set in the cluster-wide layer.
+    """
+    source = ConfigSource.DYNAMIC_DEFAULT_BROKER
+    entries = []
+    for name in _filter_names(resolver.keys_in_layer(source), names):
+        chain = tuple(synonym for synonym in resolver.resolve(name).synonyms if synonym.source is source)
+        text = next((synonym.text for synonym in chain if synonym.name == name), None)
+        entries.append(
+            _build_entry(EffectiveValue(name, text, text, source, chain), find_broker_key(name), is_broker=True)
+        )
+    return entries
+
+
+def _describe_overridable(
+    resolver: ConfigResolver,
+    keys: Mapping[str, ConfigKey],
+    overrides: Mapping[str, str],
+    source: ConfigSource,
+    names: Collection[str] | None,
+) -> list[ConfigEntry]:
+    candidates = [name for name, config_key in keys.items() if not config_key.internal or name in overrides]
+    return [
+        _build_entry(resolver.resolve_with_overrides(keys[name], overrides, source), keys[name], is_broker=False)
+        for name in _filter_names(candidates, names)
+    ]
+
+
+def _filter_names(candidates: Iterable[str], names: Collection[str] | None) -> list[str]:
+    """Keep the requested names; None or an empty collection selects all candidates."""
+    return [name for name in candidates if not names or name in names]
+
+
+def _build_entry(effective: EffectiveValue, config_key: ConfigKey | None, is_broker: bool) -> ConfigEntry:
+    is_sensitive = config_key is None or config_key.is_sensitive
+    synonyms = effective.synonyms
+    if is_sensitive:
+        synonyms = tuple(synonym._replace(text=None) for synonym in synonyms)
+    return ConfigEntry(
+        name=effective.name,
+        value=None if is_sensitive else effective.text,
+        read_only=is_broker and (config_key is None or config_key.is_read_only),
+        source=effective.source,
+        is_sensitive=is_sensitive,
+        synonyms=synonyms,
+        type_code=TYPE_UNKNOWN if config_key is None else int(config_key.type),
+        documentation=None if config_key is None else config_key.doc,
+    )

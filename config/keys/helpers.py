@@ -1,0 +1,99 @@
+"""Constants, shared validators and constructors for writing key definitions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from odradek.config.definition import (
+    ConfigKey,
+    ConfigType,
+    Importance,
+    PatternValidator,
+    Synonym,
+    UpdateMode,
+    Validator,
+)
+
+BOOLEAN = ConfigType.BOOLEAN
+STRING = ConfigType.STRING
+INT = ConfigType.INT
+SHORT = ConfigType.SHORT
+LONG = ConfigType.LONG
+DOUBLE = ConfigType.DOUBLE
+LIST = ConfigType.LIST
+CLASS = ConfigType.CLASS
+PASSWORD = ConfigType.PASSWORD
+
+HIGH: Importance = "high"
+MEDIUM: Importance = "medium"
+LOW: Importance = "low"
+
+READ_ONLY: UpdateMode = "read-only"
+PER_BROKER: UpdateMode = "per-broker"
+CLUSTER_WIDE: UpdateMode = "cluster-wide"
+
+INT_MAX = 2**31 - 1
+LONG_MAX = 2**63 - 1
+MINUTE_MS = 60_000
+HOUR_MS = 3_600_000
+
+PROTOCOL_MAP = PatternValidator(
+    r"(\s*[^:,\s]+\s*:\s*(?i:PLAINTEXT|SSL|SASL_PLAINTEXT|SASL_SSL)\s*(,|$))*",
+    "NAME:PROTOCOL pairs with the protocols PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",
+)
+PER_IP_LIMITS = PatternValidator(r"(\s*[^,\s]+:[0-9]{1,9}\s*(,|$))*", "host:count pairs separated by commas")
+HOST_AND_PORT = PatternValidator(r"(\[[0-9a-fA-F:.%]+\]|[^:\s]*):[0-9]{1,5}", "host:port", sentinel="")
+THROTTLED_REPLICAS = PatternValidator(r"[0-9]+:[0-9]+", "[partitionId]:[brokerId],...", sentinel="*")
+LOGGER_LEVEL = PatternValidator(
+    r"[^=,\s]+=(?i:TRACE|DEBUG|INFO|WARN|ERROR|FATAL|ALL|OFF)",
+    "logger=level, where a logger is root or the name of a package or module",
+)
+OFFSET_RESET = PatternValidator(
+    r"(?i:latest|earliest|by_duration:P.*[0-9].*)",
+    "latest, earliest or by_duration: and an ISO 8601 duration",
+)
+
+
+def broker_key(
+    name: str,
+    type: ConfigType,
+    default: Any,
+    validator: Validator | None,
+    importance: Importance,
+    doc: str,
+    update_mode: UpdateMode = READ_ONLY,
+    internal: bool = False,
+    synonyms: tuple[Synonym, ...] = (),
+) -> ConfigKey:
+    """Define a broker config key. Within a layer, `name` takes precedence over the aliases in `synonyms`."""
+    return ConfigKey(name, type, default, validator, importance, "broker", update_mode, synonyms, internal, doc)
+
+
+def topic_key(
+    name: str,
+    type: ConfigType,
+    default: Any,
+    validator: Validator | None,
+    doc: str,
+    synonyms: tuple[Synonym, ...] = (),
+    internal: bool = False,
+) -> ConfigKey:
+    """Define a topic config key. All topic keys are dynamic."""
+    return ConfigKey(name, type, default, validator, MEDIUM, "topic", CLUSTER_WIDE, synonyms, internal, doc)
+
+
+def group_key(
+    name: str,
+    type: ConfigType,
+    default: Any,
+    validator: Validator | None,
+    doc: str,
+    synonyms: tuple[Synonym, ...] = (),
+) -> ConfigKey:
+    """Define a group config key. All group keys are dynamic."""
+    return ConfigKey(name, type, default, validator, MEDIUM, "group", CLUSTER_WIDE, synonyms, False, doc)
+
+
+def client_metrics_key(name: str, type: ConfigType, default: Any, validator: Validator | None, doc: str) -> ConfigKey:
+    """Define a client metrics subscription key. All subscription keys are dynamic."""
+    return ConfigKey(name, type, default, validator, MEDIUM, "client-metrics", CLUSTER_WIDE, (), False, doc)

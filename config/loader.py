@@ -1,0 +1,181 @@
+"""Loading and validation of the static broker config.
+
+Precedence, highest first: --override, environment variables, the properties file, the --defaults file (intended for
+packagers), and EMBEDDED_DEFAULTS, which let the broker run without any configuration. An invalid value produces a
+one-line error with the key, the value and the valid values.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from odradek.config.builders import build_broker_config, build_network_config
+from odradek.config.definition import HIDDEN, ConfigKey
+from odradek.config.errors import InvalidConfig, invalid_value
+from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.resolver import ConfigResolver
+from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
+from odradek.config.validation import check_consistency, check_cordoned_log_dirs
+
+_EMBEDDED_ORIGIN = "embedded default"
+EMBEDDED_DEFAULTS: ConfigLayer = {
+    "listeners": SourcedValue("PLAINTEXT://127.0.0.1:9092", _EMBEDDED_ORIGIN),
+    "log.dirs": SourcedValue("./data", _EMBEDDED_ORIGIN),
+}
+_DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listeners", "node.id": "broker.id"}
+"""A key's default is not applied if the mapped key is set, because the two would conflict."""
+
+_PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
+"""Prefixes of plugin configs, which are not reported as unknown keys."""
+
+
+_DYNAMIC_ONLY_KEYS = frozenset(
+    {
+        "follower.replication.throttled.rate",
+        "intra.broker.throttled.rate",
+        "leader.replication.throttled.rate",
+        "replica.alter.log.dirs.io.max.bytes.per.second",
+    }
+)
+"""Throttles are meant to be temporary, so they cannot be set in the static config."""
+
+
+class LoadedConfig(NamedTuple):
+    """A validated config and one-line warnings for the operator."""
+
+    resolver: ConfigResolver
+    warnings: tuple[str, ...]
+
+
+def load_config(
+    properties_path: str | None,
+    environ: Mapping[str, str],
+    overrides: Iterable[str],
+    *,
+    defaults_path: str | None = None,
+) -> LoadedConfig:
+    """Read, merge and validate the static config.
+
+    Blocks on disk, and on DNS if a listener has a wildcard host.
+
+    Args:
+        properties_path: Path of the properties file, or None.
+        environ: Environment; only KAFKA_ variables are used.
+        overrides: key=value arguments, which take precedence over all other sources.
+        defaults_path: Path of a properties file with packager defaults, or None.
+
+    Returns:
+        The config resolver and any warnings.
+
+    Raises:
+        InvalidConfig: A file cannot be read or the config is invalid.
+    """
+    file = {} if properties_path is None else read_properties(properties_path)
+    defaults = {} if defaults_path is None else read_properties(defaults_path)
+    return validate_static_config(
+        {**file, **parse_environment(environ), **parse_overrides(overrides)}, {**EMBEDDED_DEFAULTS, **defaults}
+    )
+
+
+def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = EMBEDDED_DEFAULTS) -> LoadedConfig:
+    """Apply defaults to a static config and validate the result.
+
+    Args:
+        configured: Values set by the operator.
+        defaults: Values for keys that the operator did not set.
+
+    Returns:
+        The config resolver and any warnings.
+
+    Raises:
+        InvalidConfig: The config is invalid.
+    """
+    warnings = []
+    for name, value in {**defaults, **configured}.items():
+        config_key = find_broker_key(name)
+        if config_key is not None:
+            _check_value(name, config_key, value)
+        elif not name.startswith(_PLUGIN_PREFIXES):
+            warnings.append(f"Unknown configuration key {name} is ignored ({value.origin}){_suggest_key(name)}")
+        if name in _DYNAMIC_ONLY_KEYS:
+            warnings.append(f"{name} can only be set dynamically and is ignored ({value.origin})")
+    static_values = {name: value for name, value in configured.items() if name not in _DYNAMIC_ONLY_KEYS}
+    resolver = ConfigResolver(_apply_defaults(static_values, defaults))
+    try:
+        _check_roles(resolver)
+        check_consistency(resolver)
+        check_cordoned_log_dirs(resolver)
+        build_network_config(resolver)
+        build_broker_config(resolver)
+    except InvalidConfig as error:
+        raise InvalidConfig(_collapse_whitespace(error.message)) from error
+    if resolver.get("authorizer.class.name"):
+        warnings.append(
+            "authorizer.class.name only enables storing and listing ACLs in this version: ACLs are not enforced"
+        )
+    if resolver.get("remote.log.storage.system.enable"):
+        warnings.append("remote.log.storage.system.enable has no effect in this version: all data stays on local disks")
+    if len(resolver.get("controller.quorum.voters")) > 1:
+        warnings.append(
+            "controller.quorum.voters lists several nodes, but this version supports only single-node clusters"
+        )
+    return LoadedConfig(resolver, tuple(warnings))
+
+
+def _suggest_key(name: str) -> str:
+    """Return a hint about the key that was probably intended, or an empty string."""
+    if (config_key := TOPIC_KEYS.get(name)) is not None:
+        suffix = f"; the broker equivalent is {config_key.synonyms[0].name}" if config_key.synonyms else ""
+        return f": it is a topic config{suffix}"
+    from difflib import get_close_matches  # imported lazily: needed only for unknown keys
+
+    matches = get_close_matches(name, BROKER_KEYS, n=1, cutoff=0.85)
+    return f": did you mean {matches[0]}?" if matches else ""
+
+
+def _check_value(name: str, config_key: ConfigKey, value: SourcedValue) -> None:
+    try:
+        config_key.parse(value.text)
+    except InvalidConfig as error:
+        text = HIDDEN if config_key.is_sensitive else value.text
+        reason = (
+            error.message if error.message.startswith("Invalid value") else invalid_value(name, text, error.message)
+        )
+        raise InvalidConfig(
+            _collapse_whitespace(f"{reason}; valid values: {config_key.valid_values} ({value.origin})")
+        ) from error
+
+
+def _apply_defaults(configured: ConfigLayer, defaults: ConfigLayer) -> dict[str, SourcedValue]:
+    """Fill in unset keys and reconcile node.id with broker.id."""
+    static = dict(configured)
+    if "node.id" in static and "broker.id" in static and static["node.id"].text != static["broker.id"].text:
+        raise invalid_value("broker.id", static["broker.id"].text, f"must equal node.id, {static['node.id'].text}")
+    if "broker.id" in static and int(static["broker.id"].text) >= 0:
+        static.setdefault("node.id", static["broker.id"])
+    if "listeners" not in static and "advertised.listeners" in static:
+        static["listeners"] = _derive_listeners(static["advertised.listeners"])
+    explicit_keys = frozenset(static)
+    for name, value in defaults.items():
+        if name not in explicit_keys and _DEFAULT_SUPERSEDED_BY.get(name) not in explicit_keys:
+            static[name] = value
+    return static
+
+
+def _derive_listeners(advertised: SourcedValue) -> SourcedValue:
+    """Derive wildcard listeners from advertised.listeners, as the official Kafka image does."""
+    text = re.sub(r"://(\[[^\]]*\]|[^:,]*):", "://0.0.0.0:", advertised.text)
+    return SourcedValue(text, f"derived from advertised.listeners, {advertised.origin}")
+
+
+def _check_roles(resolver: ConfigResolver) -> None:
+    roles = resolver.get("process.roles")
+    if roles is not None and "broker" not in roles:
+        raise invalid_value("process.roles", ",".join(roles), "controller-only mode is not supported; add broker")
+
+
+def _collapse_whitespace(text: str) -> str:
+    """Keep an error message on one line even if the value contains line breaks."""
+    return " ".join(text.split())

@@ -1,0 +1,1 @@
+"""Message schema declarations and the encoders and decoders generated from them."""

@@ -1,0 +1,540 @@
+"""Generates Python decoders and encoders from the `construct` definition of a message version.
+
+Adjacent fixed-size fields, together with any length prefix that follows them, become a single `struct` call. One-byte
+varints are handled inline.
+
+Decoders create instances without calling `__init__`. They do not bounds-check strings and bytes: Python truncates an
+overlong slice, the position moves past the end, and the next read or the final check fails. Array lengths are checked
+before the loop, so a forged length causes no work.
+
+Encoders append to one bytearray. Tagged fields are encoded separately, and only if they differ from their defaults. A
+Blob ends the current bytearray and is emitted as a separate chunk.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from struct import Struct, pack, unpack_from
+from typing import Any
+
+from construct import Bytes, FormatField
+
+from odradek.protocol.codec.primitives import (
+    MAX_ARRAY_LENGTH,
+    MAX_STRING_BYTES,
+    MAX_TAGGED_FIELDS,
+    UVARINT_VALUE_MASK,
+    ArrayField,
+    BytesField,
+    NullableStruct,
+    StringField,
+    TaggedField,
+    TaggedSection,
+    encode_uvarint,
+)
+from odradek.protocol.codec.schema import MessageStruct, field_specs
+from odradek.protocol.errors import ProtocolError
+
+STRUCT_CODES = {"l": "i", "L": "I"}
+"""Maps construct's 32-bit format codes to those that are 32 bits wide in every `struct` mode."""
+
+BYTES_LIKE = (bytes, bytearray, memoryview)
+
+
+def fixed_format_code(subcon: Any) -> str | None:
+    """Return the `struct` format code of a fixed-size construct, or None if its size varies."""
+    if isinstance(subcon, FormatField):
+        letter: str = subcon.fmtstr[-1]
+        return STRUCT_CODES.get(letter, letter)
+    return f"{subcon.length}s" if isinstance(subcon, Bytes) else None
+
+
+def read_uvarint(buffer: Any, position: int) -> tuple[int, int]:
+    """Read an unsigned 32-bit varint and return (value, next position)."""
+    value = shift = 0
+    while True:
+        byte = buffer[position]
+        position += 1
+        value |= (byte & UVARINT_VALUE_MASK) << shift
+        if byte <= UVARINT_VALUE_MASK:
+            if value >= 1 << 32:
+                raise ProtocolError("varint longer than 32 bits")
+            return value, position
+        shift += 7
+        if shift > 28:
+            raise ProtocolError("varint longer than 32 bits")
+
+
+def read_string_length(buffer: Any, position: int) -> tuple[int, int]:
+    """Read and bounds-check the multi-byte length prefix of a compact string."""
+    length, position = read_uvarint(buffer, position)
+    if length > MAX_STRING_BYTES + 1:
+        raise ProtocolError(f"string of {length - 1} bytes")
+    return length, position
+
+
+def read_tags(buffer: Any, position: int, end: int) -> tuple[list[tuple[int, int, int]], int]:
+    """Locate tagged fields without decoding them. Return ([(tag, start, end), ...], next position)."""
+    count, position = read_uvarint(buffer, position)
+    if count > MAX_TAGGED_FIELDS:
+        raise ProtocolError(f"{count} tagged fields")
+    fields = []
+    previous_tag = -1
+    for _ in range(count):
+        tag, position = read_uvarint(buffer, position)
+        size, position = read_uvarint(buffer, position)
+        if tag <= previous_tag:
+            raise ProtocolError(f"tag {tag} after tag {previous_tag}")
+        if size > end - position:
+            raise ProtocolError(f"tag {tag} of {size} bytes, {end - position} left")
+        fields.append((tag, position, position + size))
+        position += size
+        previous_tag = tag
+    return fields, position
+
+
+class DecoderGenerator:
+    """Builds the source code of one decoder."""
+
+    def __init__(self) -> None:
+        self.scope: dict[str, Any] = {
+            "ProtocolError": ProtocolError,
+            "new": object.__new__,
+            "unpack_from": unpack_from,
+            "read_uvarint": read_uvarint,
+            "read_string_length": read_string_length,
+            "read_tags": read_tags,
+        }
+        self.lines: list[str] = []
+        self._depth = 1
+        self._pending: list[tuple[str, str]] = []
+        self._name_count = 0
+
+    def new_name(self, prefix: str, value: Any = None) -> str:
+        """Return a unique identifier, binding it in the generated code's globals if a value is given."""
+        self._name_count += 1
+        name = f"{prefix}{self._name_count}"
+        if value is not None:
+            self.scope[name] = value
+        return name
+
+    def emit(self, text: str) -> None:
+        """Emit any pending reads, then a line of code."""
+        self.flush()
+        self.lines.append("    " * self._depth + text)
+
+    @contextmanager
+    def block(self, header: str) -> Iterator[None]:
+        """Emit an indented block, flushing its pending reads on exit."""
+        self.emit(header)
+        self._depth += 1
+        yield
+        self.flush()
+        self._depth -= 1
+
+    def read_fixed(self, code: str, target: str) -> None:
+        """Queue a fixed-size read so that it can be merged with adjacent ones."""
+        self._pending.append((code, target))
+
+    def flush(self) -> None:
+        """Emit the pending fixed-size reads as one call."""
+        pending, self._pending = self._pending, []
+        if not pending:
+            return
+        indent = "    " * self._depth
+        if [code for code, _ in pending] == ["B"]:
+            self.lines.append(f"{indent}{pending[0][1]} = b[p]")
+            self.lines.append(f"{indent}p += 1")
+            return
+        layout = Struct(">" + "".join(code for code, _ in pending))
+        unpack = self.new_name("unpack", layout.unpack_from)
+        targets = ", ".join(target for _, target in pending)
+        self.lines.append(f"{indent}{targets}{',' if len(pending) == 1 else ''} = {unpack}(b, p)")
+        self.lines.append(f"{indent}p += {layout.size}")
+
+    def read(self, subcon: Any, target: str) -> None:
+        """Emit code that decodes a value and assigns it to `target`."""
+        code = fixed_format_code(subcon)
+        if code is not None:
+            self.read_fixed(code, target)
+        elif isinstance(subcon, StringField):
+            self._read_string(subcon, target)
+        elif isinstance(subcon, BytesField):
+            self._read_bytes(subcon, target)
+        elif isinstance(subcon, ArrayField):
+            self._read_array(subcon, target)
+        elif isinstance(subcon, NullableStruct):
+            self._read_nullable_struct(subcon, target)
+        else:
+            assert isinstance(subcon, MessageStruct), subcon
+            self._read_struct(subcon, target)
+
+    def _read_length(self, subcon: Any, multibyte_function: str = "read_uvarint") -> str:
+        """Emit code that reads a length (negative for null) and return the name of its variable."""
+        length = self.new_name("l")
+        if not subcon.compact:
+            self.read_fixed("h" if isinstance(subcon, StringField) else "i", length)
+            return length
+        self.read_fixed("B", length)
+        with self.block(f"if {length} > 127:"):
+            self.emit(f"{length}, p = {multibyte_function}(b, p - 1)")
+        self.emit(f"{length} -= 1")
+        return length
+
+    def _read_null(self, subcon: Any, target: str) -> None:
+        with self.block("else:"):
+            self.emit(
+                f"{target} = None" if subcon.nullable else f"raise ProtocolError('{target}: null is not allowed')"
+            )
+
+    def _read_string(self, subcon: StringField, target: str) -> None:
+        length = self._read_length(subcon, "read_string_length")
+        with self.block(f"if {length} >= 0:"):
+            self.emit(f"q = p + {length}")
+            self.emit(f"{target} = str(b[p:q], 'utf-8')")
+            self.emit("p = q")
+        self._read_null(subcon, target)
+
+    def _read_bytes(self, subcon: BytesField, target: str) -> None:
+        length = self._read_length(subcon)
+        with self.block(f"if {length} >= 0:"):
+            self.emit(f"q = p + {length}")
+            self.emit(f"{target} = view[p:q]" if subcon.is_records else f"{target} = bytes(b[p:q])")
+            self.emit("p = q")
+        self._read_null(subcon, target)
+
+    def _read_array(self, subcon: ArrayField, target: str) -> None:
+        count = self._read_length(subcon)
+        with self.block(f"if {count} > 0:"):
+            with self.block(f"if {count} > n - p or {count} > {MAX_ARRAY_LENGTH}:"):
+                self.emit(f"raise ProtocolError(f'{target}: array of {{{count}}} elements, {{n - p}} bytes left')")
+            self._read_elements(subcon.element, count, target)
+        with self.block(f"elif {count} == 0:"):
+            self.emit(f"{target} = []")
+        self._read_null(subcon, target)
+
+    def _read_elements(self, element: Any, count: str, target: str) -> None:
+        if isinstance(element, FormatField):
+            size = element.length
+            self.emit(f"{target} = list(unpack_from(f'>{{{count}}}{fixed_format_code(element)}', b, p))")
+            self.emit(f"p += {size} * {count}")
+            return
+        items, item = self.new_name("items"), self.new_name("item")
+        self.emit(f"{target} = {items} = []")
+        with self.block(f"for _ in range({count}):"):
+            self.read(element, item)
+            self.emit(f"{items}.append({item})")
+
+    def _read_nullable_struct(self, subcon: NullableStruct, target: str) -> None:
+        presence = self.new_name("l")
+        self.read_fixed("B", presence)
+        with self.block(f"if {presence}:" if subcon.is_tagged else f"if {presence} < 128:"):
+            self._read_struct(subcon.struct, target)
+        with self.block("else:"):
+            self.emit(f"{target} = None")
+
+    def _read_struct(self, struct: MessageStruct, target: str) -> None:
+        instance = self._new_instance(struct.message_type, target)
+        for subcon in struct.subcon.subcons:
+            if not isinstance(subcon.subcon, TaggedSection):
+                self.read(subcon.subcon, f"{instance}.{subcon.name}")
+        present = set(struct.names)
+        if struct.tagged is not None:
+            present.update(field.name for field in struct.tagged.fields)
+            self._read_tagged_section(struct.tagged, instance)
+        for name, spec in field_specs(struct.message_type).items():
+            if name not in present:
+                self._set_default(f"{instance}.{name}", spec.make_default())
+
+    def _new_instance(self, message_type: type, target: str) -> str:
+        cls = self.new_name(message_type.__name__, message_type)
+        if target.isidentifier():
+            self.emit(f"{target} = new({cls})")
+            return target
+        instance = self.new_name("o")
+        self.emit(f"{target} = {instance} = new({cls})")
+        return instance
+
+    def _set_default(self, target: str, default: Any) -> None:
+        if default is None or isinstance(default, (int, float, str, bytes, list)):
+            self.emit(f"{target} = {default!r}")
+            return
+        instance = self._new_instance(type(default), target)
+        for name, spec in field_specs(type(default)).items():
+            self._set_default(f"{instance}.{name}", spec.make_default())
+
+    def _read_tagged_section(self, section: TaggedSection, instance: str) -> None:
+        count = self.new_name("t")
+        self.read_fixed("B", count)
+        for field in section.fields:
+            self._set_default(f"{instance}.{field.name}", field.make_default())
+        with self.block(f"if {count}:"):
+            found, after, tag, end = (
+                self.new_name("found"),
+                self.new_name("after"),
+                self.new_name("tag"),
+                self.new_name("end"),
+            )
+            self.emit(f"{found}, {after} = read_tags(b, p - 1, n)")
+            if section.fields:
+                with self.block(f"for {tag}, p, {end} in {found}:"):
+                    self._read_known_tags(section, instance, tag, end)
+            self.emit(f"p = {after}")
+
+    def _read_known_tags(self, section: TaggedSection, instance: str, tag: str, end: str) -> None:
+        for index, field in enumerate(section.fields):
+            with self.block(f"{'elif' if index else 'if'} {tag} == {field.tag}:"):
+                self.read(field.subcon, f"{instance}.{field.name}")
+                with self.block(f"if p != {end}:"):
+                    self.emit(f"raise ProtocolError('{instance}.{field.name}: tagged field size mismatch')")
+
+
+def compile_decoder(struct: MessageStruct) -> Any:
+    """Generate `decode(b, p, n, view)`, which takes a buffer, start, end and a memoryview of the buffer."""
+    source = DecoderGenerator()
+    source.read(struct, "message")
+    with source.block("if p > n:"):
+        source.emit("raise ProtocolError('truncated message')")
+    source.emit("return message")
+    text = "def decode(b, p, n, view):\n" + "\n".join(source.lines) + "\n"
+    exec(compile(text, f"<decoder of {struct.message_type.__name__}>", "exec"), source.scope)
+    return source.scope["decode"]
+
+
+def encode_compact_string_length(length: int) -> bytes:
+    """Encode and bounds-check the length prefix of a compact string."""
+    if length > MAX_STRING_BYTES:
+        raise ValueError(f"string of {length} bytes")
+    return encode_uvarint(length + 1)
+
+
+def encode_compact_length(length: int) -> bytes:
+    """Encode the length prefix of a compact array or bytes field."""
+    return encode_uvarint(length + 1)
+
+
+def encode_tagged_fields(fields: list[tuple[int, bytes]]) -> bytes:
+    """Encode a tagged field section from (tag, payload) pairs sorted by tag."""
+    parts = [encode_uvarint(len(fields))]
+    for tag, payload in fields:
+        parts += (encode_uvarint(tag), encode_uvarint(len(payload)), payload)
+    return b"".join(parts)
+
+
+class EncoderGenerator:
+    """Builds the source code of one encoder and its tagged field helpers."""
+
+    def __init__(self) -> None:
+        self.scope: dict[str, Any] = {
+            "BYTES_LIKE": BYTES_LIKE,
+            "pack": pack,
+            "encode_compact_length": encode_compact_length,
+            "encode_compact_string_length": encode_compact_string_length,
+            "encode_tagged_fields": encode_tagged_fields,
+        }
+        self.lines: list[str] = []
+        self.functions: list[str] = []
+        self._depth = 1
+        self._pending: list[tuple[str, str]] = []
+        self._name_count = 0
+
+    def new_name(self, prefix: str, value: Any = None) -> str:
+        """Return a unique identifier, binding it in the generated code's globals if a value is given."""
+        self._name_count += 1
+        name = f"{prefix}{self._name_count}"
+        if value is not None:
+            self.scope[name] = value
+        return name
+
+    def emit(self, text: str) -> None:
+        """Emit a line of code without flushing pending writes."""
+        self.lines.append("    " * self._depth + text)
+
+    @contextmanager
+    def block(self, header: str) -> Iterator[None]:
+        """Emit an indented block, flushing its own writes on exit. Earlier writes remain pending."""
+        self.emit(header)
+        outer, self._pending = self._pending, []
+        self._depth += 1
+        yield
+        assert not (outer and self._pending), "writes inside the block would precede earlier pending writes"
+        self.flush()
+        self._depth -= 1
+        self._pending = outer
+
+    def write_fixed(self, code: str, expression: str) -> None:
+        """Queue a fixed-size write so that it can be merged with adjacent ones."""
+        self._pending.append((code, expression))
+
+    def flush(self) -> None:
+        """Emit the pending fixed-size writes as one call."""
+        pending, self._pending = self._pending, []
+        self._pack(pending)
+
+    def _pack(self, pending: list[tuple[str, str]]) -> None:
+        if not pending:
+            return
+        if [code for code, _ in pending] == ["B"]:
+            self.emit(f"out.append({pending[0][1]})")
+            return
+        packer = self.new_name("pack", Struct(">" + "".join(code for code, _ in pending)).pack)
+        self.emit(f"out += {packer}({', '.join(expression for _, expression in pending)})")
+
+    def write(self, subcon: Any, value: str) -> None:
+        """Emit code that encodes `value`, which must be an expression without side effects."""
+        code = fixed_format_code(subcon)
+        if code is not None:
+            self.write_fixed(code, value)
+        elif isinstance(subcon, StringField):
+            self._write_string(subcon, value)
+        elif isinstance(subcon, BytesField):
+            self._write_bytes(subcon, value)
+        elif isinstance(subcon, ArrayField):
+            self._write_array(subcon, value)
+        elif isinstance(subcon, NullableStruct):
+            self._write_nullable_struct(subcon, value)
+        else:
+            assert isinstance(subcon, MessageStruct), subcon
+            self._write_struct(subcon, value)
+
+    def _write_length(self, subcon: Any, length: str, multibyte_function: str = "encode_compact_length") -> None:
+        """Emit the pending writes followed by a length prefix (-1 for null)."""
+        if not subcon.compact:
+            self.write_fixed("h" if isinstance(subcon, StringField) else "i", length)
+            self.flush()
+            return
+        pending, self._pending = self._pending, []
+        with self.block(f"if {length} < 127:"):
+            self._pack([*pending, ("B", f"{length} + 1")])
+        with self.block("else:"):
+            self._pack(pending)
+            self.emit(f"out += {multibyte_function}({length})")
+
+    def _write_string(self, subcon: StringField, value: str) -> None:
+        data, length = self.new_name("s"), self.new_name("l")
+        if subcon.nullable:
+            self.emit(f"{data} = {value}")
+            with self.block(f"if {data} is None:"):
+                self.emit(f"{data} = b''")
+                self.emit(f"{length} = -1")
+            with self.block("else:"):
+                self.emit(f"{data} = {data}.encode()")
+                self.emit(f"{length} = len({data})")
+        else:
+            self.emit(f"{data} = {value}.encode()")
+            self.emit(f"{length} = len({data})")
+        self._write_length(subcon, length, "encode_compact_string_length")
+        self.emit(f"out += {data}")
+
+    def _write_length_prefix(self, subcon: Any, value: str) -> tuple[str, str]:
+        """Emit a value's length prefix and return the names of the value and length variables."""
+        data, length = self.new_name("v"), self.new_name("l")
+        self.emit(f"{data} = {value}")
+        self.emit(f"{length} = len({data})" + (f" if {data} is not None else -1" if subcon.nullable else ""))
+        self._write_length(subcon, length)
+        return data, length
+
+    def _write_bytes(self, subcon: BytesField, value: str) -> None:
+        data, length = self._write_length_prefix(subcon, value)
+        with self.block(f"if {length} > 0:"):
+            if not subcon.is_records:
+                self.emit(f"out += {data}")
+                return
+            with self.block(f"if isinstance({data}, BYTES_LIKE):"):
+                self.emit(f"out += {data}")
+            with self.block("else:"):
+                self.emit("chunks.append(out)")
+                self.emit(f"chunks.append({data})")
+                self.emit("out = bytearray()")
+
+    def _write_array(self, subcon: ArrayField, value: str) -> None:
+        items, length = self._write_length_prefix(subcon, value)
+        code = fixed_format_code(subcon.element)
+        with self.block(f"if {length} > 0:"):
+            if code is not None and len(code) == 1:
+                self.emit(f"out += pack(f'>{{{length}}}{code}', *{items})")
+                return
+            item = self.new_name("item")
+            with self.block(f"for {item} in {items}:"):
+                self.write(subcon.element, item)
+
+    def _write_nullable_struct(self, subcon: NullableStruct, value: str) -> None:
+        struct = self.new_name("o")
+        self.emit(f"{struct} = {value}")
+        self.write_fixed("b", f"{0 if subcon.is_tagged else -1} if {struct} is None else 1")
+        self.flush()
+        with self.block(f"if {struct} is not None:"):
+            self._write_struct(subcon.struct, struct)
+
+    def _write_struct(self, struct: MessageStruct, value: str) -> None:
+        if not value.isidentifier():
+            instance = self.new_name("o")
+            self.emit(f"{instance} = {value}")
+            value = instance
+        for subcon in struct.subcon.subcons:
+            if not isinstance(subcon.subcon, TaggedSection):
+                self.write(subcon.subcon, f"{value}.{subcon.name}")
+        if struct.tagged is not None:
+            self._write_tagged_section(struct.tagged, value)
+
+    def _write_tagged_section(self, section: TaggedSection, instance: str) -> None:
+        if not section.fields:
+            self.write_fixed("B", "0")
+            return
+        tags = []
+        for field in section.fields:
+            value = self.new_name("v")
+            self.emit(f"{value} = {instance}.{field.name}")
+            tags.append((field, value, non_default_condition(value, field.subcon, field.make_default())))
+        pending, self._pending = self._pending, []
+        with self.block(f"if {' or '.join(condition for _, _, condition in tags)}:"):
+            self._pack(pending)
+            self.emit("tags = []")
+            for field, value, condition in tags:
+                with self.block(f"if {condition}:"):
+                    self.emit(f"tags.append(({field.tag}, {self._emit_tag_encoder(field)}({value})))")
+            self.emit("out += encode_tagged_fields(tags)")
+        with self.block("else:"):
+            self._pack([*pending, ("B", "0")])
+
+    def _emit_tag_encoder(self, field: TaggedField) -> str:
+        """Emit a function that encodes one tagged field's payload and return its name."""
+        name = self.new_name("tag")
+        saved = self.lines, self._depth, self._pending
+        self.lines, self._depth, self._pending = [], 1, []
+        self.write(field.subcon, "value")
+        self.flush()
+        body = "\n".join(self.lines)
+        self.functions.append(f"def {name}(value):\n    out = bytearray()\n{body}\n    return out\n")
+        self.lines, self._depth, self._pending = saved
+        return name
+
+
+def non_default_condition(value: str, subcon: Any, default: Any) -> str:
+    """Return an expression that is true if the value differs from its default in this version."""
+    if default is None:
+        return f"{value} is not None"
+    if isinstance(subcon, NullableStruct):
+        return f"({value} is None or {non_default_condition(value, subcon.struct, default)})"
+    if not isinstance(subcon, MessageStruct):
+        return f"{value} != {default!r}"
+    subcons = {
+        entry.name: entry.subcon for entry in subcon.subcon.subcons if not isinstance(entry.subcon, TaggedSection)
+    }
+    if subcon.tagged is not None:
+        subcons |= {field.name: field.subcon for field in subcon.tagged.fields}
+    specs = field_specs(subcon.message_type)
+    parts = [
+        non_default_condition(f"{value}.{name}", nested, specs[name].make_default()) for name, nested in subcons.items()
+    ]
+    return f"({' or '.join(parts)})"
+
+
+def compile_encoder(struct: MessageStruct) -> Any:
+    """Generate `encode(message, out, chunks)`, which appends to `out` and returns the last bytearray."""
+    source = EncoderGenerator()
+    source.write(struct, "message")
+    source.flush()
+    body = "\n".join(source.lines)
+    text = "\n".join([*source.functions, f"def encode(message, out, chunks):\n{body}\n    return out\n"])
+    exec(compile(text, f"<encoder of {struct.message_type.__name__}>", "exec"), source.scope)
+    return source.scope["encode"]

@@ -1,0 +1,237 @@
+"""Fast path codec for common Produce requests and successful responses.
+
+No message objects are created, records are views of the frame, and topic headers are copied verbatim from the request
+to the response. Requests with a transactional ID, tagged fields, nulls, long topic names, undersized batches or
+malformed data are left to the general codec.
+
+The layouts are duplicated here for speed. Property tests check them against the declared schemas.
+"""
+
+from collections.abc import Sequence
+from struct import Struct
+from struct import error as StructError
+from typing import Final
+
+from odradek.protocol.codec.primitives import MAX_ARRAY_LENGTH
+from odradek.protocol.messages.produce import ProduceRequest, ProduceResponse
+from odradek.protocol.records.batch import HEADER_SIZE
+
+MIN_VERSION: Final = ProduceRequest.MIN_VERSION
+MAX_VERSION: Final = ProduceRequest.MAX_VERSION
+FLEXIBLE_SINCE: Final = ProduceRequest.FLEXIBLE_SINCE
+assert ProduceResponse.FLEXIBLE_SINCE == FLEXIBLE_SINCE, "responses reuse bytes from the request"
+TOPIC_IDS_SINCE: Final = 13
+_LOG_START_SINCE: Final = 5
+_RECORD_ERRORS_SINCE: Final = 8
+
+_TOPIC_ID_SIZE: Final = 16
+_NO_TOPIC_ID: Final = bytes(_TOPIC_ID_SIZE)
+_CONTINUATION_BIT: Final = 0x80
+"""Set in every varint byte except the last."""
+_VALUE_MASK: Final = 0x7F
+_NULL: Final = -1
+
+_HEADER: Final = Struct(">iih")
+"""API key and version, correlation id, length of the client id."""
+_COMPACT_REQUEST_PREFIX: Final = Struct(">hhiB")
+"""Header tag count and transactional ID length (both must be 0), acks, timeout, topic count + 1."""
+_COMPACT_PARTITION: Final = Struct(">BiBBBB")
+"""The preceding byte, the partition index, and four bytes that start with the records length varint."""
+_TOPIC_TRAILER: Final = Struct(">HB")
+"""Tag counts of the last partition and its topic, then the request's tag count or the next topic's first byte."""
+_REQUEST_PREFIX: Final = Struct(">hhii")
+"""Transactional ID length, acks, timeout and topic count in non-flexible versions."""
+_NAME_SIZE: Final = Struct(">h")
+_COUNT: Final = Struct(">i")
+_PARTITION: Final = Struct(">ii")
+
+_SIZE_BYTES: Final = 4
+_COMPACT_RESPONSE_PREFIX: Final = Struct(">iiBB")
+_COMPACT_RESPONSE_PREFIX_SIZE: Final = _COMPACT_RESPONSE_PREFIX.size - _SIZE_BYTES
+_RESPONSE_PREFIX: Final = Struct(">iii")
+_RESULT_SINCE_9: Final = Struct(">ihqqqB2x")
+"""Index, error code, base offset, append time, log start offset; no record errors, no message, no tags."""
+_RESULT_SINCE_5: Final = Struct(">ihqqq")
+_RESULT_SINCE_3: Final = Struct(">ihqq")
+_NO_RECORD_ERRORS: Final = Struct(">ih").pack(0, _NULL)
+_NO_TAGS: Final = bytes(1)
+_NOT_THROTTLED: Final = bytes(4)
+_COMPACT_RESPONSE_SUFFIX: Final = _NOT_THROTTLED + _NO_TAGS
+
+
+PartitionRecordViews = list[tuple[int, memoryview]]
+"""(partition index, records) pairs. The records are views of the frame."""
+
+FastProduceTopic = tuple[str, bytes, bytes, PartitionRecordViews]
+"""(name, topic ID, encoded topic header, partitions).
+
+Either the name or the ID is set, depending on the version. A NamedTuple would double the decoding cost.
+"""
+
+FastProduceResult = tuple[int, int, int, int, bool]
+"""(base offset, last offset, log append time, log start offset, is duplicate)."""
+
+FastProduceRequest = tuple[int, int, str, int, list[FastProduceTopic]]
+"""(version, correlation ID, client ID, acks, topics)."""
+
+
+def decode_produce_request(frame: memoryview) -> FastProduceRequest | None:
+    """Decode a Produce request, including its header.
+
+    Args:
+        frame: The request without its size prefix.
+
+    Returns:
+        The request, or None if the caller must fall back to the general codec.
+    """
+    try:
+        version, correlation_id, size = _HEADER.unpack_from(frame)  # API key 0 is read as the version's high 16 bits
+        if not MIN_VERSION <= version <= MAX_VERSION:
+            return None
+        position = _HEADER.size + size if size > 0 else _HEADER.size
+        client_id = str(frame[_HEADER.size : position], "utf-8")
+        if version >= FLEXIBLE_SINCE:
+            acks, topics = _read_flexible(frame, position, version >= TOPIC_IDS_SINCE)
+        else:
+            acks, topics = _read_non_flexible(frame, position)
+    except (IndexError, StructError, UnicodeDecodeError):
+        return None
+    return (version, correlation_id, client_id, acks, topics) if topics else None
+
+
+def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tuple[int, list[FastProduceTopic]]:
+    """Read acks and topics, starting after the client ID. An empty topic list signals a fallback."""
+    tags_and_txn_id, acks, _, remaining_topics = _COMPACT_REQUEST_PREFIX.unpack_from(frame, position)
+    position += _COMPACT_REQUEST_PREFIX.size
+    topics: list[FastProduceTopic] = []
+    name, topic_id = "", _NO_TOPIC_ID
+    if tags_and_txn_id or remaining_topics >= _CONTINUATION_BIT:
+        return 0, topics
+    while remaining_topics > 1:
+        size = _TOPIC_ID_SIZE if has_topic_ids else frame[position]
+        if not size or size >= _CONTINUATION_BIT:
+            return 0, []
+        start = position
+        position += size + 1
+        topic_header = frame[start:position].tobytes()
+        count = expected_byte = topic_header[size]
+        if count >= _CONTINUATION_BIT:
+            expected_byte = frame[position]
+            if expected_byte >= _CONTINUATION_BIT:
+                return 0, []
+            count = count & _VALUE_MASK | expected_byte << 7
+            position += 1
+            topic_header += bytes((expected_byte,))
+        if has_topic_ids:
+            topic_id = topic_header[:_TOPIC_ID_SIZE]
+        else:
+            name = topic_header[1:size].decode()
+        batches: PartitionRecordViews = []
+        for _ in range(count - 1):
+            # Also check the preceding byte: the end of the partition count, or the previous partition's tag count.
+            previous_byte, index, size, second, third, fourth = _COMPACT_PARTITION.unpack_from(frame, position - 1)
+            position += 5
+            if size >= _CONTINUATION_BIT:
+                size = size & _VALUE_MASK | second << 7
+                position += 1
+                if second >= _CONTINUATION_BIT:
+                    size = size & 0x3FFF | third << 14
+                    position += 1
+                    if third >= _CONTINUATION_BIT:
+                        size = size & 0x1FFFFF | fourth << 21 if fourth < _CONTINUATION_BIT else 0
+                        position += 1
+            if previous_byte != expected_byte or size <= HEADER_SIZE:
+                return 0, []
+            expected_byte = 0
+            following = position + size - 1  # a compact length is the size plus one
+            batches.append((index, frame[position:following]))
+            position = following + 1
+        tags, following = _TOPIC_TRAILER.unpack_from(frame, position - 1)
+        remaining_topics -= 1
+        if tags or not batches or (remaining_topics == 1 and following):
+            return 0, []
+        topics.append((name, topic_id, topic_header, batches))
+        position += 1
+    return acks, topics
+
+
+def _read_non_flexible(frame: memoryview, position: int) -> tuple[int, list[FastProduceTopic]]:
+    """Read acks and topics in a non-flexible version. An empty topic list signals a fallback."""
+    transactional_id, acks, _, count = _REQUEST_PREFIX.unpack_from(frame, position)
+    position += _REQUEST_PREFIX.size
+    if transactional_id != _NULL or count > MAX_ARRAY_LENGTH:
+        return 0, []
+    end = len(frame)
+    topics: list[FastProduceTopic] = []
+    for _ in range(count):
+        start = position
+        position += _NAME_SIZE.size + _NAME_SIZE.unpack_from(frame, position)[0]
+        if position < start + _NAME_SIZE.size:
+            return 0, []
+        partition_count = _COUNT.unpack_from(frame, position)[0]
+        position += _COUNT.size
+        topic_header = frame[start:position].tobytes()
+        batches: PartitionRecordViews = []
+        for _ in range(partition_count if partition_count <= MAX_ARRAY_LENGTH else 0):
+            index, size = _PARTITION.unpack_from(frame, position)
+            position += _PARTITION.size
+            records_end = position + size
+            if size < HEADER_SIZE or records_end > end:
+                return 0, []
+            batches.append((index, frame[position:records_end]))
+            position = records_end
+        if not batches:
+            return 0, []
+        topics.append((topic_header[_NAME_SIZE.size : -_COUNT.size].decode(), _NO_TOPIC_ID, topic_header, batches))
+    return acks, topics
+
+
+def encode_produce_response(
+    version: int, correlation_id: int, topics: list[FastProduceTopic], results: Sequence[FastProduceResult]
+) -> bytes:
+    """Encode a successful Produce response, including the size prefix and header.
+
+    Args:
+        version: Produce API version.
+        correlation_id: ID from the request header.
+        topics: Topics returned by decode_produce_request.
+        results: One append result per partition, in request order.
+    """
+    if version < FLEXIBLE_SINCE:
+        return _encode_non_flexible(version, correlation_id, topics, results)
+    parts: list[bytes] = []
+    result_index = 0
+    for _, _, topic_header, batches in topics:
+        parts.append(topic_header)
+        for index, _ in batches:
+            base_offset, _, log_append_time_ms, log_start_offset, _ = results[result_index]
+            parts.append(_RESULT_SINCE_9.pack(index, 0, base_offset, log_append_time_ms, log_start_offset, 1))
+            result_index += 1
+        parts.append(_NO_TAGS)
+    parts.append(_COMPACT_RESPONSE_SUFFIX)
+    body = b"".join(parts)
+    return (
+        _COMPACT_RESPONSE_PREFIX.pack(len(body) + _COMPACT_RESPONSE_PREFIX_SIZE, correlation_id, 0, len(topics) + 1)
+        + body
+    )
+
+
+def _encode_non_flexible(
+    version: int, correlation_id: int, topics: list[FastProduceTopic], results: Sequence[FastProduceResult]
+) -> bytes:
+    parts: list[bytes] = []
+    result_index = 0
+    for _, _, topic_header, batches in topics:
+        parts.append(topic_header)
+        for index, _ in batches:
+            base_offset, _, log_append_time_ms, log_start_offset, _ = results[result_index]
+            if version < _LOG_START_SINCE:
+                parts.append(_RESULT_SINCE_3.pack(index, 0, base_offset, log_append_time_ms))
+            else:
+                parts.append(_RESULT_SINCE_5.pack(index, 0, base_offset, log_append_time_ms, log_start_offset))
+                if version >= _RECORD_ERRORS_SINCE:
+                    parts.append(_NO_RECORD_ERRORS)
+            result_index += 1
+    parts.append(_NOT_THROTTLED)
+    body = b"".join(parts)
+    return _RESPONSE_PREFIX.pack(len(body) + _RESPONSE_PREFIX.size - _SIZE_BYTES, correlation_id, len(topics)) + body

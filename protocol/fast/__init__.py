@@ -1,1 +1,0 @@
-"""Hand-written twins for what is hottest, proven equal to the declarations by tests."""

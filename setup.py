@@ -1,0 +1,90 @@
+"""Compile the hot modules with mypyc. The rest of the build is declared in pyproject.toml.
+
+Without a working C compiler, or with ODRADEK_PURE=1, the result is a pure Python wheel. Editable installs are never
+compiled; `make compile` builds the extensions for a checkout.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import runpy
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+from setuptools import Extension, setup
+from setuptools.command.build_ext import build_ext
+
+loader = SimpleNamespace(**runpy.run_path("src/odradek/_compiled.py"))
+
+
+def can_compile() -> bool:
+    """Return whether compilation is enabled and the C compiler can use Python's headers."""
+    if loader.is_disabled():
+        return False
+    compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
+    command = [*compiler, f"-I{sysconfig.get_path('include')}", "-fsyntax-only", "-x", "c", "-"]
+    try:
+        subprocess.run(command, input=b"#include <Python.h>\n", capture_output=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        print(f"odradek: using pure Python: C compiler ({compiler[0]}) or Python.h not found", file=sys.stderr)
+        return False
+    return True
+
+
+class MypycBuild(build_ext):
+    """Builds the extensions into odradek/_native, where `odradek._compiled` finds them."""
+
+    def run(self) -> None:
+        """Translate the sources in the build directory to C, compile them and record their hashes."""
+        if self.editable_mode or not self.extensions:
+            self.extensions = []
+            return
+        from mypyc.build import mypycify
+
+        root, work = Path(self.build_lib).absolute(), Path(self.build_temp).absolute()
+        output = root / "odradek" / "_native"
+        shutil.rmtree(output, ignore_errors=True)
+        # Hash first, so that a source edited during the build invalidates it.
+        stamp = loader.compute_stamp(str(root))
+        options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={work}/mypy"]
+        with contextlib.chdir(root):
+            self.extensions = mypycify(
+                [*options, *(loader.source_path(module, "") for module in loader.MODULES)],
+                group_name="odradek",
+                multi_file=True,
+                opt_level="1",  # -O2 doubles the build time and saves 2 % of the instructions
+                debug_level="0",
+                target_dir=str(work),
+            )
+        for extension in self.extensions:
+            extension.name = f"odradek._native.{extension.name}"
+            extension.extra_compile_args = [*extension.extra_compile_args, "-w", "-fvisibility=hidden"]
+            extension.extra_link_args = ["-s"] if sys.platform == "linux" else []
+            extension._needs_stub = False  # normally set by finalize_options, which saw only the placeholder
+        self.parallel = True
+        super().run()
+        # Written last: the loader ignores an interrupted build.
+        (output / "stamp").write_text(stamp)
+
+    def build_extensions(self) -> None:
+        """Compile the C files of each extension in parallel; setuptools only parallelises across extensions."""
+        compile_serially = self.compiler.compile
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+
+            def compile_in_parallel(sources: list[str], **options: object) -> list[str]:
+                largest_first = sorted(sources, key=os.path.getsize, reverse=True)
+                return list(pool.map(lambda source: compile_serially([source], **options)[0], largest_first))
+
+            self.compiler.compile = compile_in_parallel
+            super().build_extensions()
+
+
+# The placeholder gives the wheel its platform tag. mypyc runs only when extensions are built, not for metadata.
+setup(ext_modules=[Extension(loader.LIBRARY, [])] if can_compile() else [], cmdclass={"build_ext": MypycBuild})

@@ -1,0 +1,155 @@
+"""Loader for the mypyc-compiled hot modules (ADR 12).
+
+setup.py builds the modules in `MODULES` into odradek/_native, together with a stamp that holds the hash of each source.
+They are used only if the stamp matches, so an edited source always takes effect. Compiled modules call each other
+directly, so either all of them are loaded or none. ODRADEK_PURE=1 selects the Python sources.
+
+In addition to passing `mypy --strict`, a compiled module must not:
+
+- bind two exception types to the same `except ... as` name in one function;
+- subclass a built-in type other than Exception, or assign undeclared attributes;
+- test an attribute for None in the function that set it to None (mypyc assumes that calls in between leave it alone).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from functools import cache
+from importlib import import_module
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
+from importlib.util import source_hash, spec_from_file_location
+from types import ModuleType
+
+MODULES = (
+    "odradek.broker.api.dispatcher",
+    "odradek.broker.api.fetch.fast_path",
+    "odradek.broker.api.fetch.handler",
+    "odradek.broker.api.fetch.sessions",
+    "odradek.broker.api.produce.handler",
+    "odradek.broker.network.connection",
+    "odradek.broker.network.route",
+    "odradek.broker.network.send_queue",
+    "odradek.broker.partition.manager",
+    "odradek.broker.partition.partition",
+    "odradek.broker.partition.purgatory",
+    "odradek.broker.quota.rates",
+    "odradek.broker.runtime.instruments",
+    "odradek.broker.runtime.tasks",
+    "odradek.protocol.codec.fast.fetch",
+    "odradek.protocol.codec.fast.produce",
+    "odradek.protocol.headers",
+    "odradek.protocol.records.batch",
+    "odradek.protocol.records.errors",
+    "odradek.protocol.records.keys",
+    "odradek.protocol.records.scan",
+    "odradek.protocol.records.varint",
+    "odradek.storage.compaction.batch_filter",
+    "odradek.storage.compaction.batches",
+    "odradek.storage.compaction.offset_map",
+    "odradek.storage.compaction.output",
+    "odradek.storage.compaction.rewrite",
+    "odradek.storage.compaction.source",
+    "odradek.storage.delivery.watermark",
+    "odradek.storage.log.append",
+    "odradek.storage.log.leader_epoch_cache",
+    "odradek.storage.log.partition_log",
+    "odradek.storage.log.producer_replay",
+    "odradek.storage.log.reader",
+    "odradek.storage.log.state",
+    "odradek.storage.log.validator",
+    "odradek.storage.producers.state",
+    "odradek.storage.segment.indexes",
+    "odradek.storage.segment.log_file",
+    "odradek.storage.segment.open_files",
+    "odradek.storage.segment.region",
+    "odradek.storage.segment.segment",
+    "odradek.storage.types",
+)
+"""The modules on the Produce and Fetch paths, and the inner loop of compaction."""
+
+PURE_VARIABLE = "ODRADEK_PURE"
+LIBRARY = "odradek__mypyc"
+"""The shared library with the code of all modules; each module's own extension is a shim that imports it."""
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+"""The directory that contains the odradek package."""
+NATIVE_DIR = os.path.join(ROOT, "odradek", "_native")
+SUFFIX = EXTENSION_SUFFIXES[0]
+
+
+@cache
+def activate() -> str | None:
+    """Make imports use the compiled modules if they are up to date. Must run before any of them is imported.
+
+    Returns:
+        None if the compiled modules are in use, otherwise the reason why they are not.
+    """
+    if is_disabled():
+        return f"{PURE_VARIABLE} is set"
+    try:
+        with open(os.path.join(NATIVE_DIR, "stamp")) as file:
+            if file.read() != compute_stamp():
+                return "the compiled modules do not match the sources or this Python version"
+    except (OSError, UnicodeDecodeError):
+        return "not compiled"
+    finder = _ExtensionFinder()
+    sys.meta_path.insert(0, finder)
+    try:
+        import_module(LIBRARY)
+    except ImportError as error:  # for example, a missing system library
+        sys.meta_path.remove(finder)
+        return str(error)
+    return None
+
+
+def is_disabled() -> bool:
+    """Return whether the environment selects pure Python."""
+    return os.environ.get(PURE_VARIABLE, "0") not in ("", "0")
+
+
+def is_compiled() -> bool:
+    """Return whether the compiled modules are in use."""
+    return activate() is None
+
+
+def form() -> str:
+    """Return "compiled" or "pure", for logs and metrics."""
+    return "compiled" if is_compiled() else "pure"
+
+
+def description() -> str:
+    """Return "compiled", or "pure Python" followed by the reason."""
+    return "compiled" if is_compiled() else f"pure Python: {activate()}"
+
+
+def compute_stamp(root: str = ROOT) -> str:
+    """Return the interpreter's ABI tag and the hash of each compiled module's source.
+
+    Args:
+        root: Directory that contains the odradek package.
+
+    Raises:
+        OSError: A source file cannot be read.
+    """
+    lines = [SUFFIX]
+    for module in MODULES:
+        with open(source_path(module, root), "rb") as file:
+            lines.append(f"{module} {source_hash(file.read()).hex()}")
+    return "\n".join(lines)
+
+
+def source_path(module: str, root: str = ROOT) -> str:
+    """Return the path of a module's source file under `root`."""
+    return os.path.join(root, module.replace(".", os.sep) + ".py")
+
+
+class _ExtensionFinder:
+    """Meta path finder that resolves the compiled modules to their extensions."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name != LIBRARY and name not in MODULES:
+            return None
+        return spec_from_file_location(name, os.path.join(NATIVE_DIR, name.replace(".", os.sep) + SUFFIX))

@@ -1,0 +1,5 @@
+"""The Odradek version. A test checks that it matches the package metadata."""
+
+from __future__ import annotations
+
+VERSION = "0.1.0"

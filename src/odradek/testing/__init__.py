@@ -1,0 +1,1 @@
+"""Run a broker inside an application or test suite, as a child process or in a thread."""

@@ -1,0 +1,127 @@
+"""Runs an embedded broker in a thread with its own event loop.
+
+Signal handlers, resource limits and interpreter settings are left unchanged. Log records go to the application's
+handlers and to the broker's status page.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import NamedTuple
+
+import uvloop
+
+from odradek.broker.runtime.errors import format_startup_error
+from odradek.broker.runtime.limits import get_fd_limit
+from odradek.broker.server.broker import Broker
+from odradek.broker.server.main import STARTUP_ERRORS
+from odradek.config.errors import InvalidConfig
+from odradek.config.loader import LoadedConfig
+from odradek.testing._messages import STOP_TIMEOUT_S, BrokerFailed, StartupInfo
+from odradek.testing._server import build_startup_info, load_embedded_config
+
+
+class _ShutdownHandle(NamedTuple):
+    """Requests a broker's shutdown from another thread."""
+
+    loop: asyncio.AbstractEventLoop
+    broker: Broker
+
+    def request_shutdown(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed, so the broker has already stopped
+            self.loop.call_soon_threadsafe(self.broker.request_shutdown, "requested by the host application")
+
+
+class _BrokerThread:
+    """A thread that runs one broker from startup to shutdown."""
+
+    def __init__(self, config: LoadedConfig) -> None:
+        self._config = config
+        # Completed by the broker thread.
+        self.handle: Future[_ShutdownHandle] = Future()
+        self.ready: Future[StartupInfo] = Future()
+        self.status: Future[int] = Future()
+        self.thread = threading.Thread(target=self._run, name="odradek", daemon=True)
+
+    def _run(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+                self.status.set_result(runner.run(self._serve()))
+        except BaseException as failure:  # propagate every exception to the waiting thread
+            for future in (self.handle, self.ready, self.status):
+                if not future.done():
+                    future.set_exception(failure)
+
+    async def _serve(self) -> int:
+        broker = Broker(self._config.resolver, get_fd_limit())
+        self.handle.set_result(_ShutdownHandle(asyncio.get_running_loop(), broker))
+        await broker.start()
+        broker.log_started()
+        self.ready.set_result(build_startup_info(broker, self._config.warnings))
+        await broker.wait_for_shutdown_request()
+        return await broker.stop()
+
+
+class ThreadRunner:
+    """Runs a broker in a thread. Can be started again after it stops."""
+
+    def __init__(self) -> None:
+        self._broker_thread: _BrokerThread | None = None  # between start and stop
+
+    @property
+    def pid(self) -> int:
+        """Always 0, since there is no child process."""
+        return 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the broker thread is alive."""
+        return self._broker_thread is not None and self._broker_thread.thread.is_alive()
+
+    def start(self, properties: Mapping[str, str], timeout_s: float) -> StartupInfo:
+        """Start the thread and wait until the broker is ready, or raise BrokerFailed."""
+        try:
+            broker_thread = self._broker_thread = _BrokerThread(load_embedded_config(properties))
+        except InvalidConfig as error:
+            raise BrokerFailed(error.message) from error
+        broker_thread.thread.start()
+        try:
+            return broker_thread.ready.result(timeout_s)
+        except TimeoutError:
+            broker_thread.handle.result().request_shutdown()
+            raise BrokerFailed(f"it was not ready within {timeout_s:g} s") from None
+        except STARTUP_ERRORS as failure:
+            self.join()
+            raise BrokerFailed(format_startup_error(failure)) from failure
+        except BaseException:  # includes KeyboardInterrupt
+            broker_thread.handle.result().request_shutdown()
+            raise
+
+    def stop(self) -> None:
+        """Stop the broker and raise BrokerFailed unless it shuts down cleanly."""
+        broker_thread = self._broker_thread
+        if broker_thread is None:
+            return
+        broker_thread.handle.result().request_shutdown()
+        self.join()
+        failure = broker_thread.status.exception()
+        if failure is not None:
+            raise BrokerFailed(f"it raised {type(failure).__name__}: {failure}") from failure
+        if broker_thread.status.result():
+            raise BrokerFailed(f"it exited with status {broker_thread.status.result()}; see the log for details")
+
+    def kill(self) -> None:
+        """Raise BrokerFailed, since a thread cannot be killed."""
+        raise BrokerFailed("kill() requires a child process and is not supported with in_process=True")
+
+    def join(self) -> None:
+        """Wait for the thread to exit, or raise BrokerFailed on timeout."""
+        assert self._broker_thread is not None
+        broker_thread, self._broker_thread = self._broker_thread, None
+        broker_thread.thread.join(STOP_TIMEOUT_S)
+        if broker_thread.thread.is_alive():
+            raise BrokerFailed(f"it did not stop within {STOP_TIMEOUT_S:g} s")

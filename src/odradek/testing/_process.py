@@ -1,0 +1,133 @@
+"""The parent side of embedding: port reservation and child process control.
+
+This module must not import the broker, config, protocol or storage packages. Only the child loads them.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from odradek import _compiled
+from odradek.testing._messages import (
+    MAX_LINE_BYTES,
+    STOP_TIMEOUT_S,
+    BrokerFailed,
+    StartRequest,
+    StartupFailure,
+    StartupInfo,
+    decode_message,
+    encode_message,
+)
+
+HOST = "127.0.0.1"
+
+COMMAND = (sys.executable, "-P", "-m", "odradek.testing._child")
+
+
+class ReservedPort:
+    """Reserves a free loopback port across broker restarts.
+
+    The kernel never assigns the port of a bound socket as an ephemeral port. Since this socket does not listen and both
+    sides set SO_REUSEADDR, the broker can still bind the port and listen on it.
+    """
+
+    def __init__(self) -> None:
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._socket.bind((HOST, 0))
+        self.number: int = self._socket.getsockname()[1]
+
+    def close(self) -> None:
+        """Release the port."""
+        self._socket.close()
+
+
+class ProcessRunner:
+    """Runs a broker in a child process. Can be started again after it stops."""
+
+    def __init__(self, directory: Path, log_path: Path) -> None:
+        self._directory = directory
+        self._log_path = log_path
+        self._process: subprocess.Popen[bytes] | None = None  # set from start to stop, even if the process has died
+        self._channel: socket.socket | None = None  # the child detects our exit when this socket closes
+
+    @property
+    def pid(self) -> int:
+        """The child's process id, or 0 if not started."""
+        return self._process.pid if self._process is not None else 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the child process is alive."""
+        return self._process is not None and self._process.poll() is None
+
+    def start(self, properties: Mapping[str, str], timeout_s: float) -> StartupInfo:
+        """Start the child and wait until it is ready, or raise BrokerFailed."""
+        self._channel, child_socket = socket.socketpair()
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join((_compiled.ROOT, *sys.path))}
+        with child_socket, self._log_path.open("ab") as log:
+            # Use a new session so that Ctrl-C reaches only the parent, which then stops the broker.
+            self._process = subprocess.Popen(
+                COMMAND, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment, start_new_session=True
+            )
+        try:
+            response = self._handshake(StartRequest(dict(properties), str(self._directory)), timeout_s)
+        except BaseException:  # includes KeyboardInterrupt; the child would otherwise leak
+            self.kill()
+            raise
+        if isinstance(response, StartupInfo):
+            return response
+        status = self._wait(STOP_TIMEOUT_S)
+        raise BrokerFailed(response.reason if response is not None else f"its process {describe_exit_status(status)}")
+
+    def _handshake(self, request: StartRequest, timeout_s: float) -> StartupInfo | StartupFailure | None:
+        """Send the start request and return the response, or None if the child exits first."""
+        assert self._channel is not None
+        self._channel.settimeout(timeout_s)
+        try:
+            with suppress(ConnectionError):  # the child has exited, which the read below detects
+                self._channel.sendall(encode_message(request))
+            with self._channel.makefile("rb") as incoming:
+                line = incoming.readline(MAX_LINE_BYTES)
+        except TimeoutError:
+            raise BrokerFailed(f"it was not ready within {timeout_s:g} s") from None
+        response: StartupInfo | StartupFailure | None = decode_message(line) if line else None
+        return response
+
+    def stop(self) -> None:
+        """Stop the child with SIGTERM and raise BrokerFailed unless it exits cleanly."""
+        if self._process is None:
+            return
+        self._process.terminate()
+        try:
+            status = self._wait(STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self.kill()
+            raise BrokerFailed(f"it did not stop within {STOP_TIMEOUT_S:g} s and was killed") from None
+        if status:
+            raise BrokerFailed(f"its process {describe_exit_status(status)}")
+
+    def kill(self) -> None:
+        """Kill the child with SIGKILL."""
+        if self._process is not None:
+            self._process.kill()
+            self._wait(None)
+
+    def _wait(self, timeout_s: float | None) -> int:
+        assert self._process is not None
+        status = self._process.wait(timeout_s)
+        self._process = None
+        if self._channel is not None:
+            self._channel.close()
+        return status
+
+
+def describe_exit_status(status: int) -> str:
+    """Describe an exit status."""
+    return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"

@@ -1,0 +1,83 @@
+"""The broker side of embedding: config loading, startup reporting and parent process monitoring.
+
+A child process reports its startup result as one line on a socket. End of file on that socket means that the parent has
+exited, so the broker shuts down and deletes its temporary directory. SIGTERM shuts it down and keeps the data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import socket
+from collections.abc import Mapping
+
+from odradek.broker.server.broker import Broker
+from odradek.broker.server.main import run as serve
+from odradek.config.errors import InvalidConfig
+from odradek.config.loader import LoadedConfig, validate_static_config
+from odradek.config.sources import SourcedValue
+from odradek.testing._messages import StartRequest, StartupFailure, StartupInfo, encode_message
+
+CONFIG_ORIGIN = "given to EmbeddedBroker"
+WILDCARD_TO_LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+"""Maps each wildcard bind address to the address that a local client connects to."""
+
+
+def load_embedded_config(properties: Mapping[str, str]) -> LoadedConfig:
+    """Validate the properties, ignoring files and the environment, or raise InvalidConfig."""
+    return validate_static_config({name: SourcedValue(text, CONFIG_ORIGIN) for name, text in properties.items()})
+
+
+def build_startup_info(broker: Broker, warnings: tuple[str, ...]) -> StartupInfo:
+    """Return the addresses and config warnings of a started broker."""
+    listener = broker.listeners[0]
+    host = WILDCARD_TO_LOOPBACK.get(listener.host, listener.host)
+    address = f"[{host}]" if ":" in host else host
+    return StartupInfo(f"{address}:{listener.port}", broker.http_port, list(warnings))
+
+
+class ParentChannel:
+    """A startup listener that reports to the parent process and detects its exit."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel = channel
+        self.warnings: tuple[str, ...] = ()
+        self.is_disconnected = False
+
+    def on_starting(self, broker: Broker) -> None:
+        """Start watching for the parent to exit."""
+        self._channel.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._channel, self._on_disconnect, broker)
+
+    def on_ready(self, broker: Broker) -> None:
+        """Send the broker's addresses to the parent."""
+        self._send(build_startup_info(broker, self.warnings))
+
+    def on_failure(self, reason: str) -> None:
+        """Send the startup error to the parent."""
+        self._send(StartupFailure(reason))
+
+    def _on_disconnect(self, broker: Broker) -> None:
+        asyncio.get_running_loop().remove_reader(self._channel)
+        self.is_disconnected = True
+        broker.request_shutdown("parent process exited")
+
+    def _send(self, message: StartupInfo | StartupFailure) -> None:
+        try:
+            self._channel.send(encode_message(message))  # no partial write: the socket buffer is still empty
+        except ConnectionError:
+            self.is_disconnected = True
+
+
+def run(request: StartRequest, channel: socket.socket) -> int:
+    """Run a broker until shutdown is requested or the parent exits, and return the exit status."""
+    parent = ParentChannel(channel)
+    try:
+        resolver, parent.warnings = load_embedded_config(request.properties)
+    except InvalidConfig as error:
+        parent.on_failure(error.message)
+        return 1
+    status = serve(resolver, parent)
+    if parent.is_disconnected:
+        shutil.rmtree(request.directory, ignore_errors=True)
+    return status

@@ -1,0 +1,298 @@
+"""An embedded broker for applications and tests.
+
+Use `with EmbeddedBroker() as broker:` and connect to `broker.bootstrap_servers`. By default the broker runs in a child
+process with a temporary data directory. Broker code is imported only at startup, so importing this module is cheap.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import warnings
+import weakref
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Protocol, Self, TypeVar
+
+from odradek.testing._messages import BrokerFailed, StartupInfo
+from odradek.testing._process import HOST, ProcessRunner, ReservedPort
+
+__all__ = ["BrokerFailed", "EmbeddedBroker"]
+
+T = TypeVar("T")
+ConfigValue = str | int | float | bool
+
+LOG_TAIL_LINES = 40
+START_TIMEOUT_S = 30.0
+TOP_LEVEL_PACKAGES = ("broker", "config", "native", "protocol", "storage")
+"""Package names that an application must not shadow if it runs a broker in-process."""
+LOG_DIR_KEYS = ("log.dirs", "log.dir")
+LISTENER_KEYS = ("listeners", "advertised.listeners")
+HTTP_LISTENER_KEY = "odradek.http.listener"
+EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "0"}
+"""Overrides of the server defaults, so that a group's first rebalance is not delayed."""
+
+
+class _Runner(Protocol):
+    """Runs the broker in a child process or a thread."""
+
+    @property
+    def pid(self) -> int: ...
+
+    @property
+    def is_running(self) -> bool: ...
+
+    def start(self, properties: Mapping[str, str], timeout_s: float) -> StartupInfo: ...
+
+    def stop(self) -> None: ...
+
+    def kill(self) -> None: ...
+
+
+class EmbeddedBroker:
+    """A broker on the loopback interface. Use it as a context manager, or call `start` and `close`.
+
+    Args:
+        config: Kafka broker configs. Properties files and KAFKA_* environment variables are ignored.
+        data_dir: Log directory, which may contain existing data and is kept after `close`. None uses a temporary
+            directory.
+        port: Listener port. 0 picks a free port, which stays the same across restarts.
+        in_process: Run in a thread of this process instead of a child process.
+        start_timeout_s: Maximum time to wait for startup, in seconds.
+
+    Raises:
+        ValueError: data_dir is combined with log.dirs or log.dir.
+    """
+
+    def __init__(
+        self,
+        config: Mapping[str, ConfigValue] | None = None,
+        *,
+        data_dir: str | os.PathLike[str] | None = None,
+        port: int = 0,
+        in_process: bool = False,
+        start_timeout_s: float = START_TIMEOUT_S,
+    ) -> None:
+
+        self._config = {name: _format_value(value) for name, value in (config or {}).items()}
+        if data_dir is not None and any(name in self._config for name in LOG_DIR_KEYS):
+            raise ValueError("data_dir and log.dirs are mutually exclusive")
+        self._requested_data_dir = Path(data_dir).absolute() if data_dir is not None else None
+        self._requested_port = port
+        self._in_process = in_process
+        self._start_timeout_s = start_timeout_s
+        # Set by the first start and cleared by close.
+        self._temp_dir: Path | None = None
+        self._temp_dir_finalizer: weakref.finalize[Any, Any] | None = None
+        self._ports: list[ReservedPort] = []
+        self._properties: dict[str, str] = {}
+        self._runner: _Runner
+        self._ready: StartupInfo | None = None  # None before start and after stop
+
+    # --- properties ---
+
+    @property
+    def bootstrap_servers(self) -> str:
+        """The bootstrap address for clients: "127.0.0.1:<port>"."""
+        return self._startup_info.bootstrap_servers
+
+    @property
+    def http_url(self) -> str:
+        """The base URL of /metrics, /readyz and the status page, or "" if HTTP is disabled."""
+        port = self._startup_info.http_port
+        return "" if port is None else f"http://{HOST}:{port}"
+
+    @property
+    def data_dir(self) -> Path:
+        """The first log directory."""
+        self._prepare()
+        name = next(name for name in LOG_DIR_KEYS if name in self._properties)
+        return Path(self._properties[name].split(",")[0])
+
+    @property
+    def pid(self) -> int:
+        """The id of the process that runs the broker."""
+        return (self._startup_info and self._runner.pid) or os.getpid()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the broker is running. False also after it has exited unexpectedly."""
+        return self._ready is not None and self._runner.is_running
+
+    @property
+    def log_text(self) -> str:
+        """The log output since the first start. Empty in-process, where the application's handlers receive it."""
+        if self._temp_dir is None:
+            return ""
+        path = self._temp_dir / "broker.log"
+        return path.read_text(errors="replace") if path.exists() else ""
+
+    # --- lifecycle ---
+
+    def start(self) -> Self:
+        """Start the broker and wait until it accepts requests.
+
+        Returns:
+            This broker.
+
+        Raises:
+            BrokerFailed: Startup failed or timed out, or the broker is already started.
+        """
+        if self._ready is not None:
+            raise BrokerFailed("the broker is already started")
+        self._prepare()
+        try:
+            self._ready = self._runner.start(self._properties, self._start_timeout_s)
+        except BrokerFailed as failure:
+            raise self._with_log_tail("did not start", failure) from failure.__cause__
+        for warning in self._ready.warnings:
+            warnings.warn(warning, stacklevel=2)
+        return self
+
+    def stop(self) -> None:
+        """Shut down gracefully, as on SIGTERM, and keep the data for the next `start`.
+
+        Raises:
+            BrokerFailed: The broker did not shut down cleanly.
+        """
+        if self._ready is None:
+            return
+        self._ready = None
+        try:
+            self._runner.stop()
+        except BrokerFailed as failure:
+            raise self._with_log_tail("did not shut down cleanly", failure) from failure.__cause__
+
+    def kill(self) -> None:
+        """Simulate a crash with SIGKILL. The next `start` runs log recovery.
+
+        Raises:
+            BrokerFailed: The broker runs in-process.
+        """
+        if self._ready is not None:
+            self._runner.kill()
+            self._ready = None
+
+    def restart(self) -> None:
+        """Stop the broker if it is running, then start it with the same data and port.
+
+        Raises:
+            BrokerFailed: Shutdown or startup failed.
+        """
+        self.stop()
+        self.start()
+
+    def close(self) -> None:
+        """Stop the broker, release its ports and delete its temporary directory.
+
+        Raises:
+            BrokerFailed: The broker did not shut down cleanly.
+        """
+        try:
+            self.stop()
+        finally:
+            for port in self._ports:
+                port.close()
+            self._ports.clear()
+            if self._temp_dir_finalizer is not None:
+                self._temp_dir_finalizer()
+            self._temp_dir = self._temp_dir_finalizer = None
+
+    def __enter__(self) -> Self:
+        try:
+            return self.start()
+        except BaseException:
+            self.close()
+            raise
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            self.close()
+        except BrokerFailed as close_error:
+            if exc is None:
+                raise
+            exc.add_note(str(close_error))  # do not mask the application's exception
+
+    async def __aenter__(self) -> Self:
+        """Start the broker without blocking the caller's event loop."""
+        return await _run_in_thread(self.__enter__)
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await _run_in_thread(partial(self.__exit__, exc_type, exc, traceback))
+
+    def __repr__(self) -> str:
+        state = self._ready.bootstrap_servers if self._ready is not None else "not running"
+        return f"<EmbeddedBroker {state}>"
+
+    # --- internals ---
+
+    @property
+    def _startup_info(self) -> StartupInfo:
+        if self._ready is None:
+            raise BrokerFailed("the broker has not been started")
+        return self._ready
+
+    def _prepare(self) -> None:
+        """Choose the directory, ports and config, unless already done since the last `close`."""
+        if self._temp_dir is not None:
+            return
+        self._temp_dir = Path(tempfile.mkdtemp(prefix="odradek-"))
+        self._temp_dir_finalizer = weakref.finalize(self, _remove_temp_dir, self._temp_dir, os.getpid())
+        properties = dict(EMBEDDED_DEFAULTS)
+        if not any(name in self._config for name in LOG_DIR_KEYS):
+            properties["log.dirs"] = str(self._requested_data_dir or self._temp_dir / "data")
+        if not any(name in self._config for name in LISTENER_KEYS):
+            properties["listeners"] = f"PLAINTEXT://{HOST}:{self._requested_port or self._reserve_port()}"
+        if HTTP_LISTENER_KEY not in self._config:
+            properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
+        self._properties = {**properties, **self._config}
+        self._runner = (
+            self._create_thread_runner()
+            if self._in_process
+            else ProcessRunner(self._temp_dir, self._temp_dir / "broker.log")
+        )
+
+    def _reserve_port(self) -> int:
+        self._ports.append(ReservedPort())
+        return self._ports[-1].number
+
+    def _create_thread_runner(self) -> _Runner:
+        try:
+            runner: _Runner = import_module("odradek.testing._in_process").ThreadRunner()
+        except ImportError as failure:
+            raise BrokerFailed(
+                f"{failure}; an in-process broker imports the packages {', '.join(TOP_LEVEL_PACKAGES)}, so the "
+                f"program must not have"
+                " modules of these names; omit in_process=True to use a child process instead"
+            ) from failure
+        return runner
+
+    def _with_log_tail(self, summary: str, failure: BrokerFailed) -> BrokerFailed:
+        """Build an error from a summary, its cause and the last lines of the broker log."""
+        tail = "\n".join(self.log_text.splitlines()[-LOG_TAIL_LINES:])
+        return BrokerFailed(f"the broker {summary}: {failure}" + (f"\n--- broker log tail ---\n{tail}" if tail else ""))
+
+
+async def _run_in_thread(call: Callable[[], T]) -> T:
+    """Run a blocking call in a thread. Imports asyncio lazily, as synchronous users do not need it."""
+    result: T = await import_module("asyncio").to_thread(call)
+    return result
+
+
+def _format_value(value: ConfigValue) -> str:
+    """Format a value as in a properties file."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _remove_temp_dir(temp_dir: Path, owner_pid: int) -> None:
+    """Delete the temporary directory, unless called in a fork of the owning process."""
+    if os.getpid() == owner_pid:
+        shutil.rmtree(temp_dir, ignore_errors=True)

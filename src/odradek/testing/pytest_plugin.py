@@ -1,0 +1,70 @@
+"""pytest plugin that provides broker fixtures. Broker code is not imported until a test uses one.
+
+- `kafka_broker`: shared by the session (or pytest-xdist worker). Isolate tests by using distinct topics.
+- `kafka_topic`: a unique topic or group name. The topic is auto-created on first use.
+- `fresh_kafka_broker`: private to one test, which may stop, kill and restart it.
+- `kafka_broker_config`: the config of both brokers. Override it in `conftest.py` with scope="session".
+
+The broker log is attached to the report of a failed test.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from odradek.testing.embedded import EmbeddedBroker
+
+LOG_TAIL_LINES = 40
+MAX_TEST_NAME_LENGTH = 100
+BROKER_FIXTURES = ("kafka_broker", "fresh_kafka_broker")
+
+
+@pytest.fixture(scope="session")
+def kafka_broker_config() -> Mapping[str, str | int | float | bool]:
+    """Return the Kafka configs for the broker fixtures. Empty by default."""
+    return {}
+
+
+@pytest.fixture(scope="session")
+def kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[EmbeddedBroker]:
+    """Provide a broker shared by all tests in the session."""
+    with _create_broker(kafka_broker_config) as broker:
+        yield broker
+
+
+@pytest.fixture
+def fresh_kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[EmbeddedBroker]:
+    """Provide a broker that is private to one test."""
+    with _create_broker(kafka_broker_config) as broker:
+        yield broker
+
+
+@pytest.fixture
+def kafka_topic(request: pytest.FixtureRequest) -> str:
+    """Return a topic name that is unique to the test."""
+    test = re.sub(r"[^A-Za-z0-9._-]+", "-", request.node.name)[:MAX_TEST_NAME_LENGTH]
+    return f"{test.strip('-')}-{uuid.uuid4().hex[:8]}"
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
+    """Attach the tail of each broker's log to the report of a failed test."""
+    outcome = yield
+    report = outcome.get_result()  # type: ignore[attr-defined]
+    if report.failed:
+        for name, broker in getattr(item, "funcargs", {}).items():
+            if name in BROKER_FIXTURES:
+                log = "\n".join(broker.log_text.splitlines()[-LOG_TAIL_LINES:])
+                report.sections.append((f"Log of {name}", log))
+
+
+def _create_broker(config: Mapping[str, str | int | float | bool]) -> EmbeddedBroker:
+    broker: EmbeddedBroker = import_module("odradek.testing.embedded").EmbeddedBroker(config)
+    return broker

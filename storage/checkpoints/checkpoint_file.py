@@ -1,0 +1,141 @@
+"""Checkpoint files: a version line, a count line and one entry per line. Mirrors Kafka's CheckpointFile.
+
+Offset checkpoints (recovery points, high watermarks, log start offsets) have `topic partition offset` entries. A
+`leader-epoch-checkpoint` has `epoch startOffset` entries, ascending in both.
+
+Files are replaced atomically:
+
+1. Write and fsync `<name>.tmp`, or the rename could expose an empty file.
+2. Rename it over the old file, so that readers see either version in full.
+3. Fsync the directory, or the rename could be lost after the caller has relied on it.
+"""
+
+from __future__ import annotations
+
+import os.path
+from collections.abc import Callable, Iterable, Mapping
+
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.types import TopicPartition
+
+VERSION = "0"
+TMP_SUFFIX = ".tmp"
+
+FLUSH_TMP_SUFFIX = ".save" + TMP_SUFFIX
+"""Temporary file suffix for the leader epoch checkpoint that a flush writes from its own thread."""
+
+
+def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
+    """Atomically and durably replace the file at `path` with `content`. Blocks on disk I/O."""
+    tmp_path = path + TMP_SUFFIX
+    fs.write_file(tmp_path, content)
+    fs.rename(tmp_path, path)
+    fs.sync_dir(os.path.dirname(path))
+
+
+def format_checkpoint(entries: Iterable[str]) -> bytes:
+    """Serialize entries in the checkpoint file format."""
+    lines = list(entries)
+    return "\n".join((VERSION, str(len(lines)), *lines, "")).encode("ascii")
+
+
+def write_entries(fs: FileSystem, path: str, entries: Iterable[str]) -> None:
+    """Atomically replace a checkpoint file with the given entries."""
+    replace_file(fs, path, format_checkpoint(entries))
+
+
+def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
+    """Return a checkpoint file's entries, split into fields. A missing or empty file has none.
+
+    Raises:
+        CorruptCheckpoint: The encoding, version or entry count is invalid.
+    """
+    try:
+        content = fs.read_file(path)
+    except FileNotFoundError:
+        return []
+    if not content:
+        return []
+    try:
+        lines = content.decode("ascii").splitlines()
+    except UnicodeDecodeError as error:
+        raise CorruptCheckpoint(path, "is not text") from error
+    if lines[0].strip() != VERSION:
+        raise CorruptCheckpoint(path, f"version {lines[0]!r}")
+    if len(lines) < 2 or not lines[1].strip().isdigit():
+        raise CorruptCheckpoint(path, "has no count line")
+    rows = [line.split() for line in lines[2:] if line.strip()]
+    if len(rows) != int(lines[1]):
+        raise CorruptCheckpoint(path, f"declares {lines[1].strip()} entries but has {len(rows)}")
+    return rows
+
+
+def read_leader_epochs(fs: FileSystem, path: str) -> list[tuple[int, int]]:
+    """Read the `leader-epoch-checkpoint` file at `path`.
+
+    Returns:
+        Ascending (epoch, start offset) pairs; empty if the file is missing or empty.
+
+    Raises:
+        CorruptCheckpoint: The file is malformed or its entries are out of order.
+    """
+    entries: list[tuple[int, int]] = []
+    for row in read_entries(fs, path):
+        try:
+            epoch, start_offset = map(int, row)
+        except ValueError as error:
+            raise CorruptCheckpoint(path, f"malformed line {' '.join(row)!r}") from error
+        if epoch < 0 or start_offset < 0 or (entries and (epoch <= entries[-1][0] or start_offset < entries[-1][1])):
+            raise CorruptCheckpoint(path, f"entry {epoch} {start_offset} is out of order")
+        entries.append((epoch, start_offset))
+    return entries
+
+
+def write_leader_epochs(
+    fs: FileSystem,
+    path: str,
+    entries: Iterable[tuple[int, int]],
+    *,
+    suffix: str = TMP_SUFFIX,
+    should_commit: Callable[[], bool] = lambda: True,
+) -> None:
+    """Atomically replace a leader epoch checkpoint without syncing its directory. Blocks on disk I/O.
+
+    Args:
+        fs: File system to write to.
+        path: Checkpoint file path.
+        entries: Ascending (epoch, start offset) pairs.
+        suffix: Temporary file suffix. Concurrent writers must use different suffixes.
+        should_commit: Called just before the rename; if it returns False, the write is discarded.
+    """
+    tmp_path = path + suffix
+    fs.write_file(tmp_path, format_checkpoint(f"{epoch} {start_offset}" for epoch, start_offset in entries))
+    if should_commit():
+        fs.rename(tmp_path, path)
+    else:
+        fs.unlink(tmp_path)
+
+
+def read_offsets(fs: FileSystem, path: str) -> dict[TopicPartition, int]:
+    """Read the offset checkpoint file at `path`.
+
+    Returns:
+        The offset of each partition; empty if the file is missing or empty.
+
+    Raises:
+        CorruptCheckpoint: The file is malformed.
+    """
+    offsets = {}
+    for row in read_entries(fs, path):
+        try:
+            topic, partition, offset = row
+            offsets[TopicPartition(topic, int(partition))] = int(offset)
+        except ValueError as error:
+            raise CorruptCheckpoint(path, f"malformed line {' '.join(row)!r}") from error
+    return offsets
+
+
+def write_offsets(fs: FileSystem, path: str, offsets: Mapping[TopicPartition, int]) -> None:
+    """Atomically and durably replace the offset checkpoint file at `path`. Blocks on disk I/O."""
+    write_entries(fs, path, (f"{tp.topic} {tp.partition} {offset}" for tp, offset in offsets.items()))

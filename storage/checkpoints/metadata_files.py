@@ -1,0 +1,162 @@
+"""Metadata files in log directories and partition directories.
+
+`meta.properties` identifies a log directory, in Java properties format. Version 1 has `cluster.id`, `node.id` and
+`directory.id`. Version 0 has `broker.id` instead of `node.id` and no directory ID. Both are read; version 1 is written.
+
+`partition.metadata` holds a partition's topic ID in two lines, `version: 0` and `topic_id: <22 base64url characters>`,
+without a trailing newline.
+
+`.kafka_cleanshutdown` is present at startup only if every log in the directory was closed cleanly.
+"""
+
+from __future__ import annotations
+
+import json
+import os.path
+from typing import NamedTuple
+
+from odradek.protocol.uuids import format_uuid, parse_uuid
+from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, replace_file
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.segment.names import CLEAN_SHUTDOWN_FILE, META_PROPERTIES, PARTITION_METADATA
+
+CLEAN_SHUTDOWN_VERSION = 0
+UNKNOWN_BROKER_EPOCH = -1
+
+
+def write_clean_shutdown(fs: FileSystem, directory: str, broker_epoch: int) -> None:
+    """Durably write the clean shutdown file. This must be the last write to the directory.
+
+    Args:
+        fs: File system to write to.
+        directory: Log directory path.
+        broker_epoch: Epoch to record, or -1 if unknown.
+    """
+    content = json.dumps({"version": CLEAN_SHUTDOWN_VERSION, "brokerEpoch": broker_epoch}, separators=(",", ":"))
+    replace_file(fs, os.path.join(directory, CLEAN_SHUTDOWN_FILE), content.encode())
+
+
+def has_clean_shutdown(fs: FileSystem, directory: str) -> bool:
+    """Return whether the log directory contains a clean shutdown file."""
+    return fs.exists(os.path.join(directory, CLEAN_SHUTDOWN_FILE))
+
+
+def remove_clean_shutdown(fs: FileSystem, directory: str) -> bool:
+    """Durably remove the clean shutdown file, so that a crash during loading triggers recovery.
+
+    Returns:
+        Whether the file existed.
+    """
+    if not has_clean_shutdown(fs, directory):
+        return False
+    fs.unlink(os.path.join(directory, CLEAN_SHUTDOWN_FILE))
+    fs.sync_dir(directory)
+    return True
+
+
+def read_broker_epoch(fs: FileSystem, directory: str) -> int:
+    """Return the broker epoch in the clean shutdown file, or -1 if it is missing or has an older format."""
+    try:
+        content = json.loads(fs.read_file(os.path.join(directory, CLEAN_SHUTDOWN_FILE)))
+        return int(content["brokerEpoch"])
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return UNKNOWN_BROKER_EPOCH
+
+
+def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
+    """Read the `partition.metadata` file in `directory`.
+
+    Returns:
+        The 16-byte topic ID, or None if the file is missing or empty.
+
+    Raises:
+        CorruptCheckpoint: The file is malformed or has an unknown version.
+    """
+    path = os.path.join(directory, PARTITION_METADATA)
+    try:
+        content = fs.read_file(path)
+    except FileNotFoundError:
+        return None
+    if not content.strip():
+        return None
+    try:
+        lines = (line for line in content.decode("ascii").splitlines() if line.strip())
+        fields = {name.strip(): value.strip() for name, value in (line.split(":", 1) for line in lines)}
+        if fields["version"] != "0":
+            raise CorruptCheckpoint(path, f"version {fields['version']}")
+        return parse_uuid(fields["topic_id"])
+    except (ValueError, KeyError) as error:
+        raise CorruptCheckpoint(path, "is malformed") from error
+
+
+def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) -> None:
+    """Atomically write `partition.metadata` without an fsync.
+
+    Creating a topic must not cost one fsync per partition. The log's first flush makes the file durable. After an
+    earlier power failure the log is empty and the file is missing, and both are recreated.
+
+    Args:
+        fs: File system to write to.
+        directory: Partition directory path.
+        topic_id: The 16-byte topic ID.
+    """
+    path = os.path.join(directory, PARTITION_METADATA)
+    fs.write_file(path + TMP_SUFFIX, f"version: 0\ntopic_id: {format_uuid(topic_id)}".encode("ascii"), sync=False)
+    fs.rename(path + TMP_SUFFIX, path)
+
+
+class MetaProperties(NamedTuple):
+    """The identity of a log directory. `directory_id` is None in files written by older brokers."""
+
+    cluster_id: str
+    node_id: int
+    directory_id: bytes | None
+
+
+def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | None:
+    """Read the `meta.properties` file in `directory`.
+
+    Returns:
+        The properties, or None if the file is missing or empty.
+
+    Raises:
+        CorruptCheckpoint: The file is malformed or lacks a required key.
+    """
+    path = os.path.join(directory, META_PROPERTIES)
+    try:
+        content = fs.read_file(path)
+    except FileNotFoundError:
+        return None
+    if not content.strip():
+        return None
+    try:
+        fields = _parse_properties(content.decode("latin-1"))
+        node_id = fields.get("node.id", fields.get("broker.id"))
+        if node_id is None:
+            raise CorruptCheckpoint(path, "has no node.id")
+        directory_id = fields.get("directory.id")
+        return MetaProperties(fields["cluster.id"], int(node_id), parse_uuid(directory_id) if directory_id else None)
+    except (ValueError, KeyError) as error:
+        raise CorruptCheckpoint(path, "is malformed") from error
+
+
+def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProperties) -> None:
+    """Atomically write a version 1 `meta.properties` file to `directory`. Blocks on disk I/O."""
+    lines = [f"cluster.id={properties.cluster_id}"]
+    if properties.directory_id is not None:
+        lines.append(f"directory.id={format_uuid(properties.directory_id)}")
+    lines += [f"node.id={properties.node_id}", "version=1", ""]
+    replace_file(fs, os.path.join(directory, META_PROPERTIES), "\n".join(lines).encode("ascii"))
+
+
+def _parse_properties(content: str) -> dict[str, str]:
+    fields = {}
+    for line in content.splitlines():
+        text = line.strip()
+        if text and text[0] not in "#!":
+            name, separator, value = text.partition("=")
+            if not separator:
+                name, _, value = text.partition(":")
+            fields[name.strip()] = value.strip()
+    return fields

@@ -1,0 +1,154 @@
+"""Rules for which batches, records and transaction markers compaction retains. Performs no I/O.
+
+A record is retained unless a later record has the same key. Tombstones and markers of transactions without remaining
+data are retained until the batch's delete horizon (KIP-534), which is set by the first pass that encounters them.
+Aborted data is removed immediately. An empty batch is retained if it carries a producer's last sequence number or
+latest epoch, or is the last batch of the cleaning round.
+
+Mirrors Kafka's Cleaner, CleanedTransactionMetadata and MemoryRecords.filterTo.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import NamedTuple
+
+from odradek.protocol.records.batch import CONTROL_BIT, DELETE_HORIZON_BIT, MAGIC_V2, TRANSACTIONAL_BIT, BatchHeader
+from odradek.protocol.records.control import ControlRecordType
+from odradek.storage.compaction.task import LastRecord
+from odradek.storage.segment.txn_index import AbortedTxn
+
+
+class BatchRetention(Enum):
+    """How to treat a batch, decided before its data records are read."""
+
+    FILTER = 0
+    """A data batch whose records are filtered individually."""
+    KEEP_ALL = 1
+    """A control batch that is retained."""
+    DROP_ALL = 2
+    """Aborted data, or a transaction marker past its delete horizon."""
+
+
+class BatchRetentionResult(NamedTuple):
+    """The retention decision for one batch."""
+
+    retention: BatchRetention
+    retain_empty: bool  # keep the header even if all records are removed
+    needs_delete_horizon: bool  # a marker whose transaction has no data left
+    retain_tombstones: bool
+
+
+class CleanedTransactionMetadata:
+    """Tracks transactions during a pass to identify aborted data and discardable markers."""
+
+    __slots__ = (
+        "_aborted",
+        "_next_aborted_index",
+        "_ongoing_aborted",
+        "_ongoing_committed",
+        "_producers_with_aborted_data",
+        "retained",
+    )
+
+    def __init__(self, aborted: Iterable[AbortedTxn]) -> None:
+        self._aborted = sorted(set(aborted), key=lambda txn: (txn.first_offset, txn.last_offset))
+        self._next_aborted_index = 0  # first aborted transaction that the scan has not reached
+        self._ongoing_aborted: dict[int, AbortedTxn] = {}  # by producer, until its marker
+        self._producers_with_aborted_data: set[int] = set()  # since their last marker
+        self._ongoing_committed: set[int] = set()  # producers with non-aborted data since their last marker
+        self.retained: list[AbortedTxn] = []  # entries for the new transaction index; drained by the writer
+
+    def on_batch_read(self, header: BatchHeader) -> bool:
+        """Track a data batch and return whether its transaction was aborted."""
+        if self._next_aborted_index < len(self._aborted):
+            self._consume_aborted_up_to(header.last_offset)
+        if header.magic < MAGIC_V2 or not header.attributes & TRANSACTIONAL_BIT:
+            return False
+        if header.producer_id in self._ongoing_aborted:
+            self._producers_with_aborted_data.add(header.producer_id)
+            return True
+        self._ongoing_committed.add(header.producer_id)
+        return False
+
+    def on_control_batch_read(self, header: BatchHeader, control_type: int | None) -> bool:
+        """Track a control batch and return whether it can be discarded because its transaction has no data.
+
+        `control_type` is None for an empty batch.
+        """
+        self._consume_aborted_up_to(header.last_offset)
+        if control_type is None:
+            return True
+        if control_type == ControlRecordType.ABORT:
+            aborted_txn = self._ongoing_aborted.pop(header.producer_id, None)
+            if aborted_txn is None or header.producer_id not in self._producers_with_aborted_data:
+                return True
+            self._producers_with_aborted_data.remove(header.producer_id)
+            self.retained.append(aborted_txn)
+            return False
+        if control_type == ControlRecordType.COMMIT:
+            if header.producer_id not in self._ongoing_committed:
+                return True
+            self._ongoing_committed.remove(header.producer_id)
+        return False
+
+    def _consume_aborted_up_to(self, offset: int) -> None:
+        while (
+            self._next_aborted_index < len(self._aborted)
+            and self._aborted[self._next_aborted_index].first_offset <= offset
+        ):
+            txn = self._aborted[self._next_aborted_index]
+            self._ongoing_aborted.setdefault(txn.producer_id, txn)
+            self._next_aborted_index += 1
+
+
+class BatchFilter:
+    """Makes the batch-level retention decisions of one pass."""
+
+    __slots__ = ("_last_records", "_now_ms", "_transactions", "_upper_bound_offset")
+
+    def __init__(
+        self,
+        transactions: CleanedTransactionMetadata,
+        last_records: Iterable[LastRecord],
+        *,
+        now_ms: int,
+        upper_bound_offset: int,
+    ) -> None:
+        self._transactions = transactions
+        self._last_records = {record.producer_id: record for record in last_records}
+        self._now_ms = now_ms
+        self._upper_bound_offset = upper_bound_offset
+
+    def check_batch_retention(
+        self, header: BatchHeader, control_type: int | None, *, retain_legacy_tombstones: bool
+    ) -> BatchRetentionResult:
+        """Decide how to treat the next batch. Must be called for every batch, in offset order."""
+        attributes = header.attributes
+        if header.magic < MAGIC_V2:
+            self._transactions.on_batch_read(header)
+            return BatchRetentionResult(BatchRetention.FILTER, False, False, retain_legacy_tombstones)
+        retain_empty = header.next_offset == self._upper_bound_offset or self._is_last_batch_of_producer(header)
+        has_horizon = attributes & DELETE_HORIZON_BIT != 0
+        is_expired = has_horizon and header.base_timestamp <= self._now_ms
+        if not attributes & CONTROL_BIT:
+            retention = BatchRetention.DROP_ALL if self._transactions.on_batch_read(header) else BatchRetention.FILTER
+            return BatchRetentionResult(retention, retain_empty, False, not is_expired)
+        is_discardable = self._transactions.on_control_batch_read(header, control_type)
+        retention = BatchRetention.DROP_ALL if is_discardable and is_expired else BatchRetention.KEEP_ALL
+        return BatchRetentionResult(retention, retain_empty, is_discardable and not has_horizon, not is_expired)
+
+    def _is_last_batch_of_producer(self, header: BatchHeader) -> bool:
+        """Return whether this batch is needed to rebuild an active producer's state.
+
+        The last data batch carries the last sequence number. If there is none, a marker carries the epoch for fencing.
+        """
+        if header.producer_id < 0:
+            return False
+        last_record = self._last_records.get(header.producer_id)
+        if last_record is None:
+            return False
+        if last_record.last_data_offset >= 0:
+            return header.last_offset == last_record.last_data_offset
+        return header.is_control and header.producer_epoch == last_record.producer_epoch

@@ -1,0 +1,92 @@
+"""The log cleaner's interface to a log: find the dirty range, create a task and install its output."""
+
+from __future__ import annotations
+
+from odradek.config.views import CleanerConfig
+from odradek.storage.compaction.output import remove_cleaned
+from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task
+from odradek.storage.compaction.swap import SegmentSwap, install
+from odradek.storage.compaction.task import CleanedGroup, CleaningResult, CleaningTask
+from odradek.storage.log.state import LogState, with_storage_errors
+
+
+class LogCompaction:
+    """Compaction operations on one log.
+
+    Args:
+        state: The log's mutable state.
+    """
+
+    __slots__ = ("_state",)
+
+    def __init__(self, state: LogState) -> None:
+        self._state = state
+
+    def compute_dirty_range(self, checkpoint: int | None, now_ms: int) -> DirtyRange:
+        """Compute the range that a cleaning pass would cover. May block on disk I/O.
+
+        Args:
+            checkpoint: Cleaner checkpoint offset, or None if the log was never cleaned.
+            now_ms: Current time in epoch milliseconds.
+
+        Raises:
+            StorageFailure: An I/O error occurred.
+        """
+        return with_storage_errors(
+            self._state, "compute the dirty range of", lambda: compute_dirty_range(self._state, checkpoint, now_ms)
+        )
+
+    def create_task(
+        self, dirty_range: DirtyRange, *, now_ms: int, cleaner_config: CleanerConfig
+    ) -> CleaningTask | None:
+        """Capture the inputs of a cleaning pass.
+
+        Args:
+            dirty_range: Result of `compute_dirty_range`.
+            now_ms: Current time in epoch milliseconds, for delete horizons.
+            cleaner_config: Buffer sizes and thread count.
+
+        Returns:
+            The task, or None if the log is closed or there is nothing to clean.
+        """
+        return (
+            None
+            if self._state.is_closed
+            else create_cleaning_task(self._state, dirty_range, now_ms=now_ms, cleaner_config=cleaner_config)
+        )
+
+    def begin_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
+        """Prepare to install a cleaned group.
+
+        Args:
+            group: The cleaned segments and their sources.
+            truncation_count: The log's truncation count when the task was created.
+
+        Returns:
+            The swap, or None if the sources are no longer in the log. The caller must then call `remove_cleaned`.
+        """
+        swap = SegmentSwap(self._state, group, truncation_count)
+        return swap if not self._state.is_closed and swap.is_valid() else None
+
+    def remove_cleaned(self) -> None:
+        """Remove the `.cleaned` files of an aborted or failed pass. Blocking; may run in any thread.
+
+        Raises:
+            StorageFailure: An I/O error occurred.
+        """
+        with_storage_errors(
+            self._state, "remove leftover .cleaned files in", lambda: remove_cleaned(self._state.fs, self._state.path)
+        )
+
+    def install(self, result: CleaningResult) -> bool:
+        """Synchronously install every group of a completed pass. Blocks on disk I/O.
+
+        Returns:
+            False if the log is closed or the sources of any group have changed.
+
+        Raises:
+            StorageFailure: An I/O error occurred.
+        """
+        if self._state.is_closed:
+            return False
+        return all([install(self._state, group, result.truncation_count) for group in result.groups])

@@ -1,0 +1,106 @@
+"""Background measurement of delivery lateness.
+
+To release a large backlog quickly, the watermark skips batches without reading them. Their lateness is measured here
+afterwards. Batches that have been deleted or cannot be read are left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.delivery.timestamp_scan import ScanBounds, scan_until_pending
+from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
+from odradek.storage.log.state import LogState
+from odradek.storage.log.views import LogView, lookup_position
+from odradek.storage.segment.log_file import LogFile
+from odradek.storage.segment.names import LOG_SUFFIX
+from odradek.storage.segment.segment import SegmentView
+
+MAX_STEPS: Final = 65_536
+"""Work limit of one scan, about 50 ms, since a latency-sensitive search may be queued after it."""
+MAX_SEGMENTS: Final = 16
+_CHUNK_STEPS: Final = 4_096
+
+
+class ReleasedRange(NamedTuple):
+    """A range of released batches whose lateness has not been measured."""
+
+    first_offset: int
+    end_offset: int
+    previous_cutoff_ms: int
+    """Batches with a larger timestamp were observed as pending."""
+    cutoff_ms: int
+    """The largest timestamp that was due at the time of the release."""
+
+
+class LatenessScan:
+    """An immutable plan to measure the lateness of one released range."""
+
+    __slots__ = ("_fs", "_released", "_views")
+
+    def __init__(self, state: LogState, released: ReleasedRange) -> None:
+        self._fs = state.fs
+        self._released = released
+        segments = state.segments.overlapping(released.first_offset, released.end_offset)
+        self._views = LogView(state, segments[:MAX_SEGMENTS])
+
+    def run(self, record_lateness: Callable[[int, int], None]) -> ReleasedRange | None:
+        """Scan the range, up to a work limit. Blocks on disk I/O and CPU; may run in any thread.
+
+        Args:
+            record_lateness: Called with a lateness in ms and the number of batches with that lateness.
+
+        Returns:
+            The rest of the range, or None if the scan finished or made no progress.
+
+        Raises:
+            LogClosed: A segment file no longer exists.
+            StorageFailure: A read failed.
+            CorruptRecord: A batch header is corrupt.
+        """
+        path = self._views.path
+        try:
+            offset = self._scan(record_lateness)
+        except FileNotFoundError as error:
+            raise LogClosed(f"{path}: {error}") from error
+        except OSError as error:
+            raise StorageFailure(f"cannot measure delivery lateness in {path}: {error}", path) from error
+        except CorruptBatch as error:
+            raise CorruptRecord(f"{path}: {error}") from error
+        released = self._released
+        return released._replace(first_offset=offset) if released.first_offset < offset < released.end_offset else None
+
+    def _scan(self, record_lateness: Callable[[int, int], None]) -> int:
+        """Scan up to the work limit and return the offset reached."""
+        offset, steps = self._released.first_offset, MAX_STEPS
+        for view in self._views.segment_views:
+            if steps <= 0:
+                break
+            offset, steps = self._scan_segment(view, max(offset, view.base_offset), steps, record_lateness)
+        return offset
+
+    def _scan_segment(
+        self, view: SegmentView, offset: int, steps: int, record_lateness: Callable[[int, int], None]
+    ) -> tuple[int, int]:
+        released = self._released
+        bounds = ScanBounds(released.cutoff_ms, released.end_offset)
+        file = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
+        try:
+            position = file.find_batch(offset, lookup_position(self._fs, view, offset))
+            while position is not None and position < file.size and steps > 0:
+                timestamps: list[int] = []
+                chunk_steps = min(steps, _CHUNK_STEPS)
+                scan = scan_until_pending(file, position, offset, bounds, chunk_steps, timestamps)
+                for timestamp, count in Counter(timestamps).items():
+                    if timestamp > released.previous_cutoff_ms:
+                        record_lateness(released.cutoff_ms - timestamp, count)
+                steps -= chunk_steps - scan.remaining_steps
+                position, offset = scan.position, scan.next_offset
+                if scan.failure is not None or scan.pending_timestamp is not None:
+                    break  # usually the end of the released range
+        finally:
+            file.close()
+        return offset, steps

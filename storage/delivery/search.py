@@ -1,0 +1,165 @@
+"""Background search for the next pending batch of a scheduled topic's log.
+
+The search finds the first batch at or after an offset whose max timestamp is above a cutoff. It skips ahead using the
+time indexes and otherwise scans batch headers. It tries fallbacks that are too slow for the owner thread, and stops at
+unreadable data. The owner thread must check `is_valid` before using the result; see `odradek.storage.log.views`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from odradek.config.views import LONG_MAX
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.delivery.timestamp_scan import (
+    UNLIMITED_STEPS,
+    ScanBounds,
+    is_time_index_inconsistent,
+    resolve_time_index_entry,
+    scan_until_pending,
+)
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptIndex, LogClosed
+from odradek.storage.log.state import LogState
+from odradek.storage.log.views import LogView, lookup_position, open_time_index
+from odradek.storage.segment.log_file import LogFile
+from odradek.storage.segment.names import LOG_SUFFIX
+from odradek.storage.segment.segment import LogSegment, SegmentView, TimestampTrust
+
+MAX_SEGMENTS: Final = 1024
+"""Segments per search. Each view costs the owner thread 1-2 µs; the next search covers the rest."""
+
+
+class PendingSearchResult(NamedTuple):
+    """The result of a search. All batches below `offset` are due."""
+
+    offset: int
+    pending_timestamp: int | None
+    """Timestamp of the pending batch at `offset`, or None if the search did not find one."""
+    cursor: tuple[LogSegment, int] | None
+    """Segment and position of the pending or unreadable batch."""
+    failure: str | None
+    """The error message if the search stopped at unreadable data."""
+
+
+class PendingBatchSearch:
+    """An immutable plan to find the next pending batch."""
+
+    __slots__ = ("_cutoff_ms", "_end_offset", "_fs", "_offset", "_position", "_segments", "_views", "now_ms")
+
+    def __init__(
+        self, state: LogState, offset: int, cursor: tuple[LogSegment, int] | None, cutoff_ms: int, now_ms: int
+    ) -> None:
+        self._fs: FileSystem = state.fs
+        self.now_ms = now_ms
+        self._cutoff_ms = cutoff_ms
+        self._offset = offset
+        segments = state.segments.from_offset(offset)
+        count = min(len(segments), MAX_SEGMENTS)
+        if state.write_queue.files:
+            count = _count_searchable_segments(segments[:count], state.write_queue.files[0])
+        self._segments = segments[:count]
+        self._end_offset = segments[count].base_offset if count < len(segments) else state.offsets.log_end_offset
+        is_position_known = cursor is not None and cursor[0] is self._segments[0]
+        self._position = cursor[1] if cursor is not None and is_position_known else None
+        self._views = LogView(state, self._segments)
+
+    def is_valid(self, state: LogState) -> bool:
+        """Return whether the planned segments are unchanged. Owner thread only."""
+        return self._views.is_valid(state)
+
+    def run(self) -> PendingSearchResult:
+        """Run the search. Blocks on disk I/O and CPU; may run in any thread.
+
+        Raises:
+            LogClosed: A segment file no longer exists.
+        """
+        result = PendingSearchResult(self._offset, None, None, None)
+        try:
+            for index, view in enumerate(self._views.segment_views):
+                result = self._search_segment(index, view, max(result.offset, view.base_offset))
+                if result.pending_timestamp is not None or result.failure is not None:
+                    break
+        except FileNotFoundError as error:
+            raise LogClosed(f"{self._views.path}: {error}") from error
+        return result
+
+    def _search_segment(self, index: int, view: SegmentView, offset: int) -> PendingSearchResult:
+        """Scan one segment, starting at the first batch that ends at or above `offset`."""
+        segment, views = self._segments[index], self._views.segment_views
+        end_offset = views[index + 1].base_offset if index + 1 < len(views) else self._end_offset
+        try:
+            file = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
+            try:
+                is_due, entry = self._check_time_index(file, view, end_offset)
+                if is_due:
+                    return PendingSearchResult(end_offset, None, None, None)
+                start = self._find_start(file, view, offset, self._position if index == 0 else 0, entry)
+                if start is None:
+                    return PendingSearchResult(offset, None, (segment, view.log_bytes), None)
+                position, offset = start
+                scan = scan_until_pending(
+                    file, position, offset, ScanBounds(self._cutoff_ms, end_offset), UNLIMITED_STEPS
+                )
+            finally:
+                file.close()
+        except FileNotFoundError:
+            raise
+        except (OSError, CorruptBatch) as error:
+            return PendingSearchResult(offset, None, None, str(error))
+        failure = None if scan.failure is None else str(scan.failure)
+        return PendingSearchResult(scan.next_offset, scan.pending_timestamp, (segment, scan.position), failure)
+
+    def _check_time_index(
+        self, file: LogFile, view: SegmentView, end_offset: int
+    ) -> tuple[bool, tuple[int, int] | None]:
+        """Return whether the whole segment is due and, if not, its last due time index entry, if any."""
+        if view.timestamp_trust is TimestampTrust.INVALID:
+            return False, None
+        cutoff_ms, largest, offset = self._cutoff_ms, view.largest_timestamp, view.offset_of_largest_timestamp
+        if largest is not None and largest <= cutoff_ms and view.timestamp_trust is TimestampTrust.VERIFIED:
+            return True, None
+        with open_time_index(self._fs, view) as time_index:
+            if time_index is None:
+                return False, None
+            if largest is None:
+                largest, offset = time_index.last_timestamp, time_index.last_offset
+            if largest <= cutoff_ms:
+                positions = lookup_position(self._fs, view, offset), lookup_position(self._fs, view, LONG_MAX)
+                return not is_time_index_inconsistent(file, end_offset, (largest, offset), positions), None
+            try:
+                return False, time_index.lookup(cutoff_ms)
+            except CorruptIndex:
+                return False, None
+
+    def _find_start(
+        self, file: LogFile, view: SegmentView, offset: int, position: int | None, entry: tuple[int, int] | None
+    ) -> tuple[int, int] | None:
+        """Return the (position, offset) to scan from, or None if the segment has no more batches."""
+        if entry is not None and entry[1] > offset:
+            with suppress(CorruptBatch):
+                scan_start = resolve_time_index_entry(file, lookup_position(self._fs, view, entry[1]), entry)
+                if scan_start is not None:
+                    return scan_start.position, max(scan_start.next_offset, offset)
+        if position is None:
+            position = _find_batch_position(file, offset, lookup_position(self._fs, view, offset))
+        return None if position is None else (position, offset)
+
+
+def _find_batch_position(file: LogFile, offset: int, start: int) -> int | None:
+    """Locate the first batch that ends at or above `offset`, rescanning if the index hint is wrong."""
+    with suppress(CorruptBatch):
+        position = file.find_batch(offset, start)
+        if position is not None and file.header_at(position).base_offset <= offset:
+            return position
+    return file.find_batch(offset, 0)
+
+
+def _count_searchable_segments(segments: Sequence[LogSegment], unwritten: LogFile) -> int:
+    """Count the segments through the first one with buffered data, which must not be skipped unread."""
+    for count, segment in enumerate(segments, 1):
+        if segment.log is unwritten:
+            return count
+    return len(segments)

@@ -1,0 +1,210 @@
+"""Scanning a segment for the first pending batch, and verifying the time index used to skip ahead.
+
+A scan reads a bounded number of batch headers. It stops at a read error or an invalid header, so batches before the
+problem are released and none is skipped unread.
+
+A time index restored from a backup or copied from another log may understate timestamps, which would release pending
+batches early. Full verification would read whole logs at startup, so the index is spot-checked instead. The batch of
+its last entry must have that timestamp, and neither the next few batches nor the segment's last few may be newer.
+Indexes built by this process are not checked.
+"""
+
+from __future__ import annotations
+
+import logging
+from itertools import islice
+from struct import Struct
+from typing import Final, NamedTuple
+
+from odradek.protocol.records.batch import (
+    CONTROL_BIT,
+    HEADER_SIZE,
+    LOG_OVERHEAD,
+    MAGIC_V2,
+    MIN_BATCH_LENGTH,
+    BatchHeader,
+)
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, parse_any_header
+from odradek.storage.segment.segment import LogSegment, TimestampTrust
+
+SPOT_CHECK_BATCHES: Final = 8
+"""The number of batches checked after the last indexed batch, and again at the end of the segment."""
+
+logger: Final = logging.getLogger(__name__)
+
+READ_STEPS: Final = 8
+"""The cost of one read in steps, where one step is the cost of checking one header."""
+UNLIMITED_STEPS: Final = 1 << 62
+_HEADER_FIELDS: Final = Struct(">qi4xb4xhi8xq")  # base offset, length, magic, attributes, delta, max timestamp
+
+
+def verify_largest_timestamp(segment: LogSegment, end_offset: int) -> bool:
+    """Return whether a segment's largest timestamp can be trusted, spot-checking it on first use.
+
+    `end_offset` is the exclusive bound of the segment's offsets. The first call may block on disk I/O and raise OSError
+    or CorruptIndex.
+    """
+    segment.ensure_indexes_loaded()
+    if segment.timestamp_trust is TimestampTrust.UNVERIFIED:
+        largest, offset = segment.largest_timestamp, segment.offset_of_largest_timestamp
+        positions = segment.offset_index.lookup(offset), segment.last_indexed_position()
+        if is_time_index_inconsistent(segment.log, end_offset, (largest, offset), positions):
+            logger.warning(
+                "time index is inconsistent with segment, scanning all batches path=%s largest=%d",
+                segment.time_index.file.path,
+                largest,
+            )
+            segment.timestamp_trust = TimestampTrust.INVALID
+        else:
+            segment.timestamp_trust = TimestampTrust.VERIFIED
+    return segment.timestamp_trust is TimestampTrust.VERIFIED
+
+
+def is_time_index_inconsistent(
+    log: LogFile, end_offset: int, largest: tuple[int, int], positions: tuple[int, int]
+) -> bool:
+    """Return whether sampled batches contradict the last time index entry. May block on disk I/O.
+
+    Corrupt or unreadable batches do not count as a contradiction.
+
+    Args:
+        log: The segment's `.log`.
+        end_offset: Exclusive upper bound of the segment's offsets.
+        largest: The entry's (timestamp, offset). A missing timestamp is consistent only with an empty file.
+        positions: A batch boundary at or before the entry's batch, and one near the end of the file.
+    """
+    timestamp, offset = largest
+    position, last_position = positions
+    if timestamp < 0 or offset >= end_offset:
+        return log.size > 0
+    try:
+        batch_position = log.find_batch(offset, position)
+        if batch_position is None:
+            return False
+        indexed_header, *later_headers = _read_headers(log, batch_position, 1 + SPOT_CHECK_BATCHES)
+        if indexed_header.last_offset >= end_offset:
+            return False
+        if indexed_header.base_offset > offset or indexed_header.max_timestamp != timestamp:
+            return True
+        if last_position > batch_position:
+            later_headers += _read_headers(log, last_position, SPOT_CHECK_BATCHES)
+    except (OSError, CorruptBatch):
+        return False
+    return any(header.max_timestamp > timestamp for header in later_headers)
+
+
+def _read_headers(log: LogFile, position: int, count: int) -> list[BatchHeader]:
+    headers = [header for _, header in islice(log.headers(position), count)]
+    if not headers:
+        raise CorruptBatch(f"no complete batch at byte {position} of {log.path}")
+    return headers
+
+
+class TimestampScanResult(NamedTuple):
+    """The point at which a scan stopped."""
+
+    position: int
+    """Position of the pending or next unscanned batch, or the file size if none remains."""
+    next_offset: int
+    """The offset after the last due batch."""
+    pending_timestamp: int | None
+    """Max timestamp of the pending batch at `position`, or None if none was found."""
+    remaining_steps: int
+    failure: Exception | None
+    """The error if the batch at `position` could not be read."""
+
+
+class ScanBounds(NamedTuple):
+    """The limits of a scan."""
+
+    cutoff_ms: int
+    """The largest timestamp that is due."""
+    end_offset: int
+    """Exclusive upper bound of the segment's offsets. A batch that exceeds it is corrupt."""
+
+
+def scan_until_pending(
+    log: LogFile,
+    position: int,
+    next_offset: int,
+    bounds: ScanBounds,
+    steps: int,
+    due_timestamps: list[int] | None = None,
+) -> TimestampScanResult:
+    """Scan batch headers until one has a max timestamp above the cutoff. May block on disk I/O.
+
+    Args:
+        log: The file to scan.
+        position: Position of the first batch.
+        next_offset: Lower bound for the last offset of the first batch.
+        bounds: The timestamp cutoff and offset limit.
+        steps: Approximate work limit.
+        due_timestamps: If given, receives the timestamp of each due batch. Transaction markers are left out, since they
+            carry the commit time and not a delivery time.
+
+    Returns:
+        The point at which the scan stopped, including any read error.
+    """
+    end, window_pos = log.size, 0
+    cutoff_ms, end_offset = bounds
+    unpack = _HEADER_FIELDS.unpack_from
+    try:
+        while position < end and steps > 0:
+            window_pos = 0
+            window = log.read(position, HEADER_WINDOW_BYTES)
+            size = len(window)
+            steps -= READ_STEPS
+            while window_pos < size:
+                if size - window_pos >= HEADER_SIZE:
+                    base_offset, length, magic, attributes, delta, timestamp = unpack(window, window_pos)
+                elif position + size < end:
+                    break  # partial header; the next window starts with it
+                else:
+                    length, magic, attributes = 0, 0, 0
+                if magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
+                    header = parse_any_header(window, window_pos)
+                    base_offset, length, delta = header.base_offset, header.batch_length, 0
+                    timestamp = header.max_timestamp
+                last_offset = base_offset + delta
+                batch_end = window_pos + length + LOG_OVERHEAD
+                if not next_offset <= last_offset < end_offset or position + batch_end > end:
+                    raise CorruptBatch(f"invalid batch at byte {position + window_pos} of {log.path}")
+                if timestamp > cutoff_ms:
+                    return TimestampScanResult(position + window_pos, next_offset, timestamp, steps, None)
+                if due_timestamps is not None and not attributes & CONTROL_BIT:
+                    due_timestamps.append(timestamp)
+                next_offset = last_offset + 1
+                window_pos = batch_end
+                steps -= 1
+                if steps <= 0:
+                    break
+            if not window_pos:
+                raise CorruptBatch(f"{size} bytes at {position} of {log.path} are too few for a batch")
+            position += window_pos
+    except (OSError, CorruptBatch) as error:
+        return TimestampScanResult(position + window_pos, next_offset, None, steps, error)
+    return TimestampScanResult(position, next_offset, None, steps, None)
+
+
+class ScanStart(NamedTuple):
+    """A point to resume scanning from. All batches before `position` are due and below `next_offset`."""
+
+    position: int
+    next_offset: int
+
+
+def resolve_time_index_entry(log: LogFile, position: int, entry: tuple[int, int]) -> ScanStart | None:
+    """Locate the batch that a time index entry refers to, searching forward from `position`.
+
+    Returns None if no batch matches, meaning the entry or position does not belong to this file. May block on disk I/O
+    and raise OSError or CorruptBatch.
+    """
+    timestamp, offset = entry
+    batch_position = log.find_batch(offset, position)
+    if batch_position is None:
+        return None
+    header = log.header_at(batch_position)
+    if header.base_offset > offset or header.max_timestamp != timestamp:
+        return None
+    return ScanStart(batch_position, header.base_offset)

@@ -1,0 +1,537 @@
+"""The delivery watermark of a scheduled topic's log. Consumers may read only below it.
+
+A batch is due once its max timestamp plus the clock uncertainty has passed. Until then it is pending and blocks all
+later batches. The watermark is the offset of the first pending batch (or any offset in a gap before it), or the log end
+offset. It is derived from the log and the clock and is never persisted. Batches below it are called released.
+
+The tracked value is a lower bound. `advance` raises it with a bounded amount of work, skipping whole segments and using
+the time index within a segment. If that is not enough, the watermark is lagging and a `PendingBatchSearch` continues in
+another thread. The watermark can therefore be too low but never too high. Only truncation lowers it; a clock change
+does not.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from time import gmtime, strftime
+from typing import Final
+
+from odradek.config.views import LONG_MAX
+from odradek.protocol.records.batch import NO_TIMESTAMP
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.delivery.lateness import LatenessScan, ReleasedRange
+from odradek.storage.delivery.search import PendingBatchSearch, PendingSearchResult
+from odradek.storage.delivery.timestamp_scan import (
+    READ_STEPS,
+    ScanBounds,
+    ScanStart,
+    TimestampScanResult,
+    resolve_time_index_entry,
+    scan_until_pending,
+    verify_largest_timestamp,
+)
+from odradek.storage.errors import CorruptIndex, InvalidTimestamp
+from odradek.storage.log.reader import cache_position
+from odradek.storage.log.state import LogState, with_storage_errors
+from odradek.storage.segment.segment import LogSegment, TimestampTrust
+from odradek.storage.types import TopicPartition
+
+_YEAR_10000_MS: Final = 253_402_300_800_000
+
+logger: Final = logging.getLogger(__name__)
+
+MAX_STEPS: Final = 512
+"""Work limit of one advance. A step is one batch header (about 0.4 µs); a read costs several steps."""
+INLINE_LATENESS_STEPS: Final = 256
+"""Steps spent measuring per-batch lateness after a pending batch becomes due, before skipping ahead.
+
+A `LatenessScan` measures the skipped batches later.
+"""
+MAX_UNMEASURED_RANGES: Final = 1024
+"""Maximum released ranges per log queued for a lateness scan. Further ranges are not measured."""
+WARNING_INTERVAL_MS: Final = 3_600_000
+"""Minimum interval per partition between warnings about batches that are already past retention."""
+_NO_PREVIOUS_CUTOFF: Final = LONG_MAX
+MIN_STEPS: Final = 16
+"""Steps granted even when the shared budget is exhausted: one read and a few headers."""
+_PROBE_STEPS: Final = 64  # scanned before using the time index, since the next pending batch is usually close
+_INDEX_LOOKUP_STEPS: Final = 32
+_INDEX_LOAD_STEPS: Final = 96  # reads the last entries of two indexes and a few headers
+
+
+def format_delivery_time(time_ms: int) -> str:
+    """Format a timestamp as epoch milliseconds, followed by the UTC date if it is representable."""
+    if not 0 <= time_ms < _YEAR_10000_MS:
+        return str(time_ms)
+    return f"{time_ms} ({strftime('%Y-%m-%d %H:%M:%S', gmtime(time_ms // 1000))} UTC)"
+
+
+def warn_expired_batch(tp: TopicPartition, time_ms: int, retention_ms: int) -> None:
+    """Warn that a produced batch is already past retention, and suggest likely causes."""
+    logger.warning(
+        "delivery time is past retention, records may be deleted unread; check that the timestamp is in epoch "
+        "milliseconds, not in seconds or a relative delay partition=%s time=%s retention_ms=%d",
+        tp,
+        format_delivery_time(time_ms),
+        retention_ms,
+    )
+
+
+class ScanBudget:
+    """A work limit shared by several advances, such as those for all partitions of one request."""
+
+    __slots__ = ("remaining_steps",)
+
+    def __init__(self) -> None:
+        self.remaining_steps = MAX_STEPS
+
+
+class DeliveryTracker:
+    """Maintains the delivery watermark of one log. Owner thread only."""
+
+    __slots__ = (
+        "_cursor",
+        "_largest_timestamp",
+        "_measured_offset",
+        "_next_warning_ms",
+        "_pending_since_ms",
+        "_previous_cutoff_ms",
+        "_state",
+        "_unmeasured_ranges",
+        "has_failed",
+        "pending_timestamp",
+        "watermark",
+    )
+
+    def __init__(self, state: LogState) -> None:
+        self._state = state
+        # A lower bound of the true watermark. Cheap to read.
+        self.watermark = max(state.released_offset, state.offsets.log_start_offset)
+        # Timestamp of the batch at the watermark, or None if no batch is known to be pending.
+        self.pending_timestamp: int | None = None
+        self._cursor: tuple[LogSegment, int] | None = None  # segment and position of the first unreleased batch
+        self._pending_since_ms = 0  # when the watermark last stopped at a pending batch
+        self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF  # during a release: newer batches were observed as pending
+        self._measured_offset = 0  # the current advance has reported lateness below this offset
+        self._unmeasured_ranges: list[ReleasedRange] = []  # released without reading each batch
+        self._largest_timestamp: int | None = None  # of the whole log; None until computed
+        self._next_warning_ms = 0  # rate-limits the warning about expired batches
+        self.has_failed = False  # the last scan failed; logged once until a scan succeeds
+
+    @property
+    def due_ms(self) -> int | None:
+        """When the batch at the watermark is due, in epoch ms, or None if none is known to be pending."""
+        pending_timestamp = self.pending_timestamp
+        return (
+            None if pending_timestamp is None else pending_timestamp + self._state.config.delivery_clock_uncertainty_ms
+        )
+
+    @property
+    def pending_count(self) -> int:
+        """The number of unreleased offsets. May be an overestimate while the watermark is lagging."""
+        return self._state.offsets.log_end_offset - self.watermark
+
+    # --- advancing the watermark ---
+
+    @property
+    def is_lagging(self) -> bool:
+        """Whether the last advance stopped before reaching a pending batch or the log end."""
+        return self.pending_timestamp is None and self.watermark < self._state.offsets.log_end_offset
+
+    def advance(self, now_ms: int, budget: ScanBudget | None = None) -> bool:
+        """Release due batches with a bounded amount of work.
+
+        Never raises. A read error stops the watermark at the unreadable batch, is logged once and is retried by the
+        next call.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
+            budget: Work limit shared with other calls, or None for a full budget.
+
+        Returns:
+            True if the watermark moved. The caller must then wake delayed fetches.
+        """
+        pending_timestamp = self.pending_timestamp
+        cutoff_ms = self._cutoff_ms(now_ms)
+        if pending_timestamp is None:
+            if self.watermark >= self._state.offsets.log_end_offset:
+                return False
+        elif pending_timestamp > cutoff_ms:
+            return False
+        if self._state.is_closed:
+            return False
+        if budget is None:
+            budget = ScanBudget()
+        return self._advance(now_ms, cutoff_ms, budget)
+
+    def _cutoff_ms(self, now_ms: int) -> int:
+        """Return the largest timestamp that is due at `now_ms`."""
+        return now_ms - self._state.config.delivery_clock_uncertainty_ms
+
+    def _advance(self, now_ms: int, cutoff_ms: int, budget: ScanBudget) -> bool:
+        previous_watermark = self._measured_offset = self.watermark
+        steps = max(budget.remaining_steps, min(MIN_STEPS, MAX_STEPS))
+        budget.remaining_steps -= steps  # unused steps are refunded below
+        released_timestamps: list[int] | None = None
+        if self._clear_pending():
+            released_timestamps, self._previous_cutoff_ms = [], self._cutoff_ms(self._pending_since_ms)
+        try:
+            budget.remaining_steps += self._release_due_batches(cutoff_ms, steps, released_timestamps)
+        except (OSError, CorruptBatch, CorruptIndex) as error:
+            self._record_failure(str(error))
+        else:
+            self.has_failed = False
+        if released_timestamps:
+            self._report_lateness(cutoff_ms, released_timestamps)
+        self._queue_unmeasured_range(self._measured_offset, cutoff_ms)
+        if self.pending_timestamp is not None:
+            self._pending_since_ms = now_ms
+        return self.watermark > previous_watermark
+
+    def _queue_unmeasured_range(self, start_offset: int, cutoff_ms: int) -> None:
+        """Queue [start_offset, watermark) for a lateness scan if it was observed as pending."""
+        if self._previous_cutoff_ms == _NO_PREVIOUS_CUTOFF:
+            return
+        if start_offset < self.watermark and len(self._unmeasured_ranges) < MAX_UNMEASURED_RANGES:
+            self._unmeasured_ranges.append(
+                ReleasedRange(start_offset, self.watermark, self._previous_cutoff_ms, cutoff_ms)
+            )
+        if not self.is_lagging:
+            self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF  # reached the next pending batch or the log end
+
+    def _clear_pending(self) -> bool:
+        """Clear `pending_timestamp` and return whether it was set. If inlined, mypyc narrows it to None."""
+        was_known = self.pending_timestamp is not None
+        self.pending_timestamp = None
+        return was_known
+
+    def _release_due_batches(self, cutoff_ms: int, steps: int, released_timestamps: list[int] | None) -> int:
+        """Move the watermark past due batches and return the remaining steps."""
+        if self._cursor is None or self._state.segments.floor(self._cursor[0].base_offset) is not self._cursor[0]:
+            self._locate_cursor(cutoff_ms)
+        if released_timestamps is not None and self._cursor is not None:
+            measured_steps = min(steps, INLINE_LATENESS_STEPS)
+            steps += self._scan(cutoff_ms, measured_steps, released_timestamps).remaining_steps - measured_steps
+            self._measured_offset = self.watermark
+        while self._cursor is not None and self.pending_timestamp is None and steps > 0:
+            segment, position = self._cursor
+            if position < segment.log.size:
+                steps -= 1 if segment.is_timestamp_known else _INDEX_LOAD_STEPS
+                if not self._is_segment_due(segment, cutoff_ms):
+                    steps = self._scan_with_index(segment, cutoff_ms, steps)
+                    continue
+            self._skip_to_segment(self._state.segments.next_segment(segment))
+        return steps
+
+    def _locate_cursor(self, cutoff_ms: int) -> None:
+        """Locate the first unreleased batch, or leave it to a background search if the result is doubtful.
+
+        Trusting a bad index could skip pending batches. No lookup is needed if the whole segment is due.
+        """
+        segments, watermark = self._state.segments, self.watermark
+        segment = segments.floor(watermark) or segments.first()
+        if self._is_segment_due(segment, cutoff_ms):
+            self._skip_to_segment(segments.next_segment(segment))
+            return
+        position = segment.locate(watermark)
+        if position == 0 or (position is not None and segment.log.header_at(position).base_offset <= watermark):
+            self._cursor = segment, position
+
+    def _is_segment_due(self, segment: LogSegment, cutoff_ms: int) -> bool:
+        """Return whether all batches in a segment are known to be due."""
+        segment.ensure_indexes_loaded()
+        if segment.largest_timestamp > cutoff_ms:
+            return False
+        if segment.timestamp_trust is TimestampTrust.UNVERIFIED:
+            self._state.segments.mark_used(segment)
+        return verify_largest_timestamp(segment, self._segment_end_offset(segment))
+
+    def _segment_end_offset(self, segment: LogSegment) -> int:
+        """Return the exclusive upper bound of a segment's offsets."""
+        next_segment = self._state.segments.next_segment(segment)
+        return self._state.offsets.log_end_offset if next_segment is None else next_segment.base_offset
+
+    def _skip_to_segment(self, segment: LogSegment | None) -> None:
+        """Release everything before `segment`, or the whole log if it is None."""
+        if segment is None:
+            self._cursor, self.watermark = None, self._state.offsets.log_end_offset
+        else:
+            self._cursor, self.watermark = (segment, 0), max(segment.base_offset, self.watermark)
+
+    def _scan_with_index(self, segment: LogSegment, cutoff_ms: int, steps: int) -> int:
+        """Scan for a pending batch, skipping ahead with the time index. Return the remaining steps."""
+        probe_steps = min(steps, _PROBE_STEPS)
+        scan = self._scan(cutoff_ms, probe_steps)
+        remaining_steps = steps - probe_steps + scan.remaining_steps
+        if scan.failure is None and (
+            remaining_steps <= 0 or scan.pending_timestamp is not None or scan.position >= segment.log.size
+        ):
+            return remaining_steps
+        scan_start = self._lookup_scan_start(segment, cutoff_ms)
+        if scan_start is not None and scan_start.position > scan.position:
+            self._cursor, self.watermark = (segment, scan_start.position), max(scan_start.next_offset, self.watermark)
+        elif scan.failure is not None:
+            raise scan.failure
+        scan = self._scan(cutoff_ms, max(remaining_steps - _INDEX_LOOKUP_STEPS, READ_STEPS + 1))
+        if scan.failure is not None:
+            raise scan.failure
+        return scan.remaining_steps
+
+    def _lookup_scan_start(self, segment: LogSegment, cutoff_ms: int) -> ScanStart | None:
+        """Return how far the time index allows skipping, or None if it is unusable or does not help."""
+        if segment.timestamp_trust is TimestampTrust.INVALID:
+            return None
+        try:
+            entry = segment.time_index.lookup(cutoff_ms)
+            if entry[1] <= self.watermark:
+                return None
+            return resolve_time_index_entry(segment.log, segment.offset_index.lookup(entry[1]), entry)
+        except (OSError, CorruptBatch, CorruptIndex):
+            return None  # fall back to a sequential scan
+
+    def _scan(self, cutoff_ms: int, steps: int, released_timestamps: list[int] | None = None) -> TimestampScanResult:
+        """Scan the current segment batch by batch until one is pending or unreadable."""
+        assert self._cursor is not None
+        segment, position = self._cursor
+        self._state.segments.mark_used(segment)
+        bounds = ScanBounds(cutoff_ms, self._segment_end_offset(segment))
+        scan = scan_until_pending(segment.log, position, self.watermark, bounds, steps, released_timestamps)
+        self._cursor, self.watermark, self.pending_timestamp = (
+            (segment, scan.position),
+            scan.next_offset,
+            scan.pending_timestamp,
+        )
+        if scan.pending_timestamp is not None or scan.failure is not None:
+            self._cache_watermark_position()
+        return scan
+
+    def _cache_watermark_position(self) -> None:
+        """Cache the watermark's position, so that fetches do not rely on a possibly corrupt index for it."""
+        if self._cursor is not None:
+            cache_position(self._state.position_cache, self.watermark, *self._cursor)
+
+    def _report_lateness(self, cutoff_ms: int, released_timestamps: list[int]) -> None:
+        for timestamp in released_timestamps:
+            if timestamp > self._previous_cutoff_ms:
+                self._state.stats.on_batch_released(cutoff_ms - timestamp)
+
+    def _record_failure(self, reason: str) -> None:
+        if not self.has_failed:
+            self.has_failed = True
+            logger.error(
+                "cannot read log, scheduled records may be late partition=%s watermark=%d reason=%s",
+                self._state.tp,
+                self.watermark,
+                reason,
+            )
+
+    # --- background scans ---
+
+    def plan_search(self, now_ms: int) -> PendingBatchSearch | None:
+        """Plan a background search for the next pending batch.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
+
+        Returns:
+            The search, or None if the watermark is not lagging or the log is closed.
+        """
+        state = self._state
+        if not self.is_lagging or state.is_closed:
+            return None
+        return PendingBatchSearch(state, self.watermark, self._cursor, self._cutoff_ms(now_ms), now_ms)
+
+    def apply_search_result(self, search: PendingBatchSearch, result: PendingSearchResult) -> bool:
+        """Advance the watermark to the result of a search, unless the result is stale.
+
+        Args:
+            search: The search returned by `plan_search`.
+            result: The return value of its `run`.
+
+        Returns:
+            True if the watermark moved.
+        """
+        state, previous_watermark = self._state, self.watermark
+        if state.is_closed or not search.is_valid(state) or result.offset < previous_watermark:
+            return False
+        if result.offset > previous_watermark or self.pending_timestamp is None:
+            self._cursor, self.watermark, self.pending_timestamp = (
+                result.cursor,
+                result.offset,
+                result.pending_timestamp,
+            )
+            self._pending_since_ms = search.now_ms
+            self._cache_watermark_position()
+            if result.failure is None:
+                self.has_failed = False
+            else:
+                self._record_failure(result.failure)
+            self._queue_unmeasured_range(previous_watermark, self._cutoff_ms(search.now_ms))
+        return self.watermark > previous_watermark
+
+    @property
+    def has_unmeasured_ranges(self) -> bool:
+        """Whether any released ranges are waiting for a lateness scan."""
+        return bool(self._unmeasured_ranges)
+
+    def plan_lateness_scan(self) -> LatenessScan | None:
+        """Plan a background lateness scan of the oldest queued range, or return None if there is none."""
+        state = self._state
+        while self._unmeasured_ranges and not state.is_closed:
+            released = self._unmeasured_ranges.pop(0)
+            first_offset = max(released.first_offset, state.offsets.log_start_offset)
+            if first_offset < released.end_offset:
+                return LatenessScan(state, released._replace(first_offset=first_offset))
+        return None
+
+    def requeue_range(self, released: ReleasedRange) -> None:
+        """Put the remainder of a lateness scan back at the front of the queue."""
+        self._unmeasured_ranges.insert(0, released)
+
+    # --- appends ---
+
+    def validate_timestamp(self, max_timestamp: int, now_ms: int) -> None:
+        """Validate the delivery time of a client batch just before offset assignment.
+
+        The first call after enabling delivery.schedule.monotonic on an open log blocks on index reads.
+
+        Args:
+            max_timestamp: Delivery time of the batch in epoch milliseconds.
+            now_ms: Current time in epoch milliseconds.
+
+        Raises:
+            InvalidTimestamp: The batch violates delivery.max.delay.ms or delivery.schedule.monotonic.
+            StorageFailure: An index cannot be read.
+            CorruptRecord: The log is corrupt.
+        """
+        config = self._state.config
+        max_delay_ms = config.delivery_max_delay_ms
+        if 0 <= max_delay_ms < max_timestamp - now_ms:
+            raise InvalidTimestamp(
+                f"The batch is to be delivered at {format_delivery_time(max_timestamp)}, which is "
+                f"{max_timestamp - now_ms} ms "
+                f"from now; delivery.max.delay.ms allows {max_delay_ms} ms"
+            )
+        if config.delivery_schedule_monotonic:
+            largest = self._largest_timestamp
+            if largest is None:
+                largest = self._largest_timestamp = with_storage_errors(
+                    self._state, "find the largest timestamp in", self._compute_largest_timestamp
+                )
+            if largest > max_timestamp:
+                raise InvalidTimestamp(
+                    f"The batch is to be delivered at {format_delivery_time(max_timestamp)}, before one in the log "
+                    f"that is to be "
+                    f"delivered at {format_delivery_time(largest)}; delivery.schedule.monotonic forbids that"
+                )
+        if 0 <= config.retention_ms < now_ms - max_timestamp:
+            self._maybe_warn_expired(max_timestamp, now_ms)
+
+    def _maybe_warn_expired(self, max_timestamp: int, now_ms: int) -> None:
+        """Log a rate-limited warning for a batch past retention, unless it has no timestamp."""
+        config = self._state.config
+        if max_timestamp >= 0 and config.is_delete and now_ms >= self._next_warning_ms:
+            self._next_warning_ms = now_ms + WARNING_INTERVAL_MS
+            warn_expired_batch(self._state.tp, max_timestamp, config.retention_ms)
+
+    def preload_largest_timestamp(self) -> None:
+        """Compute the largest timestamp in advance if delivery.schedule.monotonic is enabled.
+
+        Blocks on reading the last entry of every index. Errors are left for the next append to report.
+        """
+        if self._state.config.delivery_schedule_monotonic:
+            with suppress(OSError, CorruptBatch, CorruptIndex):
+                self._largest_timestamp = self._compute_largest_timestamp()
+
+    def _compute_largest_timestamp(self) -> int:
+        """Return the largest timestamp in the log, or -1 if there is none."""
+        largest = NO_TIMESTAMP
+        for segment in self._state.segments:
+            if not segment.is_timestamp_known:
+                segment.ensure_indexes_loaded()
+                segment.release_files()
+            largest = max(largest, segment.largest_timestamp)
+        return largest
+
+    def on_append(
+        self, segment: LogSegment, position: int, base_offset: int, last_offset: int, max_timestamp: int, now_ms: int
+    ) -> None:
+        """Track an appended batch, releasing it immediately if it is due and nothing before it is pending."""
+        if self._largest_timestamp is not None and self._largest_timestamp < max_timestamp:
+            self._largest_timestamp = max_timestamp
+        if self.watermark == base_offset:
+            if max_timestamp <= self._cutoff_ms(now_ms):
+                self.watermark = last_offset + 1
+            else:
+                self.pending_timestamp = max_timestamp
+                self._cursor = (segment, position)
+                self._pending_since_ms = now_ms
+                cache_position(self._state.position_cache, base_offset, segment, position)
+
+    def invalidate_largest_timestamp(self) -> None:
+        """Discard the cached largest timestamp after a multi-batch append or a change of segments."""
+        self._largest_timestamp = None
+
+    # --- truncation and log start offset ---
+
+    def truncate_to(self, offset: int) -> None:
+        """Lower the watermark after a truncation, since new batches will reuse the offsets from `offset`."""
+        self.watermark = min(self.watermark, offset)
+        self._unmeasured_ranges = [
+            released._replace(end_offset=min(released.end_offset, offset))
+            for released in self._unmeasured_ranges
+            if released.first_offset < offset
+        ]
+        self._clear_cached_state()
+
+    def reset_to(self, offset: int) -> None:
+        """Set the watermark after a full truncation or when the log start offset has passed it."""
+        self.watermark = offset
+        self._clear_cached_state()
+
+    def on_log_start_incremented(self, log_start_offset: int) -> None:
+        """Raise the watermark to at least the new log start offset."""
+        if log_start_offset > self.watermark:
+            self.reset_to(log_start_offset)
+
+    def inherit_from(self, previous: DeliveryTracker) -> None:
+        """Continue from the tracker of the log that this one replaces in a log directory move."""
+        self._clear_cached_state()
+        self.watermark, self.pending_timestamp = previous.watermark, previous.pending_timestamp
+        self._pending_since_ms, self._largest_timestamp = previous._pending_since_ms, previous._largest_timestamp
+        self._previous_cutoff_ms, self._unmeasured_ranges = previous._previous_cutoff_ms, previous._unmeasured_ranges
+
+    def _clear_cached_state(self) -> None:
+        self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
+        self.pending_timestamp = self._cursor = self._largest_timestamp = None
+
+
+def apply_delivery_mode(state: LogState) -> None:
+    """Create or remove the tracker to match delivery.mode. Released batches stay released."""
+    delivery = state.delivery
+    if not state.config.is_scheduled:
+        if delivery is not None:
+            state.released_offset, state.delivery = delivery.watermark, None
+    elif delivery is None:
+        state.delivery = DeliveryTracker(state)
+
+
+def inherit_delivery_state(state: LogState, previous: LogState) -> None:
+    """Transfer the delivery state of the `previous` log to its promoted future log."""
+    state.released_offset = previous.released_offset
+    if state.delivery is not None and previous.delivery is not None:
+        state.delivery.inherit_from(previous.delivery)
+
+
+def truncate_delivery_state(state: LogState, offset: int) -> None:
+    """Update the delivery state after the log was truncated to `offset`."""
+    state.released_offset = min(state.released_offset, offset)
+    if state.delivery is not None:
+        state.delivery.truncate_to(offset)
+
+
+def get_released_end_offset(state: LogState) -> int:
+    """Return the offset below which all records are replicated and released, and so may be deleted."""
+    high_watermark = state.offsets.high_watermark
+    return high_watermark if state.delivery is None else min(high_watermark, state.delivery.watermark)

@@ -1,0 +1,137 @@
+"""Storage operations of a log directory move: create, drop and promote future logs.
+
+The swap runs while appends are paused and the future log is complete and flushed:
+
+1. `retire` renames the current log to `-delete`. It continues to serve reads.
+2. `LogDir.sync` makes that rename durable.
+3. `promote` renames the future log to the partition's name and makes it the current log.
+
+A crash therefore leaves either both logs or only the future log, but never two logs with the partition's name. Before
+step 1 the caller must assign the partition to the destination in the metadata, so that startup knows to promote a lone
+future log. If step 3 fails, `restore` undoes step 1.
+"""
+
+from __future__ import annotations
+
+import os.path
+from functools import partial
+from typing import NamedTuple
+
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.loader import LogFactory
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.registry import FutureLog, LogRegistry
+from odradek.storage.dirs.renames import LogRenamer
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import LogClosed, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, partition_dir_name
+from odradek.storage.types import TopicPartition
+
+
+class RetiredLog(NamedTuple):
+    """A current log that has been renamed to `-delete` but still serves reads."""
+
+    log: PartitionLog
+    log_dir: LogDir
+
+
+class FutureLogManager:
+    """Creates, drops and promotes future logs."""
+
+    __slots__ = ("_fs", "_log_factory", "_registry", "_renamer", "_unsynced_drops")
+
+    def __init__(self, fs: FileSystem, registry: LogRegistry, log_factory: LogFactory, renamer: LogRenamer) -> None:
+        self._fs = fs
+        self._registry = registry
+        self._log_factory = log_factory
+        self._renamer = renamer
+        # Directory of each partition's last dropped future log, whose rename may not be durable yet.
+        self._unsynced_drops: dict[TopicPartition, LogDir] = {}
+
+    def create_future(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
+        """Create a future log at the current log's start offset. Blocking; may run in any thread.
+
+        Its directory entry becomes durable with the next `LogDir.sync` or its first flush. The caller must drop the
+        result if the partition is deleted or either directory fails concurrently.
+
+        Raises:
+            LogClosed: The partition has no current log, or it is already in `log_dir`.
+            StorageFailure: No future log was created. The caller must take the directory offline on the owner thread.
+        """
+        current = self._registry.logs.get(tp)
+        if current is None or self._registry.dir_by_partition.get(tp) is log_dir:
+            raise LogClosed(str(tp))
+        assert tp not in self._registry.future_logs, tp
+        self._sync_previous_drop(tp)
+        path = os.path.join(log_dir.path, self._renamer.unique_dir_name(tp, FUTURE_DIR_SUFFIX))
+        log_dir.ensure_present()
+        log = self._log_factory.create_future(path, config, current)
+        future_log = FutureLog(self._fs, log, log_dir)
+        self._registry.future_logs[tp] = future_log
+        if not log_dir.is_online and self._registry.future_logs.pop(tp, None) is not None:  # raced with fail_dir
+            log.close_without_flush()
+        if not log_dir.is_online:
+            raise StorageFailure(f"log directory {log_dir.path} went offline", log_dir.path)
+        return future_log
+
+    def _sync_previous_drop(self, tp: TopicPartition) -> None:
+        """Make an earlier drop durable, so that a power failure cannot leave two future logs."""
+        previous_dir = self._unsynced_drops.get(tp)
+        if previous_dir is None:
+            return
+        if previous_dir.is_online:
+            previous_dir.sync()
+        self._unsynced_drops.pop(tp, None)
+
+    def drop_future(self, tp: TopicPartition, *, delay_ms: int) -> None:
+        """Unregister a future log, rename it after any running step and unlink it after `delay_ms`.
+
+        No new future log may be created for the partition until that step has ended.
+
+        Raises:
+            StorageFailure: The rename failed.
+        """
+        future_log = self._registry.future_logs.pop(tp, None)
+        if future_log is None:
+            return
+        self._unsynced_drops[tp] = future_log.log_dir
+        future_log.detach(partial(self._renamer.delete, future_log.log, future_log.log_dir, delay_ms))
+
+    # --- the swap ---
+
+    def retire(self, tp: TopicPartition) -> RetiredLog:
+        """Rename the current log to `-delete`. Raises StorageFailure if the rename fails."""
+        log, log_dir = self._registry.logs[tp], self._registry.dir_by_partition[tp]
+        self._renamer.rename(log, log_dir, self._renamer.unique_dir_name(tp, DELETE_DIR_SUFFIX))
+        return RetiredLog(log, log_dir)
+
+    def restore(self, tp: TopicPartition, retired: RetiredLog) -> None:
+        """Undo `retire` after the destination has failed. Raises StorageFailure if the rename fails."""
+        if retired.log_dir.is_online:
+            self._renamer.rename(retired.log, retired.log_dir, partition_dir_name(tp))
+
+    def promote(self, tp: TopicPartition, retired: RetiredLog | None = None) -> PartitionLog:
+        """Rename the future log to the partition's name and return it as the new current log.
+
+        The retired log is closed and deleted after file.delete.delay.ms. If `retired` is None, the partition must have
+        no current log. The cleaner checkpoint carries over.
+
+        Raises:
+            StorageFailure: The future log's directory has failed. Nothing else has changed.
+        """
+        future_log = self._registry.future_logs.get(tp)
+        if future_log is None or future_log.is_detached:
+            raise StorageFailure(f"the future log of {tp} is in an offline directory")
+        assert not future_log.is_busy and (retired is not None or tp not in self._registry.logs), future_log
+        self._renamer.rename(future_log.log, future_log.log_dir, partition_dir_name(tp))
+        del self._registry.future_logs[tp]
+        future_log.is_detached = True
+        self._log_factory.attach_shared_resources(future_log.log)
+        self._registry.add(tp, future_log.log, future_log.log_dir)
+        self._unsynced_drops.pop(tp, None)
+        if retired is not None:
+            retired.log.close_without_flush()  # in-flight reads have pinned their files
+            if retired.log_dir.is_online:
+                self._renamer.schedule_deletion(retired.log, retired.log_dir, retired.log.config.file_delete_delay_ms)
+        return future_log.log

@@ -1,0 +1,377 @@
+"""Opens, loads and closes the logs of a log directory, using any number of threads.
+
+Loading has four phases:
+
+1. `prepare` checks for the clean shutdown file, reads the checkpoints and lists the logs.
+2. `begin` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown file.
+3. `run_worker` loads logs from a queue in each worker thread. All operations on shared state are atomic.
+4. LogManager.finish_loading registers the logs on the owner thread, in listing order so that it is deterministic.
+
+The caller provides the threads: LogManager.load_all uses the calling thread and the broker uses its executors. An I/O
+error takes the directory offline, while unrecoverable corruption aborts startup. The first error in listing order is
+reported, and all logs before it have been loaded.
+"""
+
+from __future__ import annotations
+
+import logging
+import os.path
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
+from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.log.deletion_queue import FileDeletionQueue
+from odradek.storage.log.loader import LoadParameters
+from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import (
+    CLEANER_CHECKPOINT,
+    CLUSTER_METADATA_TOPIC,
+    DELETE_DIR_SUFFIX,
+    FUTURE_DIR_SUFFIX,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    LOG_SUFFIX,
+    RECOVERY_POINT_CHECKPOINT,
+    REMOTE_INDEX_CACHE_DIR,
+    STRAY_DIR_SUFFIX,
+    parse_partition_dir,
+    parse_segment_file,
+)
+from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.stats import LoadProgress, StorageStats
+from odradek.storage.types import TopicPartition
+
+CHECKPOINT_FILES = (RECOVERY_POINT_CHECKPOINT, LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, CLEANER_CHECKPOINT)
+
+logger = logging.getLogger(__name__)
+
+
+class LogDirCloser:
+    """A work queue for closing the logs of one directory.
+
+    Closing a log takes several fsyncs, so it benefits from multiple threads.
+    """
+
+    def __init__(self, log_dir: LogDir, logs: Iterable[PartitionLog]) -> None:
+        self.log_dir = log_dir
+        self._queue = deque(logs)
+        self.log_count = len(self._queue)  # initial count
+        self.failure: StorageFailure | None = None  # first error; the remaining logs stay open
+
+    def run_worker(self) -> None:
+        """Close logs until the queue is empty. Blocking; may run in several threads concurrently."""
+        while self.failure is None:
+            try:
+                log = self._queue.popleft()
+            except IndexError:
+                return
+            try:
+                log.close()
+            except StorageFailure as failure:
+                self.failure = failure
+
+
+class LogToLoad:
+    """A log found in a log directory, and the result of loading it."""
+
+    __slots__ = ("bytes_to_scan", "failure", "is_future", "log", "path", "tp")
+
+    def __init__(self, path: str, tp: TopicPartition, *, is_future: bool) -> None:
+        self.path = path
+        self.tp = tp
+        self.is_future = is_future
+        self.bytes_to_scan = 0  # estimated recovery work; set by prepare
+        # Set by the worker that loads the log.
+        self.log: PartitionLog | None = None
+        self.failure: StorageError | None = None
+
+
+OpenLog = Callable[[LogToLoad, "LogDirLoader", LoadProgress], PartitionLog]
+
+
+class LogDirLoader:
+    """Loads the logs of one directory. Its progress may be read from any thread."""
+
+    def __init__(self, fs: FileSystem, log_dir: LogDir, open_log: OpenLog) -> None:
+        self._fs = fs
+        self._open_log = open_log
+        self.log_dir = log_dir
+        # Set by prepare.
+        self.is_clean = False
+        self.failure: StorageFailure | None = None  # directory-level failure
+        self.logs: Sequence[LogToLoad] = ()
+        self.log_count = 0
+        self.bytes_to_scan = 0
+        self.deleted_paths: list[str] = []  # logs whose deletion was interrupted
+        self.recovery_points: Mapping[TopicPartition, int] = {}
+        self.log_start_offsets: Mapping[TopicPartition, int] = {}
+        self.high_watermarks: Mapping[TopicPartition, int] = {}
+        self.cleaner_offsets: Mapping[TopicPartition, int] = {}
+        self.has_stale_recovery_points = False  # one exceeds its log end offset; set by LogManager
+        # Updated by run_worker.
+        self._queue: deque[LogToLoad] = deque()
+        self.workers: list[LoadProgress] = []  # one per thread, written only by that thread
+        self.is_stopped = False  # set on the first failure or when startup is aborted
+
+    @property
+    def remaining_log_count(self) -> int:
+        """Number of logs that are not loaded yet."""
+        return len(self._queue) + sum(worker.is_loading for worker in self.workers)
+
+    @property
+    def scanned_bytes(self) -> int:
+        """Bytes read by recovery."""
+        return sum(worker.scanned_bytes for worker in self.workers)
+
+    @property
+    def truncated_bytes(self) -> int:
+        """Bytes truncated by recovery."""
+        return sum(worker.truncated_bytes for worker in self.workers)
+
+    # --- preparation ---
+
+    def prepare(self) -> None:
+        """Read the checkpoints and list the logs without modifying the directory.
+
+        Blocking; may run in any thread. An I/O error is stored in `failure`.
+        """
+        log_dir = self.log_dir
+        try:
+            self.is_clean = log_dir.check_clean_shutdown()
+            self.recovery_points, self.log_start_offsets, self.high_watermarks, self.cleaner_offsets = map(
+                log_dir.read_checkpoint, CHECKPOINT_FILES
+            )
+            self.logs = self._find_logs()
+            if not self.is_clean:
+                for log_to_load in self.logs:
+                    log_to_load.bytes_to_scan = self._unflushed_bytes(log_to_load)
+        except (StorageFailure, OSError) as error:
+            self.failure = to_storage_failure("load", error, log_dir.path)
+            return
+        self.log_count = len(self.logs)
+        self.bytes_to_scan = sum(log_to_load.bytes_to_scan for log_to_load in self.logs)
+        self._queue.extend(self.logs)
+
+    def begin(self) -> None:
+        """Write `meta.properties` and remove the clean shutdown file and stale temporary files.
+
+        Blocking; may run in any thread. An I/O error is stored in `failure`.
+        """
+        if self.failure is not None:
+            return
+        try:
+            self.log_dir.write_identity()
+            self.log_dir.begin_loading(DATA_LOGS)
+            self.log_dir.remove_stale_tmp_files(CHECKPOINT_FILES)
+        except (StorageFailure, OSError) as error:
+            self.failure = to_storage_failure("load", error, self.log_dir.path)
+            self.is_stopped = True
+
+    def discard(self, log_to_load: LogToLoad) -> None:
+        """Delete a log instead of loading it. Must be called before the workers start."""
+        logger.warning("removing unused duplicate log partition=%s dir=%s", log_to_load.tp, log_to_load.path)
+        self.logs = [log for log in self.logs if log is not log_to_load]
+        self._queue.remove(log_to_load)
+        self.log_count -= 1
+        self.deleted_paths.append(log_to_load.path)
+
+    def _find_logs(self) -> list[LogToLoad]:
+        """List the directory's current and future logs, warning about unrecognized subdirectories."""
+        names = [entry.name for entry in self._fs.list_dir(self.log_dir.path) if entry.is_dir]
+        return [
+            log_to_load
+            for name in names
+            if name != REMOTE_INDEX_CACHE_DIR and (log_to_load := self._classify(name)) is not None
+        ]
+
+    def _classify(self, name: str) -> LogToLoad | None:
+        path = os.path.join(self.log_dir.path, name)
+        parsed = parse_partition_dir(name)
+        if parsed is None:
+            logger.warning("ignoring non-partition directory dir=%s", path)
+        elif parsed.suffix == DELETE_DIR_SUFFIX:
+            self.deleted_paths.append(path)
+        elif parsed.suffix == STRAY_DIR_SUFFIX:
+            logger.warning("ignoring stray log dir=%s", path)
+        elif parsed.tp is not None and is_loadable_partition_dir(name):
+            return LogToLoad(path, parsed.tp, is_future=parsed.suffix == FUTURE_DIR_SUFFIX)
+        return None
+
+    def _unflushed_bytes(self, log_to_load: LogToLoad) -> int:
+        """Return the total size of the segments to recover, starting with the one at the recovery point."""
+        segments = []
+        for entry in self._fs.list_dir(log_to_load.path):
+            parsed = parse_segment_file(entry.name)
+            if parsed is not None and parsed.extension == LOG_SUFFIX and not parsed.suffix:
+                segments.append((parsed.base_offset, entry.size_bytes))
+        recovery_point = self.recovery_points.get(log_to_load.tp, 0)
+        first_base_offset = max(
+            (base_offset for base_offset, _ in segments if base_offset <= recovery_point), default=0
+        )
+        return sum(size for base_offset, size in segments if base_offset >= first_base_offset)
+
+    # --- loading ---
+
+    def run_worker(self, progress: LoadProgress) -> None:
+        """Load logs until the queue is empty. Blocking; may run in several threads concurrently.
+
+        Args:
+            progress: This thread's progress tracker, from `add_worker`.
+        """
+        while not self.is_stopped:
+            progress.is_loading = True  # set before popping, so that remaining_log_count never undercounts
+            try:
+                log_to_load = self._queue.popleft()
+            except IndexError:
+                break
+            try:
+                log_to_load.log = self._open_log(log_to_load, self, progress)
+            except (StorageError, OSError) as error:
+                log_to_load.failure = (
+                    error if isinstance(error, StorageError) else to_storage_failure("load", error, log_to_load.path)
+                )
+                self.is_stopped = True
+            progress.remaining_segments = 0
+        progress.is_loading = False
+
+    def add_worker(self) -> LoadProgress:
+        """Register a worker thread and return the progress tracker to pass to `run_worker`."""
+        self.workers.append(LoadProgress())
+        return self.workers[-1]
+
+    def stop(self) -> None:
+        """Stop the workers after the logs they are currently loading."""
+        self.is_stopped = True
+
+    def release_logs(self) -> None:
+        """Drop the references to the loaded logs, keeping the statistics."""
+        self.logs = ()
+
+    def first_failure(self) -> StorageError | None:
+        """Return the error that stopped loading, or None."""
+        if self.failure is not None:
+            return self.failure
+        return next((log_to_load.failure for log_to_load in self.logs if log_to_load.failure is not None), None)
+
+
+def is_loadable_partition_dir(name: str) -> bool:
+    """Return whether a directory name denotes a current or future log that should be loaded."""
+    parsed = parse_partition_dir(name)
+    if parsed is None or parsed.tp is None or parsed.suffix in (DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX):
+        return False
+    return parsed.tp.topic != CLUSTER_METADATA_TOPIC
+
+
+def to_storage_failure(operation: str, error: StorageFailure | OSError, path: str) -> StorageFailure:
+    """Wrap an OSError in a StorageFailure whose path identifies the directory to take offline."""
+    return error if isinstance(error, StorageFailure) else StorageFailure(f"cannot {operation} {path}: {error}", path)
+
+
+class LogFactory:
+    """Opens logs and supplies the resources that all logs of a broker share.
+
+    A future log is written outside the owner thread, so it uses private resources until it is promoted.
+    """
+
+    __slots__ = (
+        "_clock",
+        "_fs",
+        "_rng",
+        "deletions",
+        "open_files",
+        "page_cache",
+        "producer_id_expiration_ms",
+        "stats",
+    )
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        clock: Clock,
+        rng: Rng,
+        *,
+        producer_id_expiration_ms: int,
+        stats: StorageStats,
+        page_cache: PageCacheBudget,
+        open_files: OpenSegmentCache,
+    ) -> None:
+        self._fs = fs
+        self._clock = clock
+        self._rng = rng
+        self.producer_id_expiration_ms = producer_id_expiration_ms  # dynamically reconfigurable
+        self.stats = stats
+        self.page_cache = page_cache  # this and the following fields: owner thread only
+        self.open_files = open_files
+        self.deletions = FileDeletionQueue()
+
+    def load(
+        self, log_to_load: LogToLoad, config: LogConfig, loader: LogDirLoader, progress: LoadProgress
+    ) -> PartitionLog:
+        """Open and recover a log found at startup. May raise StorageFailure or CorruptRecord."""
+        parameters = LoadParameters(
+            loader.recovery_points.get(log_to_load.tp, 0),
+            loader.log_start_offsets.get(log_to_load.tp, 0),
+            loader.high_watermarks.get(log_to_load.tp, 0),
+            loader.is_clean,
+        )
+        log = self._open(
+            log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
+        )
+        if log_to_load.is_future:
+            # even after a clean shutdown: an earlier one may not have been
+            log.mark_unverified_from(parameters.recovery_point)
+        return log
+
+    def create(self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None) -> PartitionLog:
+        """Create the log of a new partition. Raises StorageFailure on I/O errors."""
+        return self._open(path, tp, config, LoadParameters(had_clean_shutdown=True), topic_id=topic_id)
+
+    def create_future(self, path: str, config: LogConfig, current: PartitionLog) -> PartitionLog:
+        """Create a future log at the start offset of `current`. Raises StorageFailure on I/O errors."""
+        parameters = LoadParameters(log_start_offset=current.log_start_offset, had_clean_shutdown=True)
+        return self._open(path, current.tp, config, parameters, topic_id=current.topic_id, is_future=True)
+
+    def attach_shared_resources(self, log: PartitionLog) -> None:
+        """Switch a promoted future log to the broker-wide resources."""
+        log.attach_shared_resources(
+            stats=self.stats,
+            deletions=self.deletions,
+            page_cache=self.page_cache,
+            open_files=self.open_files,
+        )
+
+    def _open(
+        self,
+        path: str,
+        tp: TopicPartition,
+        config: LogConfig,
+        parameters: LoadParameters,
+        *,
+        topic_id: bytes | None = None,
+        progress: LoadProgress | None = None,
+        is_future: bool = False,
+    ) -> PartitionLog:
+        return PartitionLog.open(
+            self._fs,
+            self._clock,
+            self._rng,
+            path,
+            tp,
+            config,
+            topic_id=topic_id,
+            recovery_point=parameters.recovery_point,
+            log_start_offset=parameters.log_start_offset,
+            high_watermark=parameters.high_watermark,
+            clean=parameters.had_clean_shutdown,
+            producer_id_expiration_ms=self.producer_id_expiration_ms,
+            progress=progress,
+            stats=None if is_future else self.stats,
+            deletions=None if is_future else self.deletions,
+            page_cache=None if is_future else self.page_cache,
+            open_files=None if is_future else self.open_files,
+        )

@@ -1,0 +1,216 @@
+"""Validates the log directories at startup and reconciles their logs with the cluster metadata.
+
+Directory identities and duplicate logs are checked before any log is opened. Topic ID conflicts and future logs are
+resolved once the metadata provides the topics and directory assignments. See KAFKA-16234 and KIP-858.
+"""
+
+from __future__ import annotations
+
+import logging
+import os.path
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from odradek.protocol.uuids import format_uuid, random_uuid
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata
+from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs
+from odradek.storage.dirs.future_logs import FutureLogManager
+from odradek.storage.dirs.loader import LogDirLoader, LogToLoad
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.placement import is_valid_directory_id
+from odradek.storage.dirs.registry import FutureLog, LogRegistry
+from odradek.storage.dirs.renames import LogRenamer
+from odradek.storage.env.clock import Rng
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint, StorageFailure
+from odradek.storage.segment.names import (
+    CLUSTER_METADATA_TOPIC,
+    LOG_SUFFIX,
+    META_PROPERTIES,
+    QUORUM_STATE,
+    parse_segment_file,
+)
+from odradek.storage.types import TopicPartition
+
+IsCurrentReplica = Callable[[TopicPartition, bytes | None], bool]
+"""Returns whether a partition with this topic ID is assigned to this broker. A None ID matches any topic ID."""
+
+DirectoryIdLookup = Callable[[TopicPartition], bytes | None]
+"""Returns the directory ID that the metadata assigns to a partition, or None."""
+
+logger = logging.getLogger(__name__)
+
+
+def ensure_distinct_dirs(fs: FileSystem, dirs: Sequence[LogDir]) -> None:
+    """Raise InconsistentDirs if two configured paths resolve to the same directory."""
+    seen: dict[str, str] = {}
+    for log_dir in dirs:
+        canonical = fs.realpath(log_dir.path)
+        if canonical in seen:
+            raise InconsistentDirs(f"log directory {log_dir.path} is listed twice in log.dirs")
+        seen[canonical] = log_dir.path
+
+
+def resolve_identities(
+    fs: FileSystem, rng: Rng, dirs: Sequence[LogDir], *, node_id: int, new_cluster_id: str | None
+) -> str:
+    """Validate the directories' `meta.properties` and assign missing IDs in memory. Blocks on disk I/O.
+
+    Returns:
+        The cluster ID. If all directories are unformatted, this is `new_cluster_id` or a random ID.
+
+    Raises:
+        InconsistentDirs: A cluster or node ID does not match, or a directory ID is reserved or duplicated.
+    """
+    cluster_id = None
+    directory_ids = set()
+    for log_dir in dirs:
+        properties = log_dir.properties
+        if properties is None:
+            _ensure_unformatted(fs, log_dir)
+            continue
+        cluster_id = cluster_id or properties.cluster_id
+        if properties.cluster_id != cluster_id:
+            raise InconsistentDirs(
+                f"log directory {log_dir.path} belongs to cluster {properties.cluster_id}, expected {cluster_id}"
+            )
+        if properties.node_id != node_id:
+            raise InconsistentDirs(
+                f"log directory {log_dir.path} belongs to node.id {properties.node_id}, expected {node_id}"
+            )
+        if properties.directory_id is not None and not is_valid_directory_id(properties.directory_id):
+            # The metadata uses reserved IDs for unassigned and lost directories.
+            raise InconsistentDirs(f"log directory {log_dir.path} has a reserved directory.id")
+        if properties.directory_id is not None and properties.directory_id in directory_ids:
+            raise InconsistentDirs(f"log directory {log_dir.path} has a duplicate directory.id")
+        directory_ids.add(properties.directory_id)
+    cluster_id = cluster_id or new_cluster_id or format_uuid(random_uuid(rng.random_bytes))
+    for log_dir in dirs:
+        log_dir.assign_identity(cluster_id, node_id, rng)
+    return cluster_id
+
+
+def _ensure_unformatted(fs: FileSystem, log_dir: LogDir) -> None:
+    """Refuse to format a directory with a used metadata log, because clients know its cluster ID."""
+    if fs.exists(os.path.join(log_dir.path, f"{CLUSTER_METADATA_TOPIC}-0", QUORUM_STATE)):
+        raise InconsistentDirs(
+            f"log directory {log_dir.path} holds the metadata of a cluster, but its {META_PROPERTIES} is missing "
+            "or empty; restore it"
+        )
+
+
+def ensure_no_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> None:
+    """Verify that each partition has at most one current log and one future log.
+
+    Logs with different topic IDs are allowed: the topic was recreated while a directory was offline. A duplicate that
+    was never written to is deleted: its directory failed during creation and the log was created elsewhere.
+
+    Raises:
+        DuplicateLog: Any other duplicate exists.
+    """
+    seen: dict[tuple[TopicPartition, bool], tuple[LogDirLoader, LogToLoad]] = {}
+    for loader in loaders:
+        for log_to_load in tuple(loader.logs):
+            first_loader, first = seen.setdefault((log_to_load.tp, log_to_load.is_future), (loader, log_to_load))
+            if first is log_to_load:
+                continue
+            topic_id, first_id = _read_topic_id(fs, log_to_load.path), _read_topic_id(fs, first.path)
+            if topic_id is not None and first_id is not None and topic_id != first_id:
+                continue
+            if _is_unused(fs, log_to_load.path):
+                loader.discard(log_to_load)
+            elif _is_unused(fs, first.path):
+                first_loader.discard(first)
+                seen[log_to_load.tp, log_to_load.is_future] = loader, log_to_load
+            else:
+                raise DuplicateLog(log_to_load.tp, first.path, log_to_load.path)
+
+
+def _is_unused(fs: FileSystem, path: str) -> bool:
+    """Return whether a log has no segments other than an empty one at offset 0."""
+    for entry in fs.list_dir(path):
+        segment = parse_segment_file(entry.name)
+        if segment is not None and (
+            segment.base_offset > 0 or (segment.extension == LOG_SUFFIX and entry.size_bytes > 0)
+        ):
+            return False
+    return True
+
+
+def _read_topic_id(fs: FileSystem, path: str) -> bytes | None:
+    try:
+        return read_partition_metadata(fs, path)
+    except CorruptCheckpoint:
+        return None  # opening the log reports it
+
+
+class LogReconciler:
+    """Reconciles the logs found at startup with the metadata, renaming obsolete ones to `-stray`."""
+
+    __slots__ = ("_future_log_manager", "_registry", "_renamer")
+
+    def __init__(self, registry: LogRegistry, renamer: LogRenamer, future_log_manager: FutureLogManager) -> None:
+        self._registry = registry
+        self._renamer = renamer
+        self._future_log_manager = future_log_manager
+
+    def resolve_topic_id_conflicts(self, is_current: IsCurrentReplica) -> None:
+        """Choose the log to serve when a directory comes back online with a log of an earlier topic ID."""
+        registry = self._registry
+        conflicts, registry.conflicting_logs = registry.conflicting_logs, []
+        for tp, log_dir, log in conflicts:
+            registered = registry.logs.get(tp)
+            if registered is None or is_current(tp, log.topic_id):
+                removed = registry.pop(tp)  # also drops the cleaner checkpoint
+                registry.add(tp, log, log_dir)
+                if removed is None:
+                    continue
+                log, log_dir = removed
+            self._renamer.mark_stray(log, log_dir)
+
+    def reconcile_future_logs(self, is_current: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
+        """Resolve the future logs left by interrupted moves.
+
+        - If the topic was deleted or recreated, or the current log is in the same directory, mark it as stray.
+        - If the current log exists, keep the future log so that the move resumes.
+        - If it is the only log and is in the assigned directory, the copy was complete, so promote it.
+        - If it is the only log but is in another directory, it may be incomplete, so keep it without serving it.
+        """
+        registry = self._registry
+        conflicts, registry.conflicting_future_logs = registry.conflicting_future_logs, []
+        for future_log in [*registry.future_logs.values(), *conflicts]:
+            tp = future_log.tp
+            if not is_current(tp, future_log.log.topic_id) or registry.dir_by_partition.get(tp) is future_log.log_dir:
+                if registry.future_logs.get(tp) is future_log:
+                    del registry.future_logs[tp]
+                future_log.detach(partial(self._renamer.mark_stray, future_log.log, future_log.log_dir))
+            else:
+                registry.future_logs[tp] = future_log
+        for tp, future_log in list(registry.future_logs.items()):
+            if tp in registry.logs:
+                self._keep(future_log)
+            elif future_log.log_dir.directory_id == get_directory_id(tp):
+                self._promote(future_log)
+            else:
+                logger.error("only an incomplete future log exists partition=%s dir=%s", tp, future_log.log.path)
+
+    def _keep(self, future_log: FutureLog) -> None:
+        current = self._registry.logs[future_log.tp]
+        logger.info(
+            "found interrupted move partition=%s from=%s to=%s", future_log.tp, current.path, future_log.log.path
+        )
+        if future_log.log.topic_id is None and current.topic_id is not None:
+            try:
+                future_log.log.assign_topic_id(current.topic_id)
+            except StorageFailure as failure:
+                self._registry.fail_dir(future_log.log_dir, failure)
+
+    def _promote(self, future_log: FutureLog) -> None:
+        future_path = future_log.log.path
+        try:
+            log = self._future_log_manager.promote(future_log.tp)
+        except StorageFailure as failure:
+            logger.error("cannot promote future log partition=%s dir=%s reason=%s", future_log.tp, future_path, failure)
+        else:
+            self._renamer.deleted_logs.mark_unsynced(future_log.log_dir)
+            logger.info("promoted future log partition=%s dir=%s end=%d", future_log.tp, log.path, log.log_end_offset)

@@ -1,0 +1,250 @@
+"""The registry of logs and their directories, shared by the components of LogManager.
+
+A partition has at most one current log, which serves clients, and one future log in another directory. The logs of a
+failed directory are removed from the registry. OffsetCheckpointWriter persists the offsets of all registered logs.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.deletion_queue import unlink_files
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import (
+    CLEANER_CHECKPOINT,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    MAX_OFFSET,
+    RECOVERY_POINT_CHECKPOINT,
+)
+from odradek.storage.types import TopicPartition
+
+
+class FutureLog:
+    """A copy of a partition's log that is being built in another log directory (KIP-113).
+
+    The move appends to it in sequential steps. During a step the log belongs to an executor thread, otherwise to the
+    thread that owns the logs. Closing is deferred until the step ends, because a descriptor closed during a write could
+    be reused for another file.
+
+    Until it is promoted, a future log has its own statistics, deletion queue and open file cache. All methods except
+    `unlink_deleted_segments` must be called on the owner thread.
+    """
+
+    __slots__ = ("_deferred_cleanup", "_fs", "is_busy", "is_detached", "log", "log_dir")
+
+    def __init__(self, fs: FileSystem, log: PartitionLog, log_dir: LogDir) -> None:
+        self._fs = fs
+        self.log = log
+        self.log_dir = log_dir
+        self.is_busy = False  # a copy step is running
+        self.is_detached = False  # promoted, dropped or offline; no further step may start
+        self._deferred_cleanup: Callable[[], object] | None = None  # runs when the current step ends
+
+    @property
+    def tp(self) -> TopicPartition:
+        """The partition."""
+        return self.log.tp
+
+    def begin_step(self) -> None:
+        """Transfer ownership of the log to an executor thread for one copy step."""
+        assert not self.is_busy and not self.is_detached, self
+        self.is_busy = True
+
+    def end_step(self) -> None:
+        """Reclaim ownership of the log and run any deferred cleanup.
+
+        Raises:
+            StorageFailure: A deferred deletion failed.
+        """
+        self.is_busy = False
+        deferred, self._deferred_cleanup = self._deferred_cleanup, None
+        if deferred is not None:
+            deferred()
+
+    def close_without_flush(self) -> None:
+        """Close the log after any running step, without writing or deleting files."""
+        self.detach(self.log.close_without_flush)
+
+    def detach(self, cleanup: Callable[[], object]) -> None:
+        """Prevent further steps and call `cleanup`, either immediately or when the running step ends."""
+        assert not self.is_detached, self
+        self.is_detached = True
+        if self.is_busy:
+            self._deferred_cleanup = cleanup
+        else:
+            cleanup()
+
+    def unlink_deleted_segments(self) -> None:
+        """Unlink deleted segments without delay, since a future log has no readers. Call during a step.
+
+        Raises:
+            StorageFailure: A file could not be removed.
+        """
+        unlink_files(self._fs, self.log.deletions.pop_due(MAX_OFFSET))
+
+    def __repr__(self) -> str:
+        state = "detached" if self.is_detached else "busy" if self.is_busy else "idle"
+        return f"FutureLog({self.tp}, {self.log_dir.path!r}, end={self.log.log_end_offset}, {state})"
+
+
+class LogRegistry:
+    """Maps partitions to their logs and log directories.
+
+    Executor threads only read it, except when creating logs; each such update is a single atomic assignment.
+    """
+
+    __slots__ = (
+        "cleaner_offsets",
+        "conflicting_future_logs",
+        "conflicting_logs",
+        "dir_by_partition",
+        "dirs",
+        "future_logs",
+        "logs",
+    )
+
+    def __init__(self, dirs: Sequence[LogDir]) -> None:
+        self.dirs = dirs
+        self.logs: dict[TopicPartition, PartitionLog] = {}  # current logs
+        self.dir_by_partition: dict[TopicPartition, LogDir] = {}  # current logs only
+        self.future_logs: dict[TopicPartition, FutureLog] = {}
+        # First dirty offset of each log that has been cleaned before.
+        self.cleaner_offsets: dict[TopicPartition, int] = {}
+        # Additional logs of a partition with a different topic ID, held from loading until reconciliation.
+        self.conflicting_logs: list[tuple[TopicPartition, LogDir, PartitionLog]] = []
+        self.conflicting_future_logs: list[FutureLog] = []
+
+    def online_dirs(self) -> Iterator[LogDir]:
+        """Iterate over the online directories in configured order."""
+        return (log_dir for log_dir in self.dirs if log_dir.is_online)
+
+    def dir_for_path(self, path: str | None) -> LogDir | None:
+        """Return the log directory that contains `path`, or None."""
+        if path is None:
+            return None
+        parents = [log_dir for log_dir in self.dirs if path == log_dir.path or path.startswith(log_dir.path + os.sep)]
+        return max(parents, key=lambda log_dir: len(log_dir.path), default=None)  # log directories may be nested
+
+    def add(self, tp: TopicPartition, log: PartitionLog, log_dir: LogDir) -> None:
+        """Register a current log."""
+        self.logs[tp] = log
+        self.dir_by_partition[tp] = log_dir
+
+    def pop(self, tp: TopicPartition) -> tuple[PartitionLog, LogDir] | None:
+        """Remove and return a current log and its directory, or None if there is none."""
+        log = self.logs.pop(tp, None)
+        if log is None:
+            return None
+        self.cleaner_offsets.pop(tp, None)
+        return log, self.dir_by_partition.pop(tp)
+
+    def logs_in(self, log_dir: LogDir) -> list[tuple[TopicPartition, PartitionLog]]:
+        """Return the current logs in a directory. Thread-safe."""
+        partitions = [tp for tp, owner in list(self.dir_by_partition.items()) if owner is log_dir]
+        return [(tp, log) for tp in partitions if (log := self.logs.get(tp)) is not None]
+
+    def future_logs_in(self, log_dir: LogDir) -> list[FutureLog]:
+        """Return the future logs in a directory. Thread-safe."""
+        return [future_log for future_log in list(self.future_logs.values()) if future_log.log_dir is log_dir]
+
+    def all_logs_in(self, log_dir: LogDir) -> list[PartitionLog]:
+        """Return the future logs in a directory, followed by its current logs. Thread-safe."""
+        return [
+            *(future_log.log for future_log in self.future_logs_in(log_dir)),
+            *(log for _, log in self.logs_in(log_dir)),
+        ]
+
+    def log_counts(self) -> Counter[str]:
+        """Return the number of current and future logs per directory path. Thread-safe."""
+        counts = Counter(log_dir.path for log_dir in list(self.dir_by_partition.values()))
+        counts.update(future_log.log_dir.path for future_log in list(self.future_logs.values()))
+        return counts
+
+    def log_sizes(self) -> Iterator[tuple[str, int]]:
+        """Yield (log directory, size in bytes) for each current and future log; tolerates concurrent changes."""
+        for tp, log_dir in list(self.dir_by_partition.items()):
+            log = self.logs.get(tp)
+            if log is not None:
+                yield log_dir.path, log.size_bytes
+        for future_log in list(self.future_logs.values()):
+            yield future_log.log_dir.path, future_log.log.size_bytes
+
+    def fail_dir(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
+        """Take a directory offline, close its logs and return the partitions that lost their current log."""
+        offline_logs = self.logs_in(log_dir)
+        log_dir.fail(failure, partitions=len(offline_logs))
+        self.conflicting_logs = [conflict for conflict in self.conflicting_logs if conflict[1] is not log_dir]
+        self.conflicting_future_logs = [
+            future_log for future_log in self.conflicting_future_logs if future_log.log_dir is not log_dir
+        ]
+        offline_partitions = []
+        for tp, log in offline_logs:
+            log.close_without_flush()
+            self.pop(tp)
+            offline_partitions.append(tp)
+        for future_log in self.future_logs_in(log_dir):
+            self.future_logs.pop(future_log.tp, None)
+            future_log.close_without_flush()
+        log_dir.release()
+        return offline_partitions
+
+    def write_to_online_dirs(self, write: Callable[[], None]) -> None:
+        """Retry `write` until it succeeds, taking each directory that fails offline."""
+        while True:
+            try:
+                return write()
+            except StorageFailure as failure:
+                log_dir = self.dir_for_path(failure.path)
+                assert log_dir is not None, failure
+                self.fail_dir(log_dir, failure)
+
+
+class OffsetCheckpointWriter:
+    """Writes the offset checkpoint files of every online directory, for current and future logs.
+
+    A removed log's entry disappears with the next write. If a directory holds both logs of a partition, the current log
+    takes precedence.
+
+    All methods block on disk I/O and may run in any thread. They raise StorageFailure only after writing the other
+    directories; the caller must take the failed directory offline on the thread that owns the logs.
+    """
+
+    __slots__ = ("_registry",)
+
+    def __init__(self, registry: LogRegistry) -> None:
+        self._registry = registry
+
+    def write_recovery_points(self) -> None:
+        """Write the recovery points."""
+        self._write(RECOVERY_POINT_CHECKPOINT, lambda log: log.recovery_point_to_checkpoint)
+
+    def write_high_watermarks(self) -> None:
+        """Write the high watermarks."""
+        self._write(HIGH_WATERMARK_CHECKPOINT, lambda log: log.high_watermark)
+
+    def write_log_start_offsets(self) -> None:
+        """Write the log start offsets that cannot be derived from segment file names."""
+        self._write(LOG_START_CHECKPOINT, lambda log: log.log_start_to_checkpoint)
+
+    def write_cleaner_offsets(self) -> None:
+        """Write the cleaner checkpoints. Future logs are never cleaned and have none."""
+        logs, offsets = self._registry.logs, self._registry.cleaner_offsets
+        self._write(CLEANER_CHECKPOINT, lambda log: offsets.get(log.tp) if logs.get(log.tp) is log else None)
+
+    def _write(self, name: str, get_offset: Callable[[PartitionLog], int | None]) -> None:
+        first_failure: StorageFailure | None = None
+        for log_dir in list(self._registry.online_dirs()):
+            logs = self._registry.all_logs_in(log_dir)
+            offsets = {log.tp: offset for log in logs if (offset := get_offset(log)) is not None}
+            try:
+                log_dir.write_checkpoint(name, offsets)
+            except StorageFailure as failure:
+                first_failure = first_failure or failure
+        if first_failure is not None:
+            raise first_failure

@@ -1,1 +1,0 @@
-"""Leader epochs and where they start."""

@@ -1,0 +1,376 @@
+"""Copying a live log to its future log in another log directory.
+
+Each step is planned on the owner thread, run in any thread and completed on the owner thread. While a step runs, its
+thread owns the future log and holds only a pinned region of the source. Batches keep their offsets and bytes; the
+future log builds its own segments, indexes, epochs and producer state.
+
+The source acts as the leader. The first step truncates the future log to the common prefix: logs with the same leader
+epoch at an offset are identical up to that offset (KIP-101), which equal end offsets do not guarantee. Later
+truncations of the source are applied to the future log before copying continues.
+
+After an unclean shutdown the unflushed part of the future log is copied again, because a power failure may have left
+gaps that leader epochs cannot reveal.
+
+Source: Kafka's ReplicaAlterLogDirsThread.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from odradek.protocol.records.batch import PREFIX_SIZE, parse_prefix
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageFailure
+from odradek.storage.log.append import LogAppender
+from odradek.storage.log.direct_writes import get_written_end_offset
+from odradek.storage.log.durability import needs_flush
+from odradek.storage.log.reader import locate_offset
+from odradek.storage.log.retention import complete_deletion, detach_segments_below_log_start
+from odradek.storage.log.state import LogState, ignore_truncation, with_storage_errors
+from odradek.storage.segment.region import Region
+from odradek.storage.segment.segment import LogSegment
+
+if TYPE_CHECKING:
+    from odradek.storage.log.partition_log import PartitionLog
+
+BATCHES_PER_CHUNK = 128
+"""Batches per append, about 200 µs of interpreter time. Other threads can run between chunks."""
+FLUSH_INTERVAL_BYTES = 8 * 1024 * 1024
+"""Bytes between flushes of the future log. Bounds dirty pages and recovery work after a restart."""
+
+
+def find_divergence_offset(source: LogState, future: LogState) -> int:
+    """Return the offset below which both logs are identical according to their leader epochs.
+
+    Epochs unknown to the source are skipped, newest first. Without a common epoch the result is capped at the future
+    log's high watermark, which never exceeds the copied data.
+    """
+    end = future.offsets.log_end_offset
+    for epoch, start in reversed(future.epochs.entries()):
+        if start >= end:
+            continue
+        source_epoch, source_end = source.epochs.end_offset_for(epoch, source.offsets.log_end_offset)
+        if source_epoch == epoch:
+            return min(end, source_end)
+        end = start
+    return min(end, future.offsets.high_watermark, source.offsets.log_end_offset)
+
+
+class CopyCursor(NamedTuple):
+    """The location in the source log of the next batch to copy."""
+
+    segment: LogSegment
+    position: int
+    offset: int
+
+
+class CopyStep:
+    """One copy step: truncate the future log, append a region and update its offsets.
+
+    Call `run_chunk` until it returns False.
+    """
+
+    __slots__ = (
+        "_copier",
+        "_data",
+        "_position",
+        "_region",
+        "_truncate_fully",
+        "_truncation_offset",
+        "copied_bytes",
+        "cursor",
+        "end_offset",
+        "high_watermark",
+        "is_short_read",
+        "log_start_offset",
+        "needed_bytes",
+        "path",
+        "should_flush",
+    )
+
+    def __init__(self, copier: LogCopier, *, truncation_offset: int | None, truncate_fully: bool) -> None:
+        self._copier = copier
+        self._truncation_offset = truncation_offset
+        self._truncate_fully = truncate_fully
+        self._region: Region | None = None
+        self.path = ""  # path of the source file at planning time
+        self._data: memoryview | None = None  # content of the region, once read
+        self._position = 0  # bytes of _data appended so far
+        # Set during planning.
+        self.cursor: CopyCursor | None = None
+        self.end_offset: int | None = None  # the source's log end offset, if no batches remain to copy
+        self.high_watermark = 0
+        self.log_start_offset = 0
+        self.should_flush = False
+        # Set while running.
+        self.copied_bytes = 0
+        self.is_short_read = False  # the file ended within the region
+        self.needed_bytes = 0  # size of the first batch if it exceeds the region
+
+    def set_region(self, region: Region, cursor: CopyCursor) -> None:
+        """Set the source region that this step appends."""
+        self._region, self.cursor, self.path = region, cursor, cursor.segment.log.path
+
+    def run_chunk(self) -> bool:
+        """Copy the next chunk. Blocks on disk I/O and CPU; may run in any thread.
+
+        Returns:
+            True if the step has more work.
+
+        Raises:
+            StorageFailure: I/O failed. Its path identifies the failed log directory.
+            CorruptRecord: The source contains a corrupt batch.
+        """
+        if self._data is None:
+            self._data = memoryview(self._truncate_and_read())
+        if self._append():
+            return True
+        self._finish()
+        return False
+
+    def _truncate_and_read(self) -> bytes:
+        target = self._copier.target
+        if self._truncate_fully:
+            target.truncate_fully_and_start_at(self.log_start_offset)
+        elif self._truncation_offset is not None:
+            target.truncate_to(self._truncation_offset)
+        if self._region is None:
+            return b""
+        try:
+            data = self._region.read()
+        except OSError as error:
+            raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
+        self.is_short_read = len(data) < len(self._region)
+        return data
+
+    def _append(self) -> bool:
+        """Append one chunk and return whether more may follow."""
+        assert self._data is not None
+        remaining = self._data[self._position :]
+        if len(remaining) < PREFIX_SIZE:
+            return False
+        try:
+            appended_bytes = self._copier.append(remaining)
+        except (CorruptRecord, CorruptBatch, InvalidRecord) as error:
+            raise CorruptRecord(f"cannot copy {self.path}: {error}") from error
+        if not appended_bytes and not self._position:
+            self.needed_bytes = parse_prefix(remaining).size_bytes
+        self._position += appended_bytes
+        self.copied_bytes += appended_bytes
+        return appended_bytes > 0
+
+    def _finish(self) -> None:
+        copier, target = self._copier, self._copier.target
+        if self.end_offset is not None:
+            copier.advance_log_end_offset(self.end_offset)
+        target.advance_high_watermark(self.high_watermark)
+        target.increment_log_start_offset(min(self.log_start_offset, target.high_watermark))
+        copier.delete_segments_below_log_start()
+        if self.should_flush or copier.unflushed_bytes >= FLUSH_INTERVAL_BYTES:
+            target.flush()
+            copier.unflushed_bytes = 0
+
+    def release(self) -> None:
+        """Release the source region. Idempotent; owner thread only."""
+        region, self._region = self._region, None
+        if region is not None:
+            region.release()
+
+
+class LogCopier:
+    """Copies one log to its future log. Used on the owner thread, except for calls from `CopyStep`."""
+
+    __slots__ = (
+        "_appender",
+        "_cursor",
+        "_is_divergence_checked",
+        "_min_read_bytes",
+        "_source",
+        "_target_state",
+        "_truncation_offset",
+        "copied_bytes",
+        "target",
+        "unflushed_bytes",
+    )
+
+    def __init__(self, source: LogState, target: PartitionLog, target_state: LogState) -> None:
+        self._source = source
+        self.target = target
+        self._target_state = target_state
+        self._appender = LogAppender(target_state)
+        self._is_divergence_checked = False  # the target is known to be a prefix of the source
+        self._truncation_offset: int | None = None  # lowest truncation of the source since the last step
+        self._cursor: CopyCursor | None = None
+        self._min_read_bytes = 0  # size of the next batch, if known
+        self.copied_bytes = 0
+        self.unflushed_bytes = 0  # updated by CopyStep
+        source.on_truncated = self._on_source_truncated
+
+    def close(self) -> None:
+        """Stop tracking truncations of the source log."""
+        self._source.on_truncated = ignore_truncation
+
+    def _on_source_truncated(self, offset: int) -> None:
+        self._truncation_offset = offset if self._truncation_offset is None else min(self._truncation_offset, offset)
+
+    # --- progress ---
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether the future log matches the source and the source has no pending writes."""
+        end_offset = self._source.offsets.log_end_offset
+        return (
+            self._is_divergence_checked
+            and self._truncation_offset is None
+            and self._target_state.offsets.log_end_offset == end_offset == get_written_end_offset(self._source)
+        )
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the future log can be promoted: caught up, flushed and with the same log start offset."""
+        state = self._target_state
+        return (
+            self.is_caught_up
+            and not needs_flush(state)
+            and state.offsets.log_start_offset == self._source.offsets.log_start_offset
+        )
+
+    def is_nearly_caught_up(self, max_bytes: int) -> bool:
+        """Return whether at most `max_bytes` remain, so that appends can be paused to finish the copy."""
+        return self.is_caught_up or (
+            self._is_divergence_checked and self._truncation_offset is None and self.remaining_bytes <= max_bytes
+        )
+
+    @property
+    def lag(self) -> int:
+        """The number of offsets by which the future log trails the source."""
+        return max(self._source.offsets.log_end_offset - self._target_state.offsets.log_end_offset, 0)
+
+    @property
+    def remaining_bytes(self) -> int:
+        """The number of bytes still to copy."""
+        segments, cursor = self._source.segments, self._cursor
+        if cursor is None or segments.floor(cursor.segment.base_offset) is not cursor.segment:
+            return max(segments.size_bytes() - self._target_state.segments.size_bytes(), 0)
+        return sum(segment.log.size for segment in segments.from_offset(cursor.segment.base_offset)) - cursor.position
+
+    # --- planning and completion ---
+
+    def plan(self, max_bytes: int, *, should_flush: bool = False) -> CopyStep:
+        """Plan the next step. The first call may block on index pages.
+
+        Args:
+            max_bytes: Soft limit on the bytes to copy; exceeded for a single larger batch.
+            should_flush: Whether to flush the future log at the end of the step.
+
+        Returns:
+            A step to run and then pass to `on_step_completed` or `on_step_failed`.
+
+        Raises:
+            LogClosed: Either log is closed.
+            StorageFailure: The source cannot be read.
+            CorruptRecord: The source is corrupt.
+        """
+        source, state = self._source, self._target_state
+        source.ensure_open()
+        state.ensure_open()
+        state.config = source.config
+        truncation_offset = self._pop_truncation_offset()
+        end = (
+            state.offsets.log_end_offset
+            if truncation_offset is None
+            else min(truncation_offset, state.offsets.log_end_offset)
+        )
+        truncate_fully = end < source.offsets.log_start_offset
+        step = CopyStep(self, truncation_offset=truncation_offset, truncate_fully=truncate_fully)
+        step.high_watermark, step.log_start_offset = source.offsets.high_watermark, source.offsets.log_start_offset
+        step.should_flush = should_flush
+        if not truncate_fully and end == state.offsets.log_end_offset:
+            with_storage_errors(source, "plan a copy of", lambda: self._plan_append(step, end, max_bytes))
+        return step
+
+    def _pop_truncation_offset(self) -> int | None:
+        """Return and clear the offset to truncate the future log to, or None if there is none."""
+        truncation_offset, self._truncation_offset = self._truncation_offset, None
+        if not self._is_divergence_checked:
+            self._is_divergence_checked = True
+            common_offset = find_divergence_offset(self._source, self._target_state)
+            if self._target_state.first_unverified_offset is not None:
+                common_offset = min(common_offset, self._target_state.first_unverified_offset)
+            truncation_offset = common_offset if truncation_offset is None else min(truncation_offset, common_offset)
+        return truncation_offset
+
+    def _plan_append(self, step: CopyStep, offset: int, max_bytes: int) -> None:
+        cursor = self._find_cursor(offset)
+        if cursor is None:
+            if get_written_end_offset(self._source) == self._source.offsets.log_end_offset:
+                step.end_offset = self._source.offsets.log_end_offset
+            return
+        file = cursor.segment.log
+        end = min(cursor.position + max(max_bytes, self._min_read_bytes, PREFIX_SIZE), file.written_bytes)
+        step.set_region(file.region(cursor.position, end), cursor)
+
+    def _find_cursor(self, offset: int) -> CopyCursor | None:
+        """Return the next location to read, or None if all written data has been copied."""
+        segments, cursor = self._source.segments, self._cursor
+        if (
+            cursor is None
+            or cursor.offset != offset
+            or cursor.position > cursor.segment.log.size
+            or segments.floor(cursor.segment.base_offset) is not cursor.segment
+        ):
+            location = locate_offset(self._source, offset)
+            cursor = None if location is None else CopyCursor(*location, offset)
+        while cursor is not None and cursor.position >= cursor.segment.log.written_bytes:
+            next_segment = segments.next_segment(cursor.segment)
+            cursor = None if next_segment is None else CopyCursor(next_segment, 0, offset)
+        return cursor
+
+    def on_step_completed(self, step: CopyStep) -> None:
+        """Release a successful step and advance the cursor.
+
+        Raises:
+            CorruptRecord: The source file is shorter than expected.
+        """
+        step.release()
+        if step.is_short_read and self._truncation_offset is None:
+            self._cursor = None
+            raise CorruptRecord(f"{step.path} is shorter than expected")
+        self._target_state.first_unverified_offset = None  # truncated by the first step
+        self.copied_bytes += step.copied_bytes
+        self._min_read_bytes = step.needed_bytes
+        cursor = step.cursor
+        self._cursor = cursor and CopyCursor(
+            cursor.segment, cursor.position + step.copied_bytes, self._target_state.offsets.log_end_offset
+        )
+
+    def on_step_failed(self, step: CopyStep) -> None:
+        """Release a failed step. The next step checks for divergence again."""
+        step.release()
+        self._cursor = None
+        self._is_divergence_checked = False
+
+    # --- called by CopyStep ---
+
+    def append(self, data: memoryview) -> int:
+        """Append one chunk of complete batches and return its size in bytes. May raise StorageError."""
+        state = self._target_state
+        first_batch = parse_prefix(data)
+        if first_batch.size_bytes > len(data):
+            return 0
+        if first_batch.base_offset < state.offsets.log_end_offset and first_batch.magic > 1:
+            self.target.truncate_to(first_batch.base_offset)  # the source starts or was truncated within this batch
+        appended_bytes = self._appender.append_complete_batches(data, max_batches=BATCHES_PER_CHUNK).size
+        self.unflushed_bytes += appended_bytes
+        return appended_bytes
+
+    def advance_log_end_offset(self, offset: int) -> None:
+        """Advance the future log's end offset, since the source may end with an offset gap."""
+        self._target_state.offsets.advance_log_end_offset(max(offset, self._target_state.offsets.log_end_offset))
+
+    def delete_segments_below_log_start(self) -> None:
+        """Delete the future log's segments that are entirely below its log start offset."""
+        removal = detach_segments_below_log_start(self._target_state)
+        if removal is not None:
+            removal.rename()
+            complete_deletion(self._target_state, removal)

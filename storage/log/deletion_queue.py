@@ -1,0 +1,73 @@
+"""Delayed unlinking of `.deleted` files.
+
+All logs of a broker share one queue, which is accessed only on the owner thread. The unlinking itself may run in any
+thread. Deadlines are monotonic and fixed when scheduled, so changes to `file.delete.delay.ms` or the wall clock do not
+affect them. The queue is lost in a crash; loading a log removes its `.deleted` files.
+"""
+
+from __future__ import annotations
+
+import logging
+import os.path
+from collections.abc import Iterable, Sequence
+from heapq import heappop, heappush
+
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
+
+logger = logging.getLogger(__name__)
+
+
+class FileDeletionQueue:
+    """File paths ordered by deletion deadline."""
+
+    __slots__ = ("_pending", "_sequence")
+
+    def __init__(self) -> None:
+        self._pending: list[tuple[int, int, Sequence[str]]] = []  # heap of (deadline, sequence, paths)
+        self._sequence = 0
+
+    def schedule(self, due_ms: int, paths: Sequence[str]) -> None:
+        """Schedule files for deletion at `due_ms` on the monotonic clock."""
+        if paths:
+            self._sequence += 1
+            heappush(self._pending, (due_ms, self._sequence, paths))
+
+    def pop_due(self, now_ms: int) -> list[str]:
+        """Remove and return the paths due at monotonic `now_ms`, earliest first, for the caller to unlink."""
+        due: list[str] = []
+        while self._pending and self._pending[0][0] <= now_ms:
+            due += heappop(self._pending)[2]
+        return due
+
+    def next_due_ms(self) -> int | None:
+        """Return the earliest deadline in monotonic ms, or None if the queue is empty."""
+        return self._pending[0][0] if self._pending else None
+
+    def __len__(self) -> int:
+        """Return the number of queued files."""
+        return sum(len(paths) for _, _, paths in self._pending)
+
+
+def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:
+    """Unlink files, ignoring missing ones. Blocks on disk I/O; may run in any thread.
+
+    Raises:
+        StorageFailure: A file could not be unlinked.
+    """
+    for path in paths:
+        try:
+            fs.unlink(path)
+        except OSError as error:
+            raise StorageFailure(f"cannot unlink {path}: {error}", path) from error
+
+
+def remove_log_files(fs: FileSystem, path: str) -> None:
+    """Remove the files in a partition directory, and the directory unless it has subdirectories."""
+    for entry in fs.list_dir(path):
+        if not entry.is_dir:
+            fs.unlink(os.path.join(path, entry.name))
+    try:
+        fs.remove_dir(path)
+    except OSError as error:
+        logger.warning("cannot remove directory of deleted log path=%s reason=%s", path, error)

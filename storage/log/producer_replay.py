@@ -1,0 +1,105 @@
+"""Applying stored batches to the producer state, and rebuilding it from a snapshot and the log."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from odradek.protocol.records.batch import CONTROL_BIT, BatchHeader
+from odradek.protocol.records.control import EndTxnMarker, parse_marker
+from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.storage.env.fs import Buffer
+from odradek.storage.errors import CorruptRecord
+from odradek.storage.log.state import LogState
+from odradek.storage.producers.snapshot import take_snapshot, truncate_and_reload
+from odradek.storage.producers.state import CompletedTxn, ProducerStateManager
+from odradek.storage.segment.segment import LogSegment
+from odradek.storage.segment.txn_index import AbortedTxn
+
+
+def read_txn_marker(header: BatchHeader, batch: Buffer) -> EndTxnMarker | None:
+    """Return the transaction marker in a batch, None for anything else."""
+    return parse_marker(batch, 0, header) if header.is_control and header.has_producer_id else None
+
+
+def to_aborted_txn(completed: CompletedTxn) -> AbortedTxn:
+    """Return the index entry of an aborted transaction."""
+    return AbortedTxn(
+        completed.producer_id, completed.first_offset, completed.last_offset, completed.last_stable_offset
+    )
+
+
+def apply_appended_batch(
+    producers: ProducerStateManager, segment: LogSegment, header: BatchHeader, marker: EndTxnMarker | None
+) -> None:
+    """Update the producer state and transaction index for a written batch with its final offsets."""
+    completed = producers.append(header, marker)
+    if completed is not None and completed.is_aborted:
+        segment.txn_index.append(to_aborted_txn(completed))
+
+
+def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Buffer) -> CompletedTxn | None:
+    """Apply a stored batch to the producer state and return the transaction it completes, if any."""
+    if header[9] < 0:
+        producers.map_end_offset = header.next_offset
+        return None
+    if not header[5] & CONTROL_BIT:
+        return producers.append(header)
+    try:
+        marker = read_txn_marker(header, batch)
+    except InvalidBatch:
+        marker = None  # the CRC is valid, so this is an unknown control record type
+    return producers.append(header, marker)
+
+
+def rebuild_producer_state(
+    state: LogState, *, log_start_offset: int, end_offset: int, snapshot_offsets: Sequence[int] | None = None
+) -> None:
+    """Load the latest snapshot at or below `end_offset` and replay the log up to that offset.
+
+    Also takes snapshots at the base offsets of the last two segments to speed up the next truncation or startup. Pass
+    `snapshot_offsets` if the directory is already listed. Blocks on disk I/O and CPU.
+
+    Raises:
+        CorruptRecord: The log cannot be replayed.
+    """
+    producers = state.producers
+    start = truncate_and_reload(
+        state.fs,
+        state.path,
+        producers,
+        log_start_offset=log_start_offset,
+        log_end_offset=end_offset,
+        now_ms=state.clock.now_ms(),
+        snapshot_offsets=snapshot_offsets,
+    )
+    offsets_to_snapshot = set(state.segments.base_offsets()[-2:])
+    for segment in state.segments.overlapping(start, end_offset):
+        from_offset = max(start, segment.base_offset, producers.map_end_offset)
+        producers.map_end_offset = from_offset
+        if segment.base_offset in offsets_to_snapshot and segment.base_offset == from_offset:
+            take_snapshot(state.fs, state.path, producers, sync=False)
+        if from_offset < end_offset:  # after a clean shutdown the snapshot is already at the log end
+            _replay_segment(state, segment, from_offset, end_offset)
+    producers.map_end_offset = end_offset
+
+
+def write_empty_snapshots(state: LogState, end_offset: int) -> None:
+    """Write empty snapshots for a log that was cleanly shut down by a broker without snapshots."""
+    for offset in (*state.segments.base_offsets()[-2:], end_offset):
+        if offset > state.producers.map_end_offset:
+            state.producers.map_end_offset = offset
+            take_snapshot(state.fs, state.path, state.producers, sync=False)
+    state.producers.map_end_offset = end_offset
+
+
+def _replay_segment(state: LogState, segment: LogSegment, from_offset: int, end_offset: int) -> None:
+    try:
+        position = segment.locate(from_offset)
+        if position is None:
+            return
+        for _, header, batch in segment.log.batches(position):
+            if header.base_offset >= end_offset:
+                return
+            replay_batch(state.producers, header, batch)
+    except CorruptBatch as error:
+        raise CorruptRecord(f"cannot replay {segment.log.path}: {error}") from error

@@ -1,0 +1,372 @@
+"""Lookups from timestamp to offset and from offset to timestamp.
+
+A lookup is planned on the owner thread, which captures the candidate segments (see `odradek.storage.log.views`). It
+then runs
+in any thread, opening the files by path, while the log stays in use. Afterwards the owner thread checks `is_valid` and
+plans again if necessary.
+
+A timestamp search reads the `.log` in windows of odradek.log.timestamp.scan.window.bytes and reads only matching
+batches in full. Indexes provide a starting point; if one is missing or corrupt, the segment is scanned from the
+beginning.
+
+Source: Kafka's LogSegment.findOffsetByTimestamp, UnifiedLog.fetchOffsetByTimestamp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
+from odradek.protocol.records.batch import (
+    DELETE_HORIZON_BIT,
+    HEADER_SIZE,
+    LOG_APPEND_TIME_BIT,
+    MAGIC_V2,
+    NO_TIMESTAMP,
+    BatchHeader,
+)
+from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch, RecordBodyTooLarge
+from odradek.protocol.records.record import find_by_timestamp, read_uncompressed_records
+from odradek.storage.env.fs import File, FileSystem, read_incrementally
+from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
+from odradek.storage.log.legacy_records import iter_legacy_records
+from odradek.storage.log.state import LogState
+from odradek.storage.log.validator import max_decompressed_size
+from odradek.storage.log.views import LogView, lookup_position, open_time_index
+from odradek.storage.segment.log_file import LogFile, parse_any_header
+from odradek.storage.segment.names import LOG_SUFFIX
+from odradek.storage.segment.segment import LogSegment, SegmentView
+
+UNKNOWN_APPEND_TIME = -1
+"""Reported for v0 records, which have no timestamp, and for a producer timestamp of 0."""
+
+
+class _LookupTarget(NamedTuple):
+    """An offset, the first segment view to search, and the starting position if known."""
+
+    offset: int
+    view_index: int
+    position: int | None
+
+
+class AppendTimeLookup:
+    """An immutable plan to look up the append time of some offsets, without decoding records.
+
+    The result is the batch timestamp: the log append time on LogAppendTime topics, otherwise the create time of the
+    first record. An offset removed by compaction resolves to the next batch.
+
+    The active segment's index is searched during planning, because its newest entries are only in memory and reads keep
+    it cached. `run` reads the indexes of sealed segments and all batch headers.
+    """
+
+    __slots__ = ("_fs", "_targets", "_views")
+
+    def __init__(self, state: LogState, offsets: Iterable[int]) -> None:
+        """Plan the lookup. May block on an index page of the active segment."""
+        self._fs = state.fs
+        segments: list[LogSegment] = []
+        view_indexes: dict[int, int] = {}
+        self._targets: list[_LookupTarget] = []
+        for offset in offsets:
+            segment = state.segments.floor(offset) or state.segments.first()
+            view_index = view_indexes.get(segment.base_offset)
+            if view_index is None:
+                view_index = view_indexes[segment.base_offset] = len(segments)
+                segments += _with_next_segment(state, segment)
+            position = segment.offset_index.lookup(offset) if segment.is_active else None
+            self._targets.append(_LookupTarget(offset, view_index, position))
+        self._views = LogView(state, segments)
+
+    def is_valid(self, state: LogState) -> bool:
+        """Return whether the planned segments are unchanged. Owner thread only."""
+        return self._views.is_valid(state)
+
+    def run(self) -> dict[int, int | None]:
+        """Look up the timestamps. Blocks on disk I/O; may run in any thread.
+
+        Returns:
+            Epoch milliseconds by offset. The value is None if there is no batch at or after the offset, and
+            UNKNOWN_APPEND_TIME if the batch has no timestamp.
+
+        Raises:
+            LogClosed: A segment file no longer exists.
+            StorageFailure: A read failed.
+            CorruptRecord: A batch header is corrupt.
+        """
+        timestamps: dict[int, int | None] = {}
+        files: dict[int, LogFile] = {}
+        try:
+            for target in self._targets:
+                header = self._find_header(files, target)
+                timestamps[target.offset] = None if header is None else batch_timestamp(header)
+        except FileNotFoundError as error:
+            raise LogClosed(f"{self._views.path}: {error}") from error
+        except OSError as error:
+            raise StorageFailure(
+                f"cannot read append times from {self._views.path}: {error}", self._views.path
+            ) from error
+        except CorruptBatch as error:
+            raise CorruptRecord(f"{self._views.path}: {error}") from error
+        finally:
+            for file in files.values():
+                file.close()
+        return timestamps
+
+    def _find_header(self, files: dict[int, LogFile], target: _LookupTarget) -> BatchHeader | None:
+        """Return the header of the first batch that ends at or above the offset, in its segment or the one after."""
+        views = self._views.segment_views
+        for view_index in (target.view_index, target.view_index + 1):
+            if view_index >= len(views):
+                break
+            view = views[view_index]
+            file = files.get(view_index)
+            if file is None:
+                file = files[view_index] = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
+            position = file.find_batch(target.offset, self._start_position(view, target, view_index))
+            if position is not None:
+                return file.header_at(position)
+        return None
+
+    def _start_position(self, view: SegmentView, target: _LookupTarget, view_index: int) -> int:
+        if view_index == target.view_index and target.position is not None:
+            return target.position
+        return lookup_position(self._fs, view, target.offset)
+
+
+def _with_next_segment(state: LogState, segment: LogSegment) -> list[LogSegment]:
+    """Return a segment and the next non-empty one, in case compaction removed the end of the first."""
+    next_segment = state.segments.next_segment(segment)
+    while next_segment is not None and not next_segment.size:
+        next_segment = state.segments.next_segment(next_segment)
+    return [segment] if next_segment is None else [segment, next_segment]
+
+
+def batch_timestamp(header: BatchHeader) -> int:
+    """Return the log append time of a batch, or else the create time of its first record."""
+    if header.attributes & (LOG_APPEND_TIME_BIT | DELETE_HORIZON_BIT):  # a delete horizon overwrites base_timestamp
+        return header.max_timestamp
+    return header.base_timestamp if header.base_timestamp > 0 else UNKNOWN_APPEND_TIME
+
+
+class TimestampAndOffset(NamedTuple):
+    """The result of a timestamp search."""
+
+    timestamp: int
+    offset: int
+    leader_epoch: int
+
+
+class TimestampSearch:
+    """An immutable plan to find a record by timestamp."""
+
+    __slots__ = (
+        "_config",
+        "_fs",
+        "_max_offset",
+        "_start_offset",
+        "_timestamp",
+        "_views",
+    )
+
+    def __init__(
+        self,
+        state: LogState,
+        segments: Sequence[LogSegment],
+        timestamp: int | None,
+        *,
+        start_offset: int,
+        max_offset: int,
+    ) -> None:
+        self._fs: FileSystem = state.fs
+        self._config: LogConfig = state.config
+        self._timestamp = timestamp  # None searches for the largest timestamp
+        self._start_offset = start_offset
+        self._max_offset = max_offset
+        self._views = LogView(state, segments)
+
+    def is_valid(self, state: LogState) -> bool:
+        """Return whether the planned segments and log start offset still apply. Owner thread only."""
+        if self._timestamp is not None and state.offsets.log_start_offset > self._start_offset:
+            return False
+        return self._views.is_valid(state)
+
+    def run(self) -> TimestampAndOffset | None:
+        """Run the search. Blocks on disk I/O and CPU; may run in any thread.
+
+        Returns:
+            The matching record, or None if there is none below the maximum offset.
+
+        Raises:
+            InvalidRecord: A record that must be decoded exceeds the decompression limit.
+            LogClosed: A segment file no longer exists.
+            StorageFailure: A read failed.
+            CorruptRecord: A batch is corrupt.
+        """
+        path = self._views.path
+        try:
+            result = self._find_max_timestamp() if self._timestamp is None else self._find_first(self._timestamp)
+        except FileNotFoundError as error:
+            raise LogClosed(f"{path}: {error}") from error
+        except OSError as error:
+            raise StorageFailure(f"cannot search by time in {path}: {error}", path) from error
+        except (RecordBodyTooLarge, DecompressedTooLarge) as error:
+            raise InvalidRecord(str(error)) from error
+        except (CorruptBatch, InvalidBatch) as error:
+            raise CorruptRecord(f"{path}: {error}") from error
+        return result if result is not None and result.offset < self._max_offset else None
+
+    def _find_first(self, timestamp: int) -> TimestampAndOffset | None:
+        for view in self._views.segment_views:
+            lower_bound = view.base_offset
+            with open_time_index(self._fs, view) as time_index:
+                if time_index is not None:
+                    if view.largest_timestamp is None and time_index.last_timestamp < timestamp:
+                        continue
+                    lower_bound = time_index.lookup(timestamp)[1]
+            result = self._scan(view, max(lower_bound, self._start_offset), timestamp)
+            if result is not None:
+                return result
+        return None
+
+    def _find_max_timestamp(self) -> TimestampAndOffset | None:
+        best, timestamp, offset = None, NO_TIMESTAMP, 0
+        for view in self._views.segment_views:
+            largest, largest_offset = self._segment_max_timestamp(view)
+            if largest > timestamp:
+                best, timestamp, offset = view, largest, largest_offset
+        return self._scan(best, offset, timestamp) if best is not None else None
+
+    def _segment_max_timestamp(self, view: SegmentView) -> tuple[int, int]:
+        """Return a segment's largest timestamp and the last offset of the first batch that has it."""
+        if view.largest_timestamp is not None:
+            return view.largest_timestamp, view.offset_of_largest_timestamp
+        with open_time_index(self._fs, view) as time_index:
+            if time_index is not None:
+                return time_index.last_timestamp, time_index.last_offset
+        timestamp, offset = NO_TIMESTAMP, view.base_offset
+
+        def track_max(header: BatchHeader) -> bool:
+            nonlocal timestamp, offset
+            if header.max_timestamp > timestamp:
+                timestamp, offset = header.max_timestamp, header.last_offset
+            return False
+
+        for _ in self._iter_batches(view, 0, track_max):
+            raise AssertionError("the predicate must not match any batch")
+        return timestamp, offset
+
+    # --- one segment ---
+
+    def _scan(self, view: SegmentView, from_offset: int, timestamp: int) -> TimestampAndOffset | None:
+        """Return the first matching record in the batches that end at or above `from_offset`."""
+        position = lookup_position(self._fs, view, from_offset)
+        start_offset = self._start_offset
+
+        def may_match(header: BatchHeader) -> bool:
+            return header.max_timestamp >= timestamp and header.last_offset >= from_offset
+
+        for header, batch in self._iter_batches(view, position, may_match):
+            result = self._find_in_batch(header, batch, timestamp, start_offset)
+            if result is not None:
+                return TimestampAndOffset(*result, header.partition_leader_epoch)
+        return None
+
+    def _iter_batches(
+        self, view: SegmentView, position: int, predicate: Callable[[BatchHeader], bool]
+    ) -> Iterator[tuple[BatchHeader, bytes]]:
+        config = self._config
+        file = self._fs.open(view.path(LOG_SUFFIX), writable=False)
+        try:
+            yield from iter_matching_batches(
+                file,
+                position,
+                view.log_bytes,
+                predicate,
+                window_bytes=config.timestamp_scan_window_bytes,
+                buffer_bytes=config.read_buffer_cap_bytes,
+            )
+        finally:
+            file.close()
+
+    def _find_in_batch(
+        self, header: BatchHeader, batch: bytes, timestamp: int, start_offset: int
+    ) -> tuple[int, int] | None:
+        if header.magic < MAGIC_V2:
+            for record in iter_legacy_records(batch):
+                if record.timestamp >= timestamp and record.offset >= start_offset:
+                    return record.timestamp, record.offset
+            return None
+        section = read_uncompressed_records(batch, 0, header, max_size=max_decompressed_size(self._config))
+        limit = self._config.max_decompressed_message_bytes if header.codec else NO_DECOMPRESSED_LIMIT
+        return find_by_timestamp(header, section, timestamp, start_offset, max_body_bytes=limit)
+
+
+def iter_matching_batches(
+    file: File,
+    position: int,
+    end: int,
+    predicate: Callable[[BatchHeader], bool],
+    *,
+    window_bytes: int,
+    buffer_bytes: int,
+) -> Iterator[tuple[BatchHeader, bytes]]:
+    """Yield the batches in [position, end) whose header matches `predicate`. Blocks on disk I/O.
+
+    Raises:
+        CorruptBatch: A header is corrupt, or the file is shorter than `end`.
+    """
+    window_bytes = max(min(window_bytes, buffer_bytes), HEADER_SIZE)
+    while position < end:
+        window = file.read_at(min(window_bytes, end - position), position)
+        if not window:
+            raise CorruptBatch(f"unexpected end of file at byte {position} of {end}")
+        window_pos = 0
+        while window_pos < len(window):
+            if len(window) - window_pos < HEADER_SIZE and position + len(window) < end:
+                break  # partial header; the next window starts with it
+            header = parse_any_header(window, window_pos)
+            batch_end = window_pos + header.size_bytes
+            if position + batch_end > end:
+                return
+            if predicate(header):
+                batch = window[window_pos:batch_end]
+                missing_bytes = batch_end - window_pos - len(batch)
+                if missing_bytes:
+                    batch += read_incrementally(file, missing_bytes, position + len(window), initial_bytes=buffer_bytes)
+                yield header, batch
+            window_pos = batch_end
+        if not window_pos:
+            raise CorruptBatch(f"{len(window)} bytes at {position} of {end} are too few for a batch")
+        position += window_pos
+
+
+def plan_timestamp_search(state: LogState, timestamp: int, max_offset: int) -> TimestampSearch | None:
+    """Plan a search in [log_start_offset, max_offset), or return None if no record can match."""
+    start_offset = state.offsets.log_start_offset
+    segments = [
+        segment
+        for segment in state.segments.overlapping(start_offset, max_offset)
+        if segment.may_contain_timestamp(timestamp)
+    ]
+    return (
+        TimestampSearch(state, segments, timestamp, start_offset=start_offset, max_offset=max_offset)
+        if segments
+        else None
+    )
+
+
+def plan_max_timestamp_search(state: LogState, max_offset: int) -> TimestampSearch | None:
+    """Plan a search for the first record with the largest timestamp. Return None for an empty log."""
+    best: LogSegment | None = None
+    unloaded = []
+    for segment in state.segments:
+        if not segment.log.size:
+            continue
+        if segment.is_timestamp_known:
+            if best is None or segment.largest_timestamp > best.largest_timestamp:
+                best = segment
+        else:
+            unloaded.append(segment)
+    segments = sorted([best, *unloaded] if best is not None else unloaded, key=lambda segment: segment.base_offset)
+    return TimestampSearch(state, segments, None, start_offset=0, max_offset=max_offset) if segments else None

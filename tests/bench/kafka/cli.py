@@ -1,0 +1,203 @@
+"""Compare Odradek with Apache Kafka in alternating sessions and write a report.
+
+--only accepts workload names from --list, or prefixes of them. New results replace the same rows in
+build/bench-kafka.json. docs/benchmarks.md is written once every row has been measured.
+"""
+
+import argparse
+import contextlib
+import datetime
+import fcntl
+import os
+import resource
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NoReturn
+
+from tests.bench.kafka import baseline, machine, produce, render, small_requests, workloads
+from tests.bench.kafka import results as stored
+from tests.bench.kafka.brokers import SIDES
+from tests.bench.kafka.results import Results
+from tests.bench.kafka.session import Session, reconnect, session
+from tests.bench.kafka.workloads import SESSION_TYPES, SessionType, Workload
+from tests.support import java
+from tests.support.broker import ROOT
+
+RESULTS = ROOT / "build" / "bench-kafka.json"
+DOCUMENT = ROOT / "docs" / "benchmarks.md"
+ROUNDS = 5
+ATTEMPTS = 2
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Run the benchmarks and write the results. Return 1 if any measurement failed."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument("--only", nargs="+", metavar="NAME", default=[])
+    parser.add_argument(
+        "--scale", type=float, default=1.0, help="workload size factor; use values below 1 only for smoke tests"
+    )
+    parser.add_argument("--no-warm-up", action="store_true", help="skip the warm-up (for smoke tests)")
+    parser.add_argument("--directory", help="data directory (default: the temporary directory)")
+    parser.add_argument("--results", type=Path, default=RESULTS, help="JSON file that stores all samples")
+    parser.add_argument("--document", type=Path, default=DOCUMENT)
+    parser.add_argument("--lock", type=Path, help="file to lock during each session on a shared machine")
+    parser.add_argument("--render", action="store_true", help="only render the report from stored results")
+    parser.add_argument("--list", action="store_true", help="list the workloads")
+    options = parser.parse_args(arguments)
+    if options.list:
+        print("\n".join(workloads.names()))
+        return 0
+    if options.render:
+        return _write_document(stored.load(options.results), options.document)
+    if reason := java.unavailable_reason():
+        parser.error(reason)
+    _prepare_process()
+    all_results = stored.load(options.results)
+    with tempfile.TemporaryDirectory(prefix="odradek-bench-kafka-", dir=options.directory) as name:
+        run_results = _measure(options, Path(name), all_results)
+    print(render.table(run_results))
+    _write_document(all_results, options.document)
+    return int(any(measured.failures for measured in run_results.keys.values()))
+
+
+def _command(options: argparse.Namespace) -> str:
+    """Return the command that reproduces this run."""
+    args = ["--rounds", str(options.rounds)] if options.rounds != ROUNDS else []
+    args += ["--scale", str(options.scale)] if options.scale != 1.0 else []
+    args += ["--no-warm-up"] if options.no_warm_up else []
+    args += ["--only", *options.only] if options.only else []
+    return f'make bench-kafka ARGS="{" ".join(args)}"' if args else "make bench-kafka"
+
+
+def _prepare_process() -> None:
+    """Raise the open file limit to its maximum and exit cleanly on SIGTERM."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    signal.signal(signal.SIGTERM, _handle_sigterm)
+
+
+def _handle_sigterm(*_: object) -> NoReturn:
+    sys.exit(1)
+
+
+def _measure(options: argparse.Namespace, directory: Path, all_results: Results) -> Results:
+    """Run all sessions, saving after each one so that an interrupted run keeps its results."""
+    run_results = Results(facts=machine.describe_environment(directory))
+    commit, command = machine.commit(), _command(options)
+    start_time = time.monotonic()
+
+    def save_results() -> None:
+        run_results.stamp(commit=commit, date=f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", command=command)
+        all_results.merge(run_results)
+        stored.save(options.results, all_results)
+
+    for kind_name, kind in SESSION_TYPES.items():
+        selected = workloads.select(kind, options.only)
+        if not selected:
+            continue
+        rounds = min(options.rounds, kind.max_rounds)
+        for number in range(rounds):
+            for side in SIDES:
+                elapsed = time.monotonic() - start_time
+                print(f"[{elapsed:6.0f} s] {kind_name}, round {number + 1} of {rounds}: {side}", flush=True)
+                with _locked(options.lock):
+                    run_results.extend(_run_session(kind, selected, side, directory / f"{side}-{number}", options))
+                save_results()
+    if workloads.is_selected(baseline.NAME, options.only):
+        rounds = min(options.rounds, baseline.MAX_ROUNDS)
+        print(f"[{time.monotonic() - start_time:6.0f} s] bare loops, {rounds} rounds", flush=True)
+        with _locked(options.lock):
+            run_results.extend(baseline.measure(directory, rounds))
+        save_results()
+    return run_results
+
+
+def _run_session(
+    kind: SessionType, selected: dict[str, Workload], side: str, directory: Path, options: argparse.Namespace
+) -> Results:
+    """Run the selected workloads against a fresh broker. A failure is retried once, then recorded."""
+    run_results = Results()
+    try:
+        with session(
+            side,
+            directory,
+            run_results,
+            tuned=kind.tuned,
+            scale=options.scale,
+            prefix=kind.prefix,
+            properties=kind.properties,
+        ) as active_session:
+            if kind.warms_up and not options.no_warm_up:
+                produce.warm_up(active_session)
+                small_requests.warm_up(active_session)
+            for name, workload in selected.items():
+                run_results.extend(_run_workload(active_session, name, workload))
+    except Exception as error:
+        traceback.print_exc()
+        run_results.fail(kind.prefix + next(iter(selected)), f"{side}: {error}")
+    return run_results
+
+
+def _run_workload(active_session: Session, name: str, workload: Workload) -> Results:
+    for attempt in range(1, ATTEMPTS + 1):
+        active_session.results = Results()
+        os.sync()  # flush dirty pages left by earlier workloads
+        start_time = time.perf_counter()
+        try:
+            workload(active_session, name)
+        except Exception as error:
+            traceback.print_exc()
+            text = f"{active_session.side}: {type(error).__name__}: {error}"
+            if active_session.broker.process is None or active_session.broker.process.poll() is not None:
+                raise
+            _clear(active_session, name)
+        else:
+            print(
+                render.progress(active_session.results, active_session.side, time.perf_counter() - start_time),
+                flush=True,
+            )
+            return active_session.results
+        print(f"  {active_session.prefix}{name}: attempt {attempt} failed", flush=True)
+    failed = Results()
+    failed.fail(active_session.prefix + name, text)
+    return failed
+
+
+def _clear(active_session: Session, name: str) -> None:
+    """Delete a failed attempt's topics and stop the tools' JVM."""
+    active_session.tools.close()
+    reconnect(active_session)
+    for topic in active_session.client.topic_names():
+        if topic.startswith(name):
+            active_session.client.delete_topic(topic)
+
+
+@contextlib.contextmanager
+def _locked(path: Path | None) -> Iterator[None]:
+    """Hold an exclusive file lock, unless `path` is None."""
+    if path is None:
+        yield
+        return
+    file = os.open(path, os.O_CREAT | os.O_RDWR, 0o666)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(file)
+
+
+def _write_document(all_results: Results, path: Path) -> int:
+    """Write the page if every row has been measured."""
+    missing = render.missing(all_results)
+    if missing:
+        print(f"{path.name} was not written, since these rows have never been measured: {', '.join(missing)}")
+        return 0
+    path.write_text(render.document(all_results), encoding="utf-8")
+    print(f"{path} was written")
+    return 0

@@ -1,0 +1,89 @@
+"""Pre-encoded requests and minimal response parsing for the raw socket workloads."""
+
+import struct
+import time
+
+from tests.bench.members import frame
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+
+PRODUCE_VERSION = 9
+FETCH_VERSION = 11
+RECORD_BYTES = 100
+_OFFSET_PLACEHOLDER = 0x1122334455667788
+_EPOCH_PLACEHOLDER = 0x11223344
+_SESSION_ID_POSITION = 4 + 4 + 2
+"""In a Fetch response, the session id follows the correlation id, throttle time and error code."""
+
+
+def produce_frame(topic: str, partition: int = 0) -> bytes:
+    """Build a request with one record of 100 B and acks=all."""
+    batch = batches.build([Record(b"x" * RECORD_BYTES, timestamp=int(time.time() * 1000))])
+    return frame("produce", PRODUCE_VERSION, **produce_values(topic, {partition: batch}, acks=-1))
+
+
+def produce_response_size(client: RawClient, request: bytes) -> int:
+    """Send a request, check that it succeeds, and return the response size including its prefix."""
+    client.socket.sendall(request)
+    response = client.receive_frame()
+    check_produced(response)
+    return len(response) + 4
+
+
+def check_produced(response: bytes) -> None:
+    """Raise if a single-partition Produce response (without its size prefix) has an error.
+
+    The error code follows the correlation id, header tags, topic count, name, partition count and index.
+    """
+    name_size = response[6] - 1
+    [error] = struct.unpack_from(">h", response, 7 + name_size + 1 + 4)
+    if error:
+        raise RuntimeError(f"produce failed with error {error}")
+
+
+class TailReader:
+    """The requests of one consumer that follows the end of a partition in a fetch session."""
+
+    def __init__(self, topic: str, offset: int, max_wait_ms: int) -> None:
+        values = fetch_values(
+            [{"topic": topic, "partitions": [fetch_row(0, _OFFSET_PLACEHOLDER)]}],
+            version=FETCH_VERSION,
+            max_wait_ms=max_wait_ms,
+            session_id=0,
+            session_epoch=_EPOCH_PLACEHOLDER,
+            forgotten_topics_data=[],
+            rack_id="",
+        )
+        self._request = bytearray(frame("fetch", FETCH_VERSION, **values))
+        self._epoch_at = self._request.index(struct.pack(">i", _EPOCH_PLACEHOLDER))
+        self._offset_at = self._request.index(struct.pack(">q", _OFFSET_PLACEHOLDER))
+        # Follows the session id, topic count, name, partition count, index and error code.
+        self._high_watermark_at = _SESSION_ID_POSITION + 4 + 4 + 2 + len(topic) + 4 + 4 + 2
+        self._epoch = 0
+        self.offset = offset
+
+    def next_request(self) -> bytes:
+        """Return the next Fetch request in the session."""
+        struct.pack_into(">i", self._request, self._epoch_at, self._epoch)
+        struct.pack_into(">q", self._request, self._offset_at, self.offset)
+        self._epoch += 1
+        return bytes(self._request)
+
+    def handle_response(self, response: bytes) -> int:
+        """Advance to the response's high watermark and return the number of new records."""
+        [error] = struct.unpack_from(">h", response, 8)
+        if error:
+            raise RuntimeError(f"fetch failed with error {error}")
+        struct.pack_into(
+            ">i", self._request, self._epoch_at - 4, *struct.unpack_from(">i", response, _SESSION_ID_POSITION)
+        )
+        if len(response) <= self._high_watermark_at + 8:
+            return 0
+        [partition_error] = struct.unpack_from(">h", response, self._high_watermark_at - 2)
+        if partition_error:
+            raise RuntimeError(f"partition fetch failed with error {partition_error}")
+        [high_watermark] = struct.unpack_from(">q", response, self._high_watermark_at)
+        count = high_watermark - self.offset
+        self.offset = high_watermark
+        return count

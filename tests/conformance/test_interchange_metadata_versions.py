@@ -1,0 +1,157 @@
+"""Log directories keep their metadata.version when moved between Apache Kafka and Odradek.
+
+Each broker writes the record versions for that metadata.version. From 4.3-IV0, broker registrations include cordoned
+log directories, so Kafka's tools see the directories that Odradek cordons.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support import batches, tool_host
+from tests.support.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs
+from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.log_dirs import describe, replica_locations, wait_for_leaders
+from tests.support.offsets import commit, fetch_committed
+from tests.support.raw_client import RawClient, eventually
+
+pytestmark = pytest.mark.jvm
+
+PROPERTIES = {
+    "offsets.topic.num.partitions": "1",
+    "broker.session.timeout.ms": "1000",
+    "broker.heartbeat.interval.ms": "200",
+}
+CORDONED = "cordoned.log.dirs"
+
+
+class Kafka42(KafkaProcess):
+    """A node whose directory was formatted as Apache Kafka 4.2 formats it."""
+
+    release_version = "4.2-IV1"
+
+
+def connect(broker: BrokerProcess) -> RawClient:
+    return RawClient((broker.host, broker.port))
+
+
+def finalized_level(client: RawClient) -> int:
+    response = client.request("api_versions", 4, client_software_name="test", client_software_version="1")
+    levels = {feature.name: feature.max_version_level for feature in response.finalized_features}
+    return int(levels["metadata.version"])
+
+
+def snapshot_state(client: RawClient) -> dict[str, Any]:
+    """Return the state that must be identical on both brokers."""
+    return {
+        "data": {topic: client.fetch_all(topic) for topic in ("theirs", "ours")},
+        "config": describe_configs(client, "theirs", "retention.ms", "segment.bytes"),
+        "group": fetch_committed(client, "group", "theirs"),
+    }
+
+
+def cordon(client: RawClient, *paths: Path) -> None:
+    value = ",".join(map(str, paths))
+    change = (CORDONED, SET, value) if value else (CORDONED, DELETE, None)
+    assert incremental_alter_configs(client, "1", [change], resource_type=BROKER).error_code == 0
+    eventually(lambda: cordoned(client) == set(map(str, paths)))
+
+
+def cordoned(client: RawClient) -> set[str]:
+    return {path for path, log_dir in describe(client, version=5).items() if log_dir.is_cordoned}
+
+
+def directory_id(path: Path) -> str:
+    lines = (path / "meta.properties").read_text().splitlines()
+    return dict(line.split("=", 1) for line in lines if "=" in line)["directory.id"]
+
+
+def broker_registration_records(broker: BrokerProcess) -> Iterator[tuple[str, int, list[str] | None]]:
+    """Yield (type, version, cordoned directories) of broker records, as read by kafka-dump-log."""
+    log = broker.log_directories[0] / "__cluster_metadata-0" / "00000000000000000000.log"
+    for line in tool_host.run("kafka-dump-log", "--cluster-metadata-decoder", "--files", str(log)).splitlines():
+        _, found, payload = line.partition("payload: ")
+        record = json.loads(payload) if found else {"type": ""}
+        if record["type"] in ("REGISTER_BROKER_RECORD", "BROKER_REGISTRATION_CHANGE_RECORD"):
+            yield record["type"].split("_")[-2], record["version"], record["data"].get("cordonedLogDirs")
+
+
+@pytest.mark.parametrize(
+    ("kafka", "level", "versions"),
+    [(KafkaProcess, 30, {"BROKER": 4, "CHANGE": 3}), (Kafka42, 29, {"BROKER": 3, "CHANGE": 2})],
+    ids=["4.3-IV0", "4.2-IV1"],
+)
+def test_round_trip_preserves_metadata_version(
+    take_over: BrokerSwitcher, kafka: type[KafkaProcess], level: int, versions: dict[str, int]
+) -> None:
+    broker = take_over(kafka)
+    dir_a, dir_b = broker.log_directories
+    with connect(broker) as client:
+        client.create_topic("theirs", retention_ms="-1", segment_bytes="2000000")
+        client.append("theirs", batches.from_values("by Kafka"))
+        commit(client, "group", "theirs", 1, metadata="m")
+        assert finalized_level(client) == level
+        if level >= 30:
+            cordon(client, dir_a)
+    broker.stop()
+    kafka_records = list(broker_registration_records(broker))
+
+    broker = take_over(BrokerProcess)
+    wait_for_leaders(broker, "theirs")
+    with connect(broker) as client:
+        assert finalized_level(client) == level
+        assert cordoned(client) == ({str(dir_a)} if level >= 30 else set())
+        cordon(client, dir_a)
+        client.create_topic("ours")
+        assert list(replica_locations(client, "ours")) == [str(dir_b)]
+        client.append("ours", batches.from_values("by us"))
+        client.append("theirs", batches.from_values("by us too"))
+        cordon(client, dir_b)
+        odradek_state = snapshot_state(client)
+    broker.stop()
+    all_records = list(broker_registration_records(broker))
+    odradek_records = all_records[len(kafka_records) :]
+    assert {(kind, version) for kind, version, _ in odradek_records} == set(versions.items())
+    if level >= 30:
+        ids = [
+            None if cordoned_ids is None else [directory_id(dir_a)] == cordoned_ids
+            for _, _, cordoned_ids in odradek_records
+        ]
+        assert ids == [None, None, True, False], "expected: register, unfence, cordon first, cordon second"
+        assert odradek_records[-1][2] == [directory_id(dir_b)]
+
+    broker = take_over(kafka)
+    wait_for_leaders(broker, "theirs")
+    with connect(broker) as client:
+        assert finalized_level(client) == level
+        assert snapshot_state(client) == odradek_state
+        if level >= 30:
+            assert cordoned(client) == {str(dir_b)}
+    broker.stop()
+
+
+def test_kafka_starts_on_directory_formatted_by_odradek(take_over: BrokerSwitcher) -> None:
+    broker = take_over(BrokerProcess)
+    with connect(broker) as client:
+        client.create_topic("theirs", retention_ms="-1")
+        client.create_topic("ours")
+        client.append("ours", batches.from_values("by us"))
+        commit(client, "group", "theirs", 0)
+        cordon(client, broker.log_directories[0])
+        assert finalized_level(client) == 29
+        odradek_state = snapshot_state(client)
+    broker.stop()
+    assert {(kind, version) for kind, version, _ in broker_registration_records(broker)} == {
+        ("BROKER", 3),
+        ("CHANGE", 2),
+    }
+    broker = take_over(KafkaProcess)
+    wait_for_leaders(broker, "ours")
+    with connect(broker) as client:
+        assert finalized_level(client) == 29
+        assert snapshot_state(client) == odradek_state

@@ -1,0 +1,63 @@
+"""Tests that a failure of the metadata log's disk makes the broker log the cause and exit with status 1."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.crash.disk_faults.harness import CLEAN_SHUTDOWN_FILE, NO_PERIODIC_CHECKPOINTS
+from tests.support import batches
+from tests.support.broker import BrokerProcess
+from tests.support.mounts import LoopDisk
+from tests.support.raw_client import ConnectionClosed, RawClient
+
+NOT_CONTROLLER = 41
+
+
+@pytest.fixture
+def broker(tmp_path: Path, disk: LoopDisk) -> Iterator[BrokerProcess]:
+    """A broker whose only log directory is on the faulty disk."""
+    broker = BrokerProcess(tmp_path / "broker", {"log.dirs": str(disk.path / "logs"), **NO_PERIODIC_CHECKPOINTS})
+    yield broker
+    broker.close()
+
+
+def create(client: RawClient, name: str) -> int:
+    topic = {"name": name, "num_partitions": 1, "replication_factor": 1}
+    return client.request("create_topics", 7, topics=[topic], timeout_ms=15_000).topics[0].error_code
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("make_read_only", "Read-only file system"),
+        ("break_writes", "Input/output error"),
+        ("power_off", "Input/output error"),
+        ("fill", "No space left on device"),
+    ],
+)
+def test_broker_exits_when_metadata_write_fails(broker: BrokerProcess, disk: LoopDisk, fault: str, reason: str) -> None:
+    broker.start()
+    names = []
+    with RawClient((broker.host, broker.port)) as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("v"))
+        getattr(disk, fault)()
+        with suppress(ConnectionClosed):  # the new topic's log may fail first
+            while (code := create(client, f"more-{len(names)}")) == 0:  # until the allocated block is full
+                names.append(f"more-{len(names)}")
+            assert code == NOT_CONTROLLER
+    assert broker.wait(timeout_s=15) == 1
+    (line,) = [line for line in broker.log_text().splitlines() if "stopping reason=" in line]
+    assert "the cluster metadata failed" in line and reason in line
+    assert not (disk.path / "logs" / CLEAN_SHUTDOWN_FILE).exists()
+    if fault != "fill":
+        disk.repair()
+    disk.free()
+    broker.start()
+    with RawClient((broker.host, broker.port)) as client:
+        assert client.topic_names() in ({"t", *names}, {"t", *names, f"more-{len(names)}"})
+    assert broker.stop() == 0

@@ -1,0 +1,80 @@
+"""A randomized multi-client workload has no anomalies under broker and client kills and pauses."""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.support.broker import BrokerFactory
+from tests.support.history.workload import ActorSpec, Workload
+
+FAULT_COUNT = int(os.environ.get("ODRADEK_TEST_SHOCKS", "6"))
+TOPICS = {"a": 2, "b": 1, "c": 3}
+SHORT_GROUP_TIMEOUTS = {
+    "group.min.session.timeout.ms": "500",
+    "group.consumer.min.heartbeat.interval.ms": "300",
+    "group.consumer.heartbeat.interval.ms": "300",
+    "group.consumer.min.session.timeout.ms": "2000",
+    "group.consumer.session.timeout.ms": "2000",
+}
+
+PRODUCERS = (
+    ActorSpec("plain", "plain"),
+    ActorSpec("once", "once", {"codec": "lz4"}),
+    ActorSpec("transactions", "transactions", {"is_transactional": True}),
+    ActorSpec("implicit", "implicit", {"is_transactional": True}),
+    ActorSpec("kafka-python-once", "kafka-python-once"),
+    ActorSpec("aiokafka-transactions", "aiokafka-transactions", {"is_transactional": True}),
+)
+
+
+def members(kind: str, group: str, count: int, *, is_committed: bool, **settings: object) -> list[ActorSpec]:
+    """Return the specs for the members of one group."""
+    return [
+        ActorSpec(f"{group}-{number}", kind, {"group": group, "is_committed": is_committed, **settings})
+        for number in range(count)
+    ]
+
+
+CONSUMER_SETS = {
+    "consumer groups": [
+        *members("consumer", "new", 2, is_committed=True, protocol="consumer"),
+        *members("consumer", "static", 2, is_committed=False, protocol="consumer", is_static=True),
+    ],
+    "classic groups": [
+        *members("consumer", "classic", 2, is_committed=True, protocol="classic"),
+        *members("kafka-python-consumer", "python", 1, is_committed=True, is_static=True),
+        *members("aiokafka-consumer", "aio", 1, is_committed=False),
+    ],
+}
+
+
+def random_properties(rng: random.Random) -> dict[str, str]:
+    """Choose random write configs, with small segments so that transactions and reads span them."""
+    return {
+        "log.segment.bytes": str(1024 * 1024),
+        "log.preallocate": rng.choice(("true", "false")),
+        "log.flush.interval.messages": rng.choice(("1", "100", str(2**63 - 1))),
+        "compression.type": rng.choice(("producer", "producer", "zstd")),
+    }
+
+
+@pytest.mark.timeout(400 + 10 * FAULT_COUNT)
+@pytest.mark.parametrize("cast", CONSUMER_SETS)
+def test_random_workload_with_faults_has_no_anomalies(
+    broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, cast: str
+) -> None:
+    broker = broker_factory({**SHORT_GROUP_TIMEOUTS, **random_properties(rng)})
+    workload = Workload(broker, tmp_path, [*PRODUCERS, *CONSUMER_SETS[cast]], TOPICS, rng)
+    workload.start()
+    try:
+        for _ in range(FAULT_COUNT):
+            workload.inject_fault()
+        workload.finish()
+    finally:
+        workload.close()
+    workload.check()
+    print(cast, dict(workload.stats))

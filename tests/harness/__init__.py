@@ -1,1 +1,0 @@
-"""What the black-box tests share: broker processes, the Java tools, raw frames."""

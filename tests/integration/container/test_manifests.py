@@ -1,0 +1,128 @@
+"""The Compose file and Kubernetes manifests are consistent with the image and with each other."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from odradek.config.builders import build_broker_config, build_network_config
+from odradek.config.loader import LoadedConfig, load_config
+from tests.support.broker import ROOT
+from tests.support.prerequisites import is_ci
+
+if not is_ci():
+    pytest.importorskip("yaml")
+import yaml
+
+DOCKER = ROOT / "docker"
+KUBERNETES = DOCKER / "kubernetes"
+DEFAULTS = str(DOCKER / "defaults.properties")
+
+
+def read(path: Path) -> Any:
+    return yaml.safe_load(path.read_text(encoding="utf-8"))
+
+
+def load_image_config(tmp_path: Path, properties: str = "", environment: dict[str, str] | None = None) -> LoadedConfig:
+    """Load the config as the image's start script does, asserting that there are no warnings."""
+    path = tmp_path / "server.properties"
+    path.write_text(properties, encoding="utf-8")
+    loaded = load_config(str(path), environment or {}, [], defaults_path=DEFAULTS)
+    assert loaded.warnings == ()
+    return loaded
+
+
+@pytest.fixture
+def manifests() -> dict[str, Any]:
+    names = read(KUBERNETES / "kustomization.yaml")["resources"]
+    assert sorted(names) == sorted(p.name for p in KUBERNETES.glob("*.yaml") if p.name != "kustomization.yaml")
+    return {manifest["kind"]: manifest for manifest in (read(KUBERNETES / name) for name in names)}
+
+
+@pytest.fixture
+def pod(manifests: dict[str, Any]) -> Any:
+    return manifests["StatefulSet"]["spec"]["template"]
+
+
+def test_image_defaults_are_a_complete_config(tmp_path: Path) -> None:
+    resolver = load_image_config(tmp_path).resolver
+    network, broker = build_network_config(resolver), build_broker_config(resolver)
+    (listener,), (controller,) = network.listeners, network.controller_listeners
+    assert (listener.port, listener.advertised_host, listener.advertised_port) == (9092, "localhost", 9092)
+    assert (controller.name, controller.port) == ("CONTROLLER", 9093)
+    assert (broker.log_dirs, broker.http_listener) == (("/var/lib/kafka/data",), ("0.0.0.0", 9404))
+
+
+def test_kubernetes_selectors_match_pod(manifests: dict[str, Any], pod: Any) -> None:
+    labels = pod["metadata"]["labels"]
+    assert manifests["StatefulSet"]["spec"]["selector"]["matchLabels"].items() <= labels.items()
+    assert manifests["Service"]["spec"]["selector"].items() <= labels.items()
+    monitor = manifests["PodMonitor"]["spec"]
+    assert monitor["selector"]["matchLabels"].items() <= labels.items()
+    assert labels[monitor["jobLabel"]] == "odradek", "the alert rules look for this job"
+    assert manifests["StatefulSet"]["spec"]["serviceName"] == manifests["Service"]["metadata"]["name"]
+    assert manifests["Service"]["spec"]["clusterIP"] == "None"
+
+
+def test_kubernetes_ports_and_probes_match_config(manifests: dict[str, Any], pod: Any, tmp_path: Path) -> None:
+    resolver = load_image_config(tmp_path, manifests["ConfigMap"]["data"]["server.properties"]).resolver
+    (container,) = pod["spec"]["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    network, broker = build_network_config(resolver), build_broker_config(resolver)
+    assert broker.http_listener == ("0.0.0.0", ports["http"])
+    assert [listener.port for listener in network.listeners] == [ports["kafka"]]
+    assert [listener.port for listener in network.controller_listeners] == [ports["controller"]]
+    assert {port["targetPort"] for port in manifests["Service"]["spec"]["ports"]} <= ports.keys()
+    assert {endpoint["port"] for endpoint in manifests["PodMonitor"]["spec"]["podMetricsEndpoints"]} <= ports.keys()
+    for probe, path in (("livenessProbe", "/healthz"), ("readinessProbe", "/readyz")):
+        assert container[probe]["httpGet"] == {"path": path, "port": "http"}
+    assert network.listeners[0].advertised_host == "odradek-0.odradek"
+
+
+def test_kubernetes_grace_period_and_volumes(manifests: dict[str, Any], pod: Any, tmp_path: Path) -> None:
+    config = build_broker_config(
+        load_image_config(tmp_path, manifests["ConfigMap"]["data"]["server.properties"]).resolver
+    )
+    assert pod["spec"]["terminationGracePeriodSeconds"] * 1000 > config.shutdown_timeout_ms
+    mounts = {mount["name"]: mount["mountPath"] for mount in pod["spec"]["containers"][0]["volumeMounts"]}
+    claims = {claim["metadata"]["name"] for claim in manifests["StatefulSet"]["spec"]["volumeClaimTemplates"]}
+    volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
+    assert claims == {"data"} and mounts.keys() == claims | volumes
+    assert all(path.startswith(mounts["data"] + "/") for path in config.log_dirs), "its root holds lost+found"
+    assert mounts["config"] == "/mnt/shared/config"
+
+
+def test_kubernetes_pod_has_least_privilege(pod: Any) -> None:
+    assert pod["spec"]["securityContext"]["runAsNonRoot"]
+    assert {pod["spec"]["securityContext"][key] for key in ("runAsUser", "runAsGroup", "fsGroup")} == {1000}
+    security_context = pod["spec"]["containers"][0]["securityContext"]
+    assert security_context["readOnlyRootFilesystem"] and not security_context["allowPrivilegeEscalation"]
+    assert security_context["capabilities"]["drop"] == ["ALL"]
+
+
+def test_compose_pins_images_and_mounts_existing_sources() -> None:
+    compose = read(DOCKER / "compose.yaml")
+    for name, service in compose["services"].items():
+        assert re.search(r":(dev|v?\d+\.\d+\.\d+)$", service["image"]), name
+        for mount in service["volumes"]:
+            source = mount.split(":")[0]
+            exists = (DOCKER / source).exists() if source.startswith(".") else source in compose["volumes"]
+            assert exists, mount
+        assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+
+
+def test_compose_config_matches_image(tmp_path: Path) -> None:
+    service = read(DOCKER / "compose.yaml")["services"]["broker"]
+    resolver = load_image_config(tmp_path, environment=service["environment"]).resolver
+    network, broker = build_network_config(resolver), build_broker_config(resolver)
+    assert [(listener.advertised_host, listener.advertised_port) for listener in network.listeners] == [
+        ("localhost", 9092),
+        ("broker", 19092),
+    ]
+    assert int(service["stop_grace_period"].removesuffix("s")) * 1000 > broker.shutdown_timeout_ms
+    published = {int(port.rpartition(":")[2]) for port in service["ports"]}
+    assert published == {9092, 9404}
+    assert service["healthcheck"]["test"] == ["CMD", "/etc/kafka/docker/healthcheck"]

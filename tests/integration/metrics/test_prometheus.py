@@ -1,0 +1,143 @@
+"""End-to-end tests of the dashboards and alert rules, with Prometheus scraping a real broker."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.integration.metrics.conftest import GROUP, RULES, MonitoredBroker, strip_for_clauses
+from tests.integration.metrics.public_dashboards import NAMES, PublicName
+from tests.support import grafana
+from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.grafana import PanelQuery
+from tests.support.log_dirs import create_in, log_dirs, new_directories
+from tests.support.prometheus_server import Prometheus, promtool
+from tests.support.raw_client import RawClient
+
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")
+
+RATE_S = 5
+VALUES = {"__rate_interval": f"{RATE_S}s", "instance": ".+", "topic": ".+", "group": ".+", "request": ".+"}
+# Panels that may be empty for a healthy broker, with the reason.
+EMPTY_WHEN_HEALTHY = {
+    ("odradek-overview", "Alerts"): "no alert fires",
+}
+# Alerts that depend on the test machine's disk and speed rather than on the broker.
+HOST_DEPENDENT_ALERTS = {
+    "OdradekDeliveryLate",
+    "OdradekDiskAlmostFull",
+    "OdradekDiskFillsSoon",
+    "OdradekEventLoopLags",
+    "OdradekProducersWaitForDisk",
+    "OdradekScrapeSlow",
+    "OdradekSlowSync",
+    "OdradekSlowProduce",
+}
+
+
+@pytest.mark.parametrize("uid", sorted(grafana.dashboards()))
+def test_every_panel_has_data(monitored_broker: MonitoredBroker, uid: str) -> None:
+    empty: list[PanelQuery] = []
+    for panel_query in grafana.panel_queries():
+        if panel_query.dashboard == uid and not has_data(monitored_broker.prometheus, panel_query):
+            empty.append(panel_query)
+    unexpected = [entry for entry in empty if (entry.dashboard, entry.panel) not in EMPTY_WHEN_HEALTHY]
+    assert not unexpected, "\n".join(entry.expression for entry in unexpected)
+
+
+def has_data(prometheus: Prometheus, panel_query: PanelQuery) -> bool:
+    """Run a query as Grafana would and return whether it produced a number."""
+    expression = grafana.substitute_variables(panel_query.expression, VALUES)
+    if panel_query.instant:
+        values = [entry.value for entry in prometheus.query(expression)]
+    else:
+        values = [value for series in prometheus.query_range(expression, RATE_S) for value in series]
+    return any(not math.isnan(value) for value in values)
+
+
+def test_every_variable_has_values(monitored_broker: MonitoredBroker) -> None:
+    for uid, name, query in grafana.variables():
+        metric, _, label = query.removeprefix("label_values(").removesuffix(")").rpartition(", ")
+        results = monitored_broker.prometheus.query(grafana.substitute_variables(metric, VALUES))
+        assert {entry.labels.get(label) for entry in results} - {None}, (uid, name)
+        if name == "group":
+            assert GROUP in {entry.labels[label] for entry in results}
+
+
+def test_every_rule_is_evaluated_and_none_fires_on_a_healthy_broker(monitored_broker: MonitoredBroker) -> None:
+    prometheus = monitored_broker.prometheus
+    prometheus.wait_until(lambda: "unknown" not in prometheus.alerts().values(), what="all rules are evaluated")
+    states = prometheus.alerts()
+    assert {name for name, state in states.items() if state != "inactive"} <= HOST_DEPENDENT_ALERTS
+    assert states.keys() >= HOST_DEPENDENT_ALERTS
+
+
+def test_promtool_accepts_metrics_and_odradek_names(monitored_broker: MonitoredBroker) -> None:
+    # Exit status 3 means valid output with lint warnings, which Kafka's metric names cause.
+    output = promtool("check", "metrics", stdin=monitored_broker.broker.http_get("/metrics"), expected=(0, 3))
+    assert not [line for line in output.splitlines() if line.startswith("odradek_")]
+
+
+def test_public_metrics_are_exported_with_labels(monitored_broker: MonitoredBroker) -> None:
+    labels: dict[str, set[str]] = {}
+    for family in text_string_to_metric_families(monitored_broker.broker.http_get("/metrics")):
+        for sample in family.samples:
+            labels.setdefault(sample.name, set()).update(sample.labels)
+    served = [name for name in NAMES if name.served == "yes"]
+    missing = {name.metric for name in served} - labels.keys()
+    assert not missing
+    assert not {
+        name.metric: missing_labels for name in served if (missing_labels := set(name.labels) - labels[name.metric])
+    }
+
+
+def test_recording_rules_produce_public_metrics(monitored_broker: MonitoredBroker) -> None:
+    for name in NAMES:
+        if name.served == "rule":
+            monitored_broker.prometheus.wait_until(
+                partial(is_recorded, monitored_broker.prometheus, name), what=str(name)
+            )
+
+
+def is_recorded(prometheus: Prometheus, name: PublicName) -> bool:
+    """Return whether Prometheus has a series with this name and its labels."""
+    return any(set(name.labels) <= entry.labels.keys() for entry in prometheus.query(name.metric))
+
+
+def test_alerts_fire_for_offline_log_dir_and_killed_broker(tmp_path: Path) -> None:
+    healthy, lost = new_directories(tmp_path, 2)
+    broker = BrokerProcess(tmp_path / "broker", log_dirs(healthy, lost))
+    prometheus = Prometheus(
+        tmp_path / "prometheus", [strip_for_clauses(RULES, tmp_path)], {"odradek": f"{broker.host}:{broker.http_port}"}
+    )
+    faults = ("OdradekDown", "OdradekLogDirOffline", "OdradekPartitionsOffline")
+
+    def wait_for(*firing: str) -> None:
+        expected = {name: "firing" if name in firing else "inactive" for name in faults}
+        prometheus.wait_until(
+            lambda: expected.items() <= prometheus.alerts().items(), what=f"{firing} fire", timeout_s=60
+        )
+
+    broker.start()
+    try:
+        with RawClient((broker.host, broker.port)) as client:
+            create_in(client, "t", healthy, lost)
+        prometheus.start()
+        prometheus.wait_until(lambda: prometheus.query("up == 1") != [], what="the broker is scraped")
+        wait_for()
+        broker.stop()
+        lost.rename(tmp_path / "away")
+        lost.write_bytes(b"not mounted")
+        broker.start()
+        wait_for("OdradekLogDirOffline", "OdradekPartitionsOffline")
+        (annotations,) = prometheus.annotations("OdradekLogDirOffline")
+        assert annotations["summary"] == f"{lost} of {broker.host}:{broker.http_port} is offline"
+        broker.kill()
+        wait_for("OdradekDown")
+    finally:
+        prometheus.stop()
+        broker.close()

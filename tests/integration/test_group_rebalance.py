@@ -1,0 +1,121 @@
+"""Real consumers join, leave and crash while records are being produced."""
+
+import contextlib
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.conftest import address
+from tests.support import batches
+from tests.support.broker import BrokerProcess
+from tests.support.groups import describe, find_coordinator
+from tests.support.line_process import LineProcess
+from tests.support.raw_client import RawClient, eventually
+
+PROPERTIES = {"offsets.topic.num.partitions": "1"}
+PARTITIONS = 12
+MEMBER = Path(__file__).parents[1] / "support" / "consumer_process.py"
+
+
+class ConsumerProcess(LineProcess):
+    """A consumer subprocess that reports its assignment, reads and errors."""
+
+    def __init__(self, client: str, broker: BrokerProcess, group: str, topic: str, assignor: str):
+        self.owned: set[int] = set()
+        self.read: set[int] = set()
+        self.errors: list[str] = []
+        super().__init__(self._on_line, str(MEMBER), client, broker.bootstrap, group, topic, assignor)
+
+    def _on_line(self, line: str) -> None:
+        kind, _, text = line.partition(" ")
+        if kind == "owned":
+            self.owned = {int(number) for number in text.split()}
+        elif kind == "read":
+            self.read = self.read | {int(number) for number in text.split()}
+        elif kind == "error":
+            self.errors.append(text)
+
+
+@contextlib.contextmanager
+def _produce_in_background(broker: BrokerProcess, topic: str) -> Iterator[list[int]]:
+    """Produce numbered records round-robin during the block. Yields the acknowledged numbers."""
+    acknowledged: list[int] = []
+    stop = threading.Event()
+
+    def work() -> None:
+        with RawClient(address(broker)) as client:
+            while not stop.wait(0.01):
+                number = len(acknowledged)
+                client.append(topic, batches.from_values(f"{number}"), number % PARTITIONS)
+                acknowledged.append(number)
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    try:
+        yield acknowledged
+    finally:
+        stop.set()
+        thread.join()
+
+
+def _is_fully_assigned(members: list[ConsumerProcess]) -> bool:
+    owners = Counter(partition for member in members for partition in member.owned)
+    return owners == Counter(range(PARTITIONS)) and all(member.owned for member in members)
+
+
+MIXED = ["confluent", "aiokafka", "confluent", "aiokafka", "confluent"]
+RUNS = {"range": MIXED, "roundrobin": MIXED, "cooperative-sticky": ["confluent"] * 5}
+
+
+@pytest.fixture
+def all_consumers() -> Iterator[list[ConsumerProcess]]:
+    """Collect all members, so that none outlives a failed test."""
+    members: list[ConsumerProcess] = []
+    yield members
+    for member in members:
+        member.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("assignor", RUNS)
+def test_no_records_are_lost_as_members_join_leave_and_crash(
+    broker: BrokerProcess, client: RawClient, all_consumers: list[ConsumerProcess], make_name, assignor: str
+) -> None:
+    topic, group = make_name(), make_name("group")
+    client.create_topic(topic, PARTITIONS)
+    find_coordinator(client, group)
+    kinds = RUNS[assignor]
+
+    def add() -> ConsumerProcess:
+        all_consumers.append(ConsumerProcess(kinds[len(all_consumers)], broker, group, topic, assignor))
+        return all_consumers[-1]
+
+    with _produce_in_background(broker, topic) as acknowledged:
+        running = []
+        for _ in range(4):
+            running.append(add())
+            time.sleep(1)  # Stagger the joins.
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="four owners")
+        assert running.pop(0).close() == 0
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="three owners")
+        running.pop(0).kill()
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="two owners")
+        running.append(add())
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="three owners again")
+        eventually(lambda: len(acknowledged) > 200)
+    eventually(lambda: describe(client, group).group_state == "Stable", what="the last rebalance is over")
+
+    def missing() -> list[int]:
+        return sorted(set(acknowledged).difference(*(member.read for member in all_consumers)))
+
+    with contextlib.suppress(AssertionError):
+        eventually(lambda: not missing(), timeout_s=60)
+    assert missing() == []
+    assert [member.errors for member in all_consumers] == [[]] * len(all_consumers)
+    assert [member.close() for member in running] == [0, 0, 0]
+    eventually(lambda: describe(client, group).group_state == "Empty")

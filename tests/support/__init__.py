@@ -1,0 +1,1 @@
+"""Shared test support: broker processes, Kafka's Java tools, a raw protocol client and fakes."""

@@ -1,0 +1,282 @@
+"""Runs a real broker process on loopback.
+
+With `ODRADEK_TEST_BROKER=kafka` the tests run against Apache Kafka instead, which verifies that their expectations
+match the reference implementation.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from tests.support import java, tool_host
+from tests.support.ports import free_port
+
+ROOT = Path(__file__).resolve().parents[2]
+READY_LINE = "Kafka Server started"
+POLL_INTERVAL_S = 0.02
+
+# Matches error-level log lines and tracebacks.
+_ERROR_PATTERN = re.compile(r"\b(ERROR|CRITICAL|FATAL)\b|^Traceback \(most recent call last\)", re.MULTILINE)
+
+
+class BrokerStartupError(Exception):
+    """The broker exited or timed out before becoming ready. The message includes the log tail."""
+
+
+def is_reference_run() -> bool:
+    """Return whether the tests run against Apache Kafka instead of Odradek."""
+    return os.environ.get("ODRADEK_TEST_BROKER", "odradek") == "kafka"
+
+
+class BrokerProcess:
+    """An Odradek process with its own directory. Subclasses configure and launch other brokers."""
+
+    start_timeout_s = 30.0
+    stop_timeout_s = 30.0
+
+    def __init__(
+        self,
+        directory: Path,
+        properties: Mapping[str, str] | None = None,
+        *,
+        environment: Mapping[str, str] | None = None,
+        arguments: tuple[str, ...] = (),
+    ) -> None:
+        self.directory = directory
+        self.host = "127.0.0.1"
+        self.port = free_port()
+        self.http_port = free_port()
+        self.data_directory = directory / "data"
+        self.properties_path = directory / "server.properties"
+        self.log_path = directory / "broker.log"
+        self.arguments = arguments
+        self.environment = dict(environment or {})
+        # Tests may change these while the broker is stopped.
+        self.properties = {**self.default_properties(), **(properties or {})}
+        # The running process; None before the first start and after each stop.
+        self.process: subprocess.Popen[bytes] | None = None
+        # Position in the log file where the current process's output begins.
+        self._log_start = 0
+        directory.mkdir(parents=True, exist_ok=True)
+
+    @property
+    def bootstrap(self) -> str:
+        """Return host:port of the client listener."""
+        return f"{self.host}:{self.port}"
+
+    @property
+    def log_directories(self) -> list[Path]:
+        """Return the entries of log.dirs."""
+        return [Path(path) for path in self.properties["log.dirs"].split(",")]
+
+    @property
+    def pid(self) -> int:
+        """Return the process id of the running broker."""
+        assert self.process is not None, "the broker is not running"
+        return self.process.pid
+
+    def default_properties(self) -> dict[str, str]:
+        """Return the test defaults: dedicated ports and directory, and no rebalance delay.
+
+        Retention is postponed because most tests use record timestamps in the past.
+        """
+        return {
+            "node.id": "1",
+            "listeners": f"PLAINTEXT://{self.host}:{self.port}",
+            "log.dirs": str(self.data_directory),
+            "odradek.http.listener": f"{self.host}:{self.http_port}",
+            "group.initial.rebalance.delay.ms": "0",
+            "log.initial.task.delay.ms": "3600000",
+        }
+
+    def command(self) -> list[str]:
+        """Return the command line of the daemon."""
+        return [sys.executable, "-m", "odradek", "serve", str(self.properties_path), *self.arguments]
+
+    def prepare(self) -> None:
+        """Write the properties file."""
+        lines = (f"{key}={value}\n" for key, value in self.properties.items())
+        self.properties_path.write_text("".join(lines), encoding="utf-8")
+
+    def start(self, *, timeout_s: float | None = None) -> None:
+        """Launch the process and wait until it is ready, raising BrokerStartupError otherwise."""
+        self.launch()
+        self.wait_ready(timeout_s=timeout_s)
+
+    def launch(self) -> None:
+        """Launch the process without waiting for it."""
+        assert self.process is None, "already running"
+        self.prepare()
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), **self.environment}
+        with self.log_path.open("ab") as log:
+            self._log_start = log.tell()
+            self.process = subprocess.Popen(
+                self.command(),
+                cwd=self.directory,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+
+    def wait_ready(self, *, timeout_s: float | None = None) -> None:
+        """Wait for the ready line of the process launched last."""
+        assert self.process is not None
+        deadline = time.monotonic() + (timeout_s or self.start_timeout_s)
+        while READY_LINE not in self.log_text():
+            if self.process.poll() is not None:
+                code, self.process = self.process.returncode, None
+                raise BrokerStartupError(f"ended with {code} before it was ready:\n{self.log_tail()}")
+            if time.monotonic() > deadline:
+                self.kill()
+                raise BrokerStartupError(f"not ready in time:\n{self.log_tail()}")
+            time.sleep(POLL_INTERVAL_S)
+        with socket.create_connection((self.host, self.port), timeout=5):
+            pass
+
+    def signal(self, signum: signal.Signals) -> None:
+        """Send a signal to the running process."""
+        assert self.process is not None, "the broker is not running"
+        self.process.send_signal(signum)
+
+    def wait(self, *, timeout_s: float | None = None) -> int:
+        """Wait for the process to exit and return its exit code."""
+        assert self.process is not None, "the broker is not running"
+        code = self.process.wait(timeout_s or self.stop_timeout_s)
+        self.process = None
+        return code
+
+    def stop(self, *, timeout_s: float | None = None) -> int:
+        """Shut the broker down with SIGTERM and return the exit code."""
+        self.signal(signal.SIGTERM)
+        return self.wait(timeout_s=timeout_s)
+
+    def kill(self) -> None:
+        """Simulate a process crash with SIGKILL."""
+        self.signal(signal.SIGKILL)
+        self.wait()
+
+    def pause(self) -> None:
+        """Suspend the broker with SIGSTOP. Connections stay open but get no responses."""
+        self.signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Resume a paused broker."""
+        self.signal(signal.SIGCONT)
+
+    def restart(self) -> None:
+        """Stop cleanly and start on the same directory and ports."""
+        self.stop()
+        self.start()
+
+    def close(self) -> None:
+        """Stop the broker if it is running, killing it on timeout."""
+        if self.process is None:
+            return
+        try:
+            self.stop()
+        except subprocess.TimeoutExpired:
+            self.kill()
+
+    def log_text(self, *, all_runs: bool = False) -> str:
+        """Return the log output of the latest run, or of all runs."""
+        if not self.log_path.exists():
+            return ""
+        with self.log_path.open("rb") as log:
+            log.seek(0 if all_runs else self._log_start)
+            return log.read().decode("utf-8", "replace")
+
+    def log_tail(self, line_count: int = 40) -> str:
+        """Return the last lines of the log, for a failure message."""
+        return "\n".join(self.log_text().splitlines()[-line_count:])
+
+    def logged_errors(self) -> list[str]:
+        """Return the error and traceback lines logged by all runs."""
+        return [line for line in self.log_text(all_runs=True).splitlines() if _ERROR_PATTERN.search(line)]
+
+    def http_get(self, path: str) -> str:
+        """GET a path from the monitoring listener and return the body."""
+        with urllib.request.urlopen(f"http://{self.host}:{self.http_port}{path}", timeout=10) as response:
+            body: bytes = response.read()
+        return body.decode("utf-8")
+
+    def resident_bytes(self) -> int:
+        """Return the resident set size of the running process."""
+        status = Path(f"/proc/{self.pid}/status").read_text(encoding="ascii")
+        match = re.search(r"^VmRSS:\s+(\d+) kB$", status, re.MULTILINE)
+        assert match is not None, status
+        return int(match[1]) * 1024
+
+    def __repr__(self) -> str:
+        state = f"pid {self.process.pid}" if self.process is not None else "not running"
+        return f"<{type(self).__name__} {self.bootstrap} {state}>"
+
+
+class KafkaProcess(BrokerProcess):
+    """One Apache Kafka node in combined KRaft mode, from the jars Maven resolved."""
+
+    start_timeout_s = 90.0
+    stop_timeout_s = 60.0
+    options = ("-Xms256m", "-Xmx512m", *java.QUICK_OPTIONS)
+    # The metadata.version for new directories; this is Kafka's default.
+    release_version = "4.3-IV0"
+
+    def default_properties(self) -> dict[str, str]:
+        """Return the test defaults plus the properties that a single Kafka node needs."""
+        self.controller_port = free_port()
+        properties = super().default_properties()
+        del properties["odradek.http.listener"]
+        return {
+            **properties,
+            "process.roles": "broker,controller",
+            "listeners": f"PLAINTEXT://{self.host}:{self.port},CONTROLLER://{self.host}:{self.controller_port}",
+            "advertised.listeners": f"PLAINTEXT://{self.host}:{self.port}",
+            "controller.listener.names": "CONTROLLER",
+            "controller.quorum.voters": f"1@{self.host}:{self.controller_port}",
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT",
+            "offsets.topic.replication.factor": "1",
+            "transaction.state.log.replication.factor": "1",
+            "transaction.state.log.min.isr": "1",
+            "share.coordinator.state.topic.replication.factor": "1",
+            "share.coordinator.state.topic.min.isr": "1",
+        }
+
+    def prepare(self) -> None:
+        """Write the properties file and format the directories if they are fresh."""
+        super().prepare()
+        if not any((path / "meta.properties").exists() or path.is_file() for path in self.log_directories):
+            tool_host.run(
+                *("kafka-storage", "format", "--config", str(self.properties_path)),
+                *("--cluster-id", "MkU3OEVBNTcwNTJENDM2Qk", "--release-version", self.release_version),
+            )
+
+    def command(self) -> list[str]:
+        """Return the command line of the JVM."""
+        options = (*self.options, "-Dorg.slf4j.simpleLogger.defaultLogLevel=info")
+        return java.command_line("kafka.Kafka", str(self.properties_path), jvm_options=options)
+
+    def logged_errors(self) -> list[str]:
+        """Return no errors; Apache Kafka's log is not checked."""
+        return []
+
+
+# Type of the `broker_factory` fixture: make(properties, environment=..., arguments=..., start=True).
+BrokerFactory = Callable[..., BrokerProcess]
+
+# Starts a broker of the given class on log directories that successive brokers share.
+BrokerSwitcher = Callable[[type[BrokerProcess]], BrokerProcess]
+
+
+def broker_class() -> type[BrokerProcess]:
+    """Return the broker class under test."""
+    return KafkaProcess if is_reference_run() else BrokerProcess

@@ -1,0 +1,109 @@
+"""A delivery scheduler with fake partitions, clock, timers and disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from odradek.broker.partition.delivery import DeliveryScheduler
+from odradek.broker.runtime.instruments import DeliveryStats
+from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS
+
+
+class FakeScheduledPartition:
+    """A fake partition with one pending batch whose release consumes event loop time."""
+
+    def __init__(self, tp: str, harness: DeliverySchedulerHarness, due_ms: int) -> None:
+        self.tp = tp
+        self.harness = harness
+        self.due_ms: int | None = due_ms
+        self.next_due_ms: int | None = None  # due time after the next release
+        self.is_behind = False
+        self.stays_behind = False  # regardless of the search result
+        self.has_uncounted = False
+        self.has_failed = False
+        self.log = self
+        self.delivery: FakeScheduledPartition | None = self
+        self.fails = False
+        self.path = f"/{tp}"
+
+    def plan_search(self, now_ms: int) -> FakeScheduledPartition | None:
+        return self if self.is_behind else None
+
+    def run(self) -> None:
+        self.harness.searched.append(self.tp)
+        if self.fails:
+            raise RuntimeError("out of order")
+
+    def take(self, search: FakeScheduledPartition, found: None) -> bool:
+        self.is_behind = self.stays_behind
+        return False
+
+    def release_due(self) -> None:
+        self.harness.clock.now_ns += 400_000
+        self.harness.released.append(self.tp)
+        if self.fails:
+            raise RuntimeError("out of order")
+        self.due_ms = self.next_due_ms
+        self.harness.deliveries.reschedule(self)  # type: ignore[arg-type]
+
+
+class NanosecondClock:
+    """A manual clock whose wall and monotonic times agree unless a wall clock offset is set."""
+
+    now_ns = 0
+    wall_offset_ms = 0
+
+    def now_ms(self) -> int:
+        return self.now_ns // 1_000_000 + self.wall_offset_ms
+
+    def monotonic_ns(self) -> int:
+        return self.now_ns
+
+
+class DeliverySchedulerHarness:
+    """A delivery scheduler over fake partitions, with manually fired timers."""
+
+    def __init__(self) -> None:
+        self.clock = NanosecondClock()
+        self.calls: list[tuple[float, Callable[[], None]]] = []
+        self.stats = DeliveryStats()
+        self.released: list[str] = []
+        self.searched: list[str] = []
+        self.running_count = self.max_running = 0  # concurrent searches
+        self.deliveries = DeliveryScheduler(self, self.clock, self.run_io, CLOCK_UNCERTAINTY_MS, self.stats)
+
+    async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+        self.running_count += 1
+        self.max_running = max(self.max_running, self.running_count)
+        try:
+            call()
+            await asyncio.sleep(0)
+        finally:
+            self.running_count -= 1
+
+    async def wait_for_searches(self) -> None:
+        """Run the event loop until all searches have finished."""
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert not self.deliveries._searcher._running_count
+
+    def call_later(self, delay_ms: float, callback: Callable[[], None]) -> DeliverySchedulerHarness:
+        self.calls.append((delay_ms, callback))
+        return self
+
+    def cancel(self) -> None:
+        self.calls.pop()
+
+    def add_partition(self, due_ms: int) -> FakeScheduledPartition:
+        partition = FakeScheduledPartition(f"t-{len(self.deliveries)}", self, due_ms)
+        self.deliveries.reschedule(partition)  # type: ignore[arg-type]
+        return partition
+
+    def run_next(self) -> float:
+        ((delay_ms, callback),) = self.calls
+        self.calls.clear()
+        self.clock.now_ns += int(delay_ms * 1_000_000)
+        callback()
+        return delay_ms

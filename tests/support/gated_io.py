@@ -1,0 +1,100 @@
+"""Executors that block disk calls until the test releases them, then run them on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.runtime.executors import Executors
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
+from odradek.protocol.records.builder import build_batch
+from tests.support.partition_host import NOW_MS, PartitionHost, request_context
+from tests.support.transaction_verifier import ScriptedVerifier
+
+T = TypeVar("T")
+
+
+class GatedPools(Executors):
+    """Releases calls one at a time, or all of them while the gate is open."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_open = False
+        self.waiting: list[tuple[str, asyncio.Future[None]]] = []  # (pool, release future)
+        self.executed: list[str] = []  # pool name of each executed call
+
+    async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
+        if not self.is_open:
+            released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.waiting.append((log_dir, released))
+            await released
+        self.executed.append(log_dir)
+        return call()
+
+    def release(self, count: int = 1) -> None:
+        """Release the `count` oldest blocked calls."""
+        for _ in range(count):
+            self.waiting.pop(0)[1].set_result(None)
+
+    def open(self) -> None:
+        """Release all blocked calls and stop blocking new ones."""
+        self.is_open = True
+        self.release(len(self.waiting))
+
+
+class GatedProduceHarness:
+    """A Produce handler over real log directories whose disk I/O the test controls."""
+
+    def __init__(self, *directories: Path) -> None:
+        self.pools = GatedPools()
+        self.host = PartitionHost(*directories, pools=self.pools, page_cache_bytes=0)
+        assert self.host.disk is not None
+        self.disk: DurabilityManager = self.host.disk
+        self.api = ProduceApi(
+            self.host.manager,
+            self.host.image,
+            LeaderHints(self.host.image),
+            self.pools,
+            ScriptedVerifier(self.host.manager),
+            frozenset(),
+        )
+
+    def send(
+        self, *topics: str, size: int = 20, acks: int = -1, batch: bytes | None = None
+    ) -> asyncio.Task[list[tuple[int, int]]]:
+        """Start producing one batch per topic. The task returns (error code, base offset) for each."""
+        batch = build_batch([(b"k", b"v" * size)], timestamp=NOW_MS) if batch is None else batch
+        return asyncio.get_running_loop().create_task(self._send(topics, batch, acks))
+
+    async def _send(self, topics: tuple[str, ...], batch: bytes, acks: int) -> list[tuple[int, int]]:
+        request = ProduceRequest(
+            acks=acks,
+            timeout_ms=100,
+            transactional_id=None,
+            topic_data=[
+                TopicProduceData(
+                    name=name, partition_data=[PartitionProduceData(index=0, records=memoryview(bytearray(batch)))]
+                )
+                for name in topics
+            ],
+        )
+        response: Any = await self.api.produce(request, request_context(ApiKey.PRODUCE, 9))
+        if response is None:
+            return []
+        return [
+            (partition_response.error_code, partition_response.base_offset)
+            for topic in response.responses
+            for partition_response in topic.partition_responses
+        ]
+
+
+async def run_event_loop(iterations: int = 20) -> None:
+    """Run enough event loop iterations for all tasks to finish or block."""
+    for _ in range(iterations):
+        await asyncio.sleep(0)

@@ -1,0 +1,175 @@
+"""librdkafka actors: idempotent producer, transactional producer and group consumer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
+
+from tests.support.history.actors.base import Actor, ActorOptions, ConsumerActor
+from tests.support.history.clients.base import (
+    HEARTBEAT_MS,
+    SESSION_MS,
+    TRANSACTION_MS,
+    AbortableError,
+    FatalClientError,
+)
+from tests.support.history.clients.confluent import (
+    CALL_TIMEOUT_S,
+    RECONNECT_CONFIG,
+    assign_explicitly,
+    call_with_retries,
+    is_fatal,
+)
+from tests.support.history.gate import Gate
+
+MAX_IN_FLIGHT = 100
+COMMIT_EVERY_RECORDS = 40
+FLUSH_S = 50.0
+
+
+class _Sender(Actor):
+    """Base class for producers that journal their acknowledgements."""
+
+    producer: Producer
+
+    def send(self, transaction: str | None = None) -> None:
+        """Send the next value to a random partition."""
+        partition, value = self.random_partition(), self.next_value()
+        self.journal.record_send(self.options.incarnation, partition, value, transaction)
+        self.producer.produce(
+            partition[0], value.encode(), self.padding(), partition=partition[1], on_delivery=self._delivered
+        )
+
+    def _delivered(self, error: KafkaError | None, message: Message) -> None:
+        offset, value = message.offset(), message.value()
+        if error is None:
+            assert offset is not None and value is not None
+            self.journal.record_ack(value.decode(), offset)
+        elif error.fatal():
+            self.failed = str(error)
+
+    failed = ""
+
+
+class IdempotentProducer(_Sender):
+    """Keeps several batches in flight."""
+
+    def __init__(self, options: ActorOptions, gate: Gate) -> None:
+        super().__init__(options, gate)
+        settings = {"enable.idempotence": True, "linger.ms": 1, "compression.type": self.settings.get("codec", "none")}
+        self.producer = Producer({"bootstrap.servers": options.bootstrap, **RECONNECT_CONFIG, **settings})
+        self.journal.record_producer(options.incarnation)
+
+    def step(self) -> None:
+        if self.failed:
+            raise FatalClientError(self.failed)
+        if len(self.producer) >= MAX_IN_FLIGHT:
+            self.producer.poll(0.02)
+            return
+        for _ in range(self.rng.randint(1, 5)):
+            self.send()
+        self.producer.poll(0)
+        self.sleep_random()
+
+    def finish(self) -> None:
+        assert self.producer.flush(FLUSH_S) == 0, "some records were not acknowledged"
+        if self.failed:
+            raise FatalClientError(self.failed)
+
+
+class TransactionalProducer(_Sender):
+    """Commits most of its transactions."""
+
+    def __init__(self, options: ActorOptions, gate: Gate) -> None:
+        super().__init__(options, gate)
+        self.producer = Producer(
+            {
+                "bootstrap.servers": options.bootstrap,
+                **RECONNECT_CONFIG,
+                "client.id": options.incarnation,
+                "transactional.id": options.name,
+                "transaction.timeout.ms": TRANSACTION_MS,
+                "linger.ms": 1,
+            }
+        )
+        call_with_retries(self.producer.init_transactions, CALL_TIMEOUT_S)
+        self.journal.record_producer(options.incarnation)
+        self._transactions = 0
+
+    def step(self) -> None:
+        self._transactions += 1
+        name = f"{self.options.incarnation}/{self._transactions}"
+        self.journal.record_begin(name)
+        try:
+            call_with_retries(self.producer.begin_transaction)
+            for _ in range(self.rng.randint(1, 10)):
+                self.send(name)
+                self.sleep_random()
+            if self.rng.random() < 0.3:
+                # Without a flush, librdkafka may abort a transaction that the coordinator does not know yet and treat
+                # the error as fatal.
+                self.producer.flush(FLUSH_S)
+                raise AbortableError("random abort")
+            self.journal.record_commit_request(name)
+            call_with_retries(self.producer.commit_transaction, CALL_TIMEOUT_S)
+            self.journal.record_commit(name)
+        except AbortableError:
+            call_with_retries(self.producer.abort_transaction, CALL_TIMEOUT_S)
+            self.journal.record_abort(name)
+
+    def finish(self) -> None:
+        self.producer.flush(FLUSH_S)
+
+
+class GroupConsumer(ConsumerActor):
+    """A group member that periodically commits the offsets it has journaled."""
+
+    def __init__(self, options: ActorOptions, gate: Gate) -> None:
+        super().__init__(options, gate)
+        settings: dict[str, Any] = {
+            "bootstrap.servers": options.bootstrap,
+            **RECONNECT_CONFIG,
+            "client.id": options.incarnation,
+            "group.id": self.settings["group"],
+            "group.protocol": self.settings["protocol"],
+            "isolation.level": self.isolation_level,
+            "auto.offset.reset": "earliest",
+            "enable.auto.commit": False,
+        }
+        if self.settings["protocol"] == "classic":
+            settings |= {"session.timeout.ms": SESSION_MS, "heartbeat.interval.ms": HEARTBEAT_MS}
+        if self.settings.get("is_static"):
+            settings["group.instance.id"] = options.name
+        self._consumer = Consumer(settings)
+        self._consumer.subscribe(sorted(options.topics), on_assign=self._on_assign)
+
+    def _on_assign(self, _: Consumer, partitions: list[TopicPartition]) -> None:
+        self.end_sessions([(tp.topic, tp.partition) for tp in partitions])
+        assign_explicitly(self._consumer, partitions, self.settings["protocol"])
+
+    def step(self) -> None:
+        message = self._consumer.poll(0.1)
+        if message is not None:
+            error, topic, partition = message.error(), message.topic(), message.partition()
+            offset, value = message.offset(), message.value()
+            if error is None:
+                assert topic is not None and partition is not None and offset is not None and value is not None
+                self.record_read((topic, partition), offset, value)
+            elif is_fatal(error):
+                raise FatalClientError(f"{error}")
+        if self.uncommitted >= COMMIT_EVERY_RECORDS:
+            self._commit()
+
+    def _commit(self) -> None:
+        try:
+            self._consumer.commit(asynchronous=False)
+        except KafkaException as failure:
+            # A failed commit guarantees nothing and can be ignored. The next poll also reports fatal errors.
+            if failure.args[0].fatal():
+                raise FatalClientError(str(failure)) from failure
+        self.uncommitted = 0
+
+    def finish(self) -> None:
+        self._commit()
+        self._consumer.close()

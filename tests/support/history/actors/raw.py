@@ -1,0 +1,91 @@
+"""Raw-socket actors: a non-idempotent producer and a transaction version 2 producer."""
+
+from __future__ import annotations
+
+from tests.support import batches
+from tests.support.history.actors.base import Actor, ActorOptions
+from tests.support.history.gate import Gate
+from tests.support.history.txn_v2_producer import NO_LEADER_ERRORS, REQUEST_TIMEOUT_S, RETRY_BACKOFF_S, TxnV2Producer
+from tests.support.raw_client import ConnectionClosed, RawClient
+
+
+class NonIdempotentProducer(Actor):
+    """Sends each value once. Each connection counts as a new producer, since it may overtake the last."""
+
+    def __init__(self, options: ActorOptions, gate: Gate) -> None:
+        super().__init__(options, gate)
+        self._client: RawClient | None = None
+        self._connections = 0
+
+    def step(self) -> None:
+        partition, values = self.random_partition(), [self.next_value() for _ in range(self.rng.randint(1, 4))]
+        try:
+            if self._client is None:
+                self._client = RawClient(self.options.address, timeout_s=REQUEST_TIMEOUT_S)
+                self._connections += 1
+                self.journal.record_producer(self._name)
+        except OSError:
+            self.stop_requested.wait(RETRY_BACKOFF_S)
+            return
+        for value in values:
+            self.journal.record_send(self._name, partition, value)
+        records = [batches.Record(value.encode(), self.padding()) for value in values]
+        try:
+            result = self._client.produce(
+                partition[0], batches.build(records), partition[1], acks=self.rng.choice((1, -1))
+            )
+        except (ConnectionClosed, OSError):
+            self.finish()
+            return
+        if result.error_code in NO_LEADER_ERRORS:
+            for value in values:
+                self.journal.record_rejection(value)
+        else:
+            assert result.error_code == 0, result
+            for index, value in enumerate(values):
+                self.journal.record_ack(value, result.base_offset + index)
+        self.sleep_random()
+
+    @property
+    def _name(self) -> str:
+        return f"{self.options.incarnation}#{self._connections}"
+
+    def finish(self) -> None:
+        if self._client is not None:
+            self._client.close()
+        self._client = None
+
+
+class TxnV2Actor(Actor):
+    """A producer that uses transaction version 2."""
+
+    def __init__(self, options: ActorOptions, gate: Gate) -> None:
+        super().__init__(options, gate)
+        self._producer = TxnV2Producer(options.address, options.name)
+        self._transactions = 0
+        self.journal.record_producer(options.incarnation)
+
+    def step(self) -> None:
+        self._transactions += 1
+        name = f"{self.options.incarnation}/{self._transactions}"
+        self.journal.record_begin(name)
+        for _ in range(self.rng.randint(1, 4)):
+            self._write(name)
+            self.sleep_random()
+        is_commit = self.rng.random() < 0.7
+        if is_commit:
+            self.journal.record_commit_request(name)
+        self._producer.end(is_commit=is_commit)
+        (self.journal.record_commit if is_commit else self.journal.record_abort)(name)
+
+    def _write(self, transaction: str) -> None:
+        partition, values = self.random_partition(), [self.next_value() for _ in range(self.rng.randint(1, 3))]
+        for value in values:
+            self.journal.record_send(self.options.incarnation, partition, value, transaction)
+        records = [batches.Record(value.encode(), self.padding()) for value in values]
+        base_offset = self._producer.write(partition, records)
+        for index, value in enumerate(values):
+            self.journal.record_ack(value, base_offset + index)
+
+    def finish(self) -> None:
+        self._producer.close()

@@ -1,0 +1,24 @@
+"""Client libraries adapted to a common consume-transform-produce interface."""
+
+from __future__ import annotations
+
+from tests.support.history.clients.aio import AioClient
+from tests.support.history.clients.base import (
+    AbortableError,
+    FatalClientError,
+    InputRecord,
+    TransformClient,
+    TransformOptions,
+)
+from tests.support.history.clients.confluent import ConfluentClient
+from tests.support.history.clients.kafka_python import KafkaPythonClient
+from tests.support.history.clients.raw import RawTransformClient
+
+CLIENTS: dict[str, type[TransformClient]] = {
+    "confluent": ConfluentClient,
+    "aiokafka": AioClient,
+    "kafka-python": KafkaPythonClient,
+    "raw": RawTransformClient,
+}
+
+__all__ = ["CLIENTS", "AbortableError", "FatalClientError", "InputRecord", "TransformClient", "TransformOptions"]

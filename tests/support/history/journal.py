@@ -1,0 +1,136 @@
+"""Per-client event journals, and their conversion to a history.
+
+One line is written before each operation and one after its response, each with a single `write`. SIGKILL can therefore
+leave an operation without a response, but a client never acts on an unrecorded response. Timestamps use
+CLOCK_MONOTONIC, which all local processes share.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from tests.support.history.model import (
+    History,
+    Partition,
+    Producer,
+    Read,
+    Session,
+    Transaction,
+    TransactionOutcome,
+    Write,
+    WriteOutcome,
+)
+
+
+class Journal:
+    """The event log of one client process."""
+
+    def __init__(self, path: Path, client: str) -> None:
+        self.client = client
+        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._sessions = 0
+
+    def _append(self, event: str, **fields: Any) -> None:
+        os.write(self._file, (json.dumps({"event": event, **fields}) + "\n").encode())
+
+    # --- producer events
+
+    def record_producer(self, name: str, *, may_repeat: bool = False) -> None:
+        """Register a producer before its first write."""
+        self._append("producer", name=name, may_repeat=may_repeat)
+
+    def record_send(self, producer: str, partition: Partition, value: str, transaction: str | None = None) -> None:
+        """Record a write that is about to be sent."""
+        self._append("writing", producer=producer, partition=partition, value=value, transaction=transaction)
+
+    def record_ack(self, value: str, offset: int) -> None:
+        """Record that a write was acknowledged."""
+        self._append("written", value=value, offset=offset)
+
+    def record_rejection(self, value: str) -> None:
+        """Record that a write definitely failed."""
+        self._append("refused", value=value)
+
+    def record_begin(self, transaction: str) -> None:
+        """Record the start of a transaction."""
+        self._append("began", transaction=transaction)
+
+    def record_commit_request(self, transaction: str) -> None:
+        """Record that a commit is about to be requested."""
+        self._append("committing", transaction=transaction, at=time.monotonic())
+
+    def record_commit(self, transaction: str) -> None:
+        """Record a confirmed commit."""
+        self._append("committed", transaction=transaction)
+
+    def record_abort(self, transaction: str) -> None:
+        """Record a confirmed abort."""
+        self._append("aborted", transaction=transaction)
+
+    # --- consumer events
+
+    def start_session(self, partition: Partition, *, is_committed: bool) -> str:
+        """Record the start of a sequential read of a partition and return the session name."""
+        self._sessions += 1
+        name = f"{self.client}/{self._sessions}"
+        self._append("session", name=name, partition=partition, is_committed=is_committed)
+        return name
+
+    def record_read(self, session: str, offset: int, value: str) -> None:
+        """Record a consumed record."""
+        self._append("read", session=session, offset=offset, value=value, at=time.monotonic())
+
+
+def load_history(journals: Iterable[Path]) -> History:
+    """Merge client journals into a history. The caller adds the final logs."""
+    history = History()
+    for path in journals:
+        # The last line of a client that was killed may be torn.
+        complete_lines = path.read_text(encoding="utf-8").split("\n")[:-1]
+        _replay(history, [json.loads(line) for line in complete_lines])
+    return history
+
+
+def _replay(history: History, events: list[dict[str, Any]]) -> None:
+    """Add one journal's events. Operations without a response have an unknown outcome."""
+    responses = {entry["value"]: entry for entry in events if entry["event"] in ("written", "refused")}
+    commit_times = {entry["transaction"]: entry["at"] for entry in reversed(events) if entry["event"] == "committing"}
+    outcomes = {entry["transaction"]: entry["event"] for entry in events if entry["event"] in ("committed", "aborted")}
+    for entry in events:
+        event = entry["event"]
+        if event == "producer":
+            history.producers[entry["name"]] = Producer(entry["name"], entry["may_repeat"])
+        elif event == "writing":
+            response = responses.get(entry["value"], {"event": "unknown"})
+            outcome_by_event = {
+                "written": WriteOutcome.ACKNOWLEDGED,
+                "refused": WriteOutcome.REJECTED,
+                "unknown": WriteOutcome.UNKNOWN,
+            }
+            partition = (entry["partition"][0], entry["partition"][1])
+            history.writes.append(
+                Write(
+                    entry["producer"],
+                    partition,
+                    entry["value"],
+                    outcome_by_event[response["event"]],
+                    response.get("offset"),
+                    entry["transaction"],
+                )
+            )
+        elif event == "began":
+            name = entry["transaction"]
+            # Only the producer can request a commit, so a transaction without that request is aborted.
+            default = "unknown" if name in commit_times else "aborted"
+            outcome = TransactionOutcome(outcomes.get(name, default))
+            history.transactions[name] = Transaction(name, outcome, commit_times.get(name))
+        elif event == "session":
+            partition = (entry["partition"][0], entry["partition"][1])
+            history.sessions[entry["name"]] = Session(entry["name"], partition, entry["is_committed"])
+        elif event == "read":
+            history.reads.append(Read(entry["session"], entry["offset"], entry["value"], entry["at"]))

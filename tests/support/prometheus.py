@@ -1,0 +1,81 @@
+"""Exports metric sources through prometheus_client, as the reference for the broker's own renderer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from prometheus_client import CollectorRegistry
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, SummaryMetricFamily
+from prometheus_client.metrics_core import Metric as Family
+from prometheus_client.registry import Collector
+
+from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricType
+from odradek.broker.monitoring.metrics.exposition import cumulative_buckets
+from odradek.broker.monitoring.metrics.sources import AnySource, HistogramSource, SummarySource, TableSource, is_enabled
+from odradek.broker.runtime.instruments import Histogram
+from odradek.config.views import MetricsConfig
+
+
+class SourceCollector(Collector):
+    """Converts metric sources to prometheus_client metric families."""
+
+    def __init__(self, sources: Iterable[AnySource], config: Callable[[], MetricsConfig]) -> None:
+        self._sources = tuple(sources)
+        self._config = config
+
+    def collect(self) -> Iterator[Family]:
+        """Yield the families of one scrape."""
+        return (family for metric, family in self._families() if is_enabled(metric, self._config()))
+
+    def describe(self) -> Iterable[Family]:
+        """Return nothing, so that registration does not trigger a collection."""
+        return ()
+
+    def _families(self) -> Iterator[tuple[Metric, Family]]:
+        for source in self._sources:
+            if isinstance(source, TableSource):
+                rows = [row for row in source.rows() if row is not None]
+                for index, metric in enumerate(source.metrics):
+                    yield metric, _family(metric, [(labels, values[index]) for labels, values in rows])
+            elif isinstance(source, HistogramSource):
+                yield source.metric, _histogram_family(source.metric, source.histograms())
+            elif isinstance(source, SummarySource):
+                yield source.metric, _summary_family(source)
+            else:
+                samples = [sample for sample in source.samples() if sample is not None]
+                yield source.metric, _family(source.metric, samples)
+
+
+def build_registry(sources: Iterable[AnySource], config: Callable[[], MetricsConfig]) -> CollectorRegistry:
+    """Register sources with the library."""
+    registry = CollectorRegistry()
+    registry.register(SourceCollector(sources, config))
+    return registry
+
+
+def _family(metric: Metric, samples: Iterable[tuple[tuple[str, ...], float | None]]) -> Family:
+    kind = GaugeMetricFamily if metric.kind is MetricType.GAUGE else CounterMetricFamily
+    family = kind(metric.name, metric.help, labels=metric.labels)
+    for labels, value in samples:
+        if value is not None:
+            family.add_metric(labels, value)
+    return family
+
+
+def _summary_family(source: SummarySource) -> Family:
+    metric = source.metric
+    family = SummaryMetricFamily(metric.name, metric.help, labels=metric.labels)
+    for labels, summary in source.summaries():
+        for quantile, value in summary.quantiles:
+            names = dict(zip((*metric.labels, "quantile"), (*labels, quantile), strict=True))
+            family.add_sample(metric.name, names, value)
+        family.add_metric(labels, count_value=summary.observation_count, sum_value=summary.total)
+    return family
+
+
+def _histogram_family(metric: Metric, histograms: Iterable[tuple[tuple[str, ...], Histogram]]) -> Family:
+    family = HistogramMetricFamily(metric.name, metric.help, labels=metric.labels)
+    for labels, histogram in histograms:
+        buckets = [(bound, float(count)) for bound, count in cumulative_buckets(histogram)]
+        family.add_metric(labels, buckets=buckets, sum_value=histogram.total)
+    return family

@@ -1,0 +1,17 @@
+"""A partition watcher that records its wakeups."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any
+
+
+class RecordingWatcher:
+    """Records the sources that have woken it."""
+
+    def __init__(self) -> None:
+        self.changed: set[Any] = set()
+
+    def wake(self, source: Hashable) -> None:
+        """Record that `source` has changed."""
+        self.changed.add(source)

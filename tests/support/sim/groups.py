@@ -1,0 +1,334 @@
+"""Group coordinator test rig with simulated time and an in-memory log that can stall or fail."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any
+
+from odradek.broker.api.errors import lookup_error_code
+from odradek.broker.api.groups.admin import GroupAdminApi
+from odradek.broker.api.groups.classic import ClassicGroupApi
+from odradek.broker.api.groups.consumer import ConsumerGroupApi
+from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
+from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
+from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
+from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
+from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
+from odradek.broker.network.route import RequestContext
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.partition.transactions import TransactionalProducer, VerificationResult
+from odradek.config.views import GroupCoordinatorConfig, ListenerConfig
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages import REQUESTS, RESPONSES
+from odradek.protocol.records.batch import parse_header
+from odradek.protocol.records.control import build_marker
+from odradek.protocol.records.record import Record, iter_records
+from odradek.storage.producers.verification import VerificationGuard
+from odradek.storage.types import TopicPartition
+
+LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "0.0.0.0", 9092, "broker.example", 19092)
+NODE_ID = 7
+START_MS = 1_700_000_000_000
+
+
+class StorageDown(Exception):
+    """The log directory is offline."""
+
+
+class BatchTooLarge(Exception):
+    """The batch exceeds the log's size limit."""
+
+
+CODES = {StorageDown: ErrorCode.KAFKA_STORAGE_ERROR, BatchTooLarge: ErrorCode.MESSAGE_TOO_LARGE}
+
+
+def error_code_of(failure: BaseException) -> ErrorCode:
+    """Map a simulated log failure or broker exception to its error code."""
+    return CODES.get(type(failure)) or lookup_error_code(failure)
+
+
+async def settle() -> None:
+    """Yield to the event loop until ready tasks have run."""
+    for _ in range(12):
+        await asyncio.sleep(0)
+
+
+async def run_inline(call: Callable[[], Any]) -> Any:
+    return call()
+
+
+class ScheduledCall:
+    """A callback scheduled on SimTime."""
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self.callback: Callable[[], None] | None = callback
+
+    def cancel(self) -> None:
+        self.callback = None
+
+
+class SimTime:
+    """Manually advanced monotonic and wall clocks."""
+
+    def __init__(self) -> None:
+        self._now_ms = 0.0
+        self.wall_offset_ms = START_MS
+        self._calls: list[tuple[float, int, ScheduledCall]] = []
+        self._count = itertools.count()
+
+    def now_ms(self) -> float:
+        return self._now_ms
+
+    def wall_ms(self) -> int:
+        return int(self._now_ms) + self.wall_offset_ms
+
+    def call_later(self, delay_ms: float, callback: Callable[[], None]) -> ScheduledCall:
+        call = ScheduledCall(callback)
+        heapq.heappush(self._calls, (self._now_ms + max(0.0, delay_ms), next(self._count), call))
+        return call
+
+    async def advance(self, duration_ms: float) -> None:
+        """Advance time, running due callbacks in order."""
+        target_ms = self._now_ms + duration_ms
+        await settle()
+        while self._calls and self._calls[0][0] <= target_ms:
+            at_ms, _, call = heapq.heappop(self._calls)
+            self._now_ms = max(self._now_ms, at_ms)
+            if call.callback is not None:
+                call.callback()
+            await settle()
+        self._now_ms = target_ms
+
+
+class MemoryLog:
+    """An in-memory internal topic that survives coordinator restarts."""
+
+    def __init__(self) -> None:
+        self.batches: dict[int, list[bytes]] = {}
+        self.failure: Exception | None = None
+        self.stall: asyncio.Event | None = None
+        self.max_batch_bytes = 1_048_588
+        self._next_offsets: dict[int, int] = {}
+        self.verifications: list[VerificationGuard | None] = []  # The guard passed to each append.
+
+    async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
+        self.verifications.append(verification)
+        if self.stall is not None:
+            await self.stall.wait()
+        if self.failure is not None:
+            raise self.failure
+        if len(batch) > self.max_batch_bytes:
+            raise BatchTooLarge
+        base_offset = self._next_offsets.get(partition, 0)
+        batch[0:8] = base_offset.to_bytes(8, "big")
+        self.batches.setdefault(partition, []).append(bytes(batch))
+        self._next_offsets[partition] = base_offset + parse_header(batch).record_count
+        return self._next_offsets[partition]
+
+    async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
+        batch = build_marker(
+            is_abort=not marker.is_commit,
+            producer_id=marker.producer_id,
+            producer_epoch=marker.producer_epoch,
+            coordinator_epoch=marker.coordinator_epoch,
+            timestamp=START_MS,
+        )
+        return await self.append(partition, batch)
+
+    async def scan(self, partition: int) -> AsyncIterator[memoryview]:
+        for batch in self.batches.get(partition, ()):
+            yield memoryview(batch)
+
+    def leader_epoch(self, partition: int) -> int:
+        return 3
+
+    def batch_count(self) -> int:
+        return sum(len(batches) for batches in self.batches.values())
+
+    def records(self) -> list[Record]:
+        return [
+            record
+            for partition in sorted(self.batches)
+            for batch in self.batches[partition]
+            for record in iter_records(batch)
+        ]
+
+
+class FakeTaskSpawner:
+    """Starts tasks and tracks those still running."""
+
+    def __init__(self) -> None:
+        self.running: set[asyncio.Task[Any]] = set()
+
+    def spawn(self, name: str, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.get_running_loop().create_task(coroutine, name=name)
+        self.running.add(task)
+        task.add_done_callback(self.running.discard)
+        return task
+
+
+def topic_image(name: str, topic_id: bytes, partition_count: int) -> TopicImage:
+    """Build a topic image led by NODE_ID."""
+    partition = PartitionImage(NODE_ID, 0, 0, (NODE_ID,), (NODE_ID,), (bytes(16),))
+    return TopicImage(name, topic_id, (partition,) * partition_count)
+
+
+class StubCoordinator:
+    """A stub that claims to be the coordinator for every key."""
+
+    async def ensure_topic(self) -> bool:
+        return True
+
+    def is_coordinator_for(self, key: str) -> bool:
+        return True
+
+
+class FakeVerifier:
+    """Accepts every transaction unless `error` is set."""
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[TransactionalProducer, dict[TopicPartition, int]]] = []
+        self.verification = VerificationGuard(0, -1, 0, supports_epoch_bump=False)
+        self.error: ErrorCode | None = None
+
+    async def verify(
+        self, writer: TransactionalProducer, partitions: dict[TopicPartition, int]
+    ) -> dict[TopicPartition, VerificationResult]:
+        self.calls.append((writer, partitions))
+        return dict.fromkeys(partitions, self.error or self.verification)
+
+
+class GroupRig:
+    """A group coordinator and its API handlers with simulated dependencies."""
+
+    def __init__(
+        self,
+        *,
+        log: MemoryLog | None = None,
+        time: SimTime | None = None,
+        partition_count: int = 4,
+        is_started: bool = True,
+        **config: Any,
+    ) -> None:
+        self.log = log or MemoryLog()
+        self.time = time or SimTime()
+        self.tasks = FakeTaskSpawner()
+        self.partition_count = partition_count
+        self.config = GroupCoordinatorConfig(**{"initial_rebalance_delay_ms": 0, **config})
+        self._topic_numbers = itertools.count(100)
+        self.topics: dict[str, TopicImage] = {}
+        self.features = {"group.version": 1}
+        self.configs: dict[tuple[int, str], dict[str, str]] = {}
+        self.add_topic("t", 3)
+        self.add_topic("u", 1)
+        self.created: list[str] = []
+        self.creation_failure: Exception | None = None
+        self._uuids = itertools.count(1)
+        self.verifier = FakeVerifier()
+        self.coordinator = GroupCoordinator(
+            1,
+            self.log,
+            self.tasks,
+            self.time,
+            self.config,
+            InternalTopicCreator(self._exists, self._create),
+            self.verifier,  # type: ignore[arg-type]  # all that is asked of it
+            now_ms=self.time.wall_ms,
+            new_uuid=lambda: f"uuid{next(self._uuids)}",
+            to_error_code=error_code_of,
+            image=self.image,
+            consumer_config=lambda: self.config.consumer,
+            run_in_executor=run_inline,
+        )
+        handlers = (
+            FindCoordinatorApi(self.coordinator, StubCoordinator(), NODE_ID),
+            ClassicGroupApi(self.coordinator),
+            ConsumerGroupApi(self.coordinator, self.config, self.image),
+            GroupOffsetsApi(self.coordinator, self.image),
+            TxnOffsetCommitApi(self.coordinator, self.image),
+            OffsetDeleteApi(self.coordinator, self.image),
+            GroupAdminApi(self.coordinator),
+        )
+        self.routes = {route.api_key: route for api in handlers for route in api.routes()}
+        if is_started:
+            self.coordinator.update_leadership(partition_count, range(partition_count))
+
+    def restarted(self, **config: Any) -> GroupRig:
+        """Return a new rig loaded from the same log, as after a crash."""
+        rig = GroupRig(log=self.log, time=self.time, partition_count=self.partition_count, **config)
+        rig._uuids = itertools.count(1000)
+        rig.topics, rig.configs, rig.features = self.topics, self.configs, self.features
+        rig._topic_numbers = self._topic_numbers
+        return rig
+
+    def add_topic(self, name: str, partition_count: int) -> bytes:
+        topic_id = next(self._topic_numbers).to_bytes(16, "big")
+        self.topics[name] = topic_image(name, topic_id, partition_count)
+        return topic_id
+
+    def image(self) -> MetadataImage:
+        return MetadataImage(
+            "cluster",
+            dict(self.topics),
+            {t.topic_id: t for t in self.topics.values()},
+            features=self.features,
+            configs=self.configs,
+        )
+
+    async def call(
+        self,
+        request: Any,
+        version: int,
+        *,
+        client_id: str = "cid",
+        handler: Callable[..., Awaitable[Any]] | None = None,
+    ) -> Any:
+        """Call the handler, round-tripping the request and response through the wire format."""
+        key = request.API_KEY
+        route = self.routes[key]
+        assert route.supports(version)
+        decoded = decode(REQUESTS[key], version, encode_bytes(request, version))
+        context = RequestContext(1, LISTENER, "127.0.0.1", key, version, 1, client_id)
+        response = await route.handler(decoded, context)
+        return decode(RESPONSES[key], version, encode_bytes(response, version))
+
+    def start(self, request: Any, version: int, *, client_id: str = "cid") -> asyncio.Task[Any]:
+        """Send a request that may block, as a background task."""
+        return self.tasks.spawn("request", self.call(request, version, client_id=client_id))
+
+    async def commit(
+        self,
+        group_id: str,
+        offset: int,
+        *,
+        topic: str = "t",
+        partition: int = 0,
+        generation_id: int = -1,
+        member_id: str = "",
+        metadata: str = "m",
+        retention_time_ms: int = -1,
+    ) -> list[ErrorCode]:
+        entry = OffsetCommitEntry(topic, self.topics[topic].topic_id, partition, offset, 0, metadata)
+        return await self.coordinator.commit_offsets(
+            CommitRequest(group_id, generation_id, member_id, None, retention_time_ms, [entry])
+        )
+
+    async def committed(self, group_id: str) -> dict[tuple[str, int], int]:
+        """Return all committed offsets of a group."""
+        topics = await self.coordinator.fetch_offsets(group_id, None, require_stable=False)
+        return {(topic.topic, p.partition): p.offset for topic in topics for p in topic.partitions}
+
+    def _exists(self, topic: str) -> bool:
+        return topic in self.created
+
+    async def _create(self, topic: str) -> None:
+        await asyncio.sleep(0)
+        if self.creation_failure is not None:
+            raise self.creation_failure
+        self.created.append(topic)
+        self.coordinator.update_leadership(self.partition_count, range(self.partition_count))

@@ -1,0 +1,97 @@
+"""Helpers for log tests: building batches, appending, reading and listing files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+
+from odradek.protocol.records.batch import BatchHeader, iter_batches
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.control import build_marker
+from odradek.storage.log.append import AppendResult
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import AppendOrigin, TopicPartition
+
+NOW = 1_700_000_000_000
+TP = TopicPartition("t", 0)
+
+
+def batch(count: int = 1, *, timestamp: int = NOW, value: bytes = b"v" * 20, **fields) -> bytearray:
+    return bytearray(build_batch([(b"k", value, (), timestamp + n) for n in range(count)], **fields))
+
+
+def append(log: PartitionLog, count: int = 1, *, epoch: int = 0, **options) -> AppendResult:
+    result = log.append(batch(count, **options), leader_epoch=epoch)
+    log.advance_high_watermark(log.log_end_offset)
+    return result
+
+
+def append_marker(log: PartitionLog, producer_id: int, *, is_abort: bool, producer_epoch: int = 0) -> AppendResult:
+    marker = build_marker(
+        is_abort=is_abort, producer_id=producer_id, producer_epoch=producer_epoch, coordinator_epoch=0, timestamp=NOW
+    )
+    result = log.append(bytes(marker), leader_epoch=0, origin=AppendOrigin.COORDINATOR)
+    log.advance_high_watermark(log.log_end_offset)
+    return result
+
+
+def read_all(log: PartitionLog, start: int | None = None, max_bytes: int = 1 << 20) -> bytes:
+    """Read up to the high watermark like a consumer and return all bytes."""
+    offset = log.log_start_offset if start is None else start
+    chunks = []
+    while offset < log.high_watermark:
+        result = log.read(offset, max_bytes=max_bytes, max_offset=log.high_watermark, min_one_batch=True)
+        if result.region is None:
+            break
+        data = result.region.read()
+        result.region.release()
+        chunks.append(data)
+        offset = batch_headers(data)[-1].next_offset
+    return b"".join(chunks)
+
+
+def batch_headers(data: bytes) -> list[BatchHeader]:
+    return [header for _, header in iter_batches(data)]
+
+
+def read_base_offsets(log: PartitionLog, **options) -> list[int]:
+    return [header.base_offset for header in batch_headers(read_all(log, **options))]
+
+
+def file_names(log: PartitionLog) -> list[str]:
+    return sorted(os.listdir(log.path))
+
+
+def fill(log: PartitionLog, timestamps: Iterable[int]) -> None:
+    """Append one batch per timestamp."""
+    for timestamp in timestamps:
+        append(log, timestamp=timestamp)
+
+
+def delivery_state(log: PartitionLog) -> tuple[int, int | None]:
+    """Return the delivery watermark and the timestamp of the first pending batch."""
+    assert log.delivery is not None
+    return log.delivery.watermark, log.delivery.pending_timestamp
+
+
+def search_until_caught_up(log: PartitionLog, now_ms: int) -> int:
+    """Run delivery searches until the watermark is up to date, and return their count."""
+    count = 0
+    delivery = log.delivery
+    assert delivery is not None
+    delivery.advance(now_ms)
+    while (search := delivery.plan_search(now_ms)) is not None and not (count and delivery.has_failed):
+        count += 1
+        delivery.apply_search_result(search, search.run())
+        delivery.advance(now_ms)
+    return count
+
+
+def run_retention(log: PartitionLog, now_ms: int) -> int:
+    """Apply retention until nothing more is deleted, and return the number of deleted segments."""
+    count = 0
+    while (removal := log.delete_old_segments(now_ms)) is not None:
+        removal.rename()
+        log.complete_deletion(removal)
+        count += removal.segment_count
+    return count

@@ -1,0 +1,204 @@
+"""DescribeLogDirs over real logs in three directories."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from odradek.broker.api.admin.log_dirs import ITEMS_PER_YIELD, DescribeLogDirsApi
+from odradek.config.views import LogConfig
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.messages.describe_log_dirs import (
+    DescribableLogDirTopic,
+    DescribeLogDirsRequest,
+    DescribeLogDirsResponse,
+)
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.env.fs import DiskSpace
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
+from tests.support.partition_host import NOW_MS, PartitionHost, request_context
+
+T0, T1, T2 = (TopicPartition("t", number) for number in range(3))
+LATEST = 5
+
+
+class LogDirsHarness:
+    """Three directories a, b, c with t-0, t-1 and t-2 in them."""
+
+    def __init__(self, directory: Path) -> None:
+        self.paths = [str(directory / name) for name in "abc"]
+        self.hosted = PartitionHost(*map(Path, self.paths))
+        self.hosted.create("t", 3)
+        self.spaces: dict[str, DiskSpace | StorageFailure] = {}
+        self.logs = self.hosted.logs
+        self.api = DescribeLogDirsApi(self.logs, self.run_in_executor)
+        self.queried_dirs: list[str] = []
+        self.during_query: Callable[[], object] | None = None
+
+    async def run_in_executor(self, log_dir: str, call: Callable[[], DiskSpace]) -> DiskSpace:
+        self.queried_dirs.append(log_dir)
+        await asyncio.sleep(0)
+        if self.during_query is not None:
+            self.during_query()
+        assert call().total_bytes > 0
+        space = self.spaces.get(log_dir, DiskSpace(1_000, 400))
+        if isinstance(space, StorageFailure):
+            raise space
+        return space
+
+    async def response(self, requested: dict[str, list[int]] | None = None, version: int = LATEST) -> Any:
+        topics = None
+        if requested is not None:
+            topics = [DescribableLogDirTopic(topic=name, partitions=numbers) for name, numbers in requested.items()]
+        asked = request_context(ApiKey.DESCRIBE_LOG_DIRS, version)
+        result = await self.api.describe_log_dirs(DescribeLogDirsRequest(topics=topics), asked)
+        return decode(DescribeLogDirsResponse, version, encode_bytes(result, version))
+
+    async def list_logs(self, requested: dict[str, list[int]] | None = None) -> dict[str, list[tuple[str, int, bool]]]:
+        """Return (partition, lag, is_future) tuples by directory."""
+        response = await self.response(requested)
+        assert [result.log_dir for result in response.results] == self.paths
+        assert all(topic.partitions for result in response.results for topic in result.topics)
+        return {
+            result.log_dir[-1]: [
+                (f"{topic.name}-{item.partition_index}", item.offset_lag, item.is_future_key)
+                for topic in result.topics
+                for item in topic.partitions
+            ]
+            for result in response.results
+        }
+
+    def append(self, tp: TopicPartition, count: int = 1) -> None:
+        partition = self.hosted.manager.get(*tp)
+        for _ in range(count):
+            partition.append(build_batch([(b"k", b"v")], timestamp=NOW_MS))
+
+
+@pytest.fixture
+def rig(tmp_path: Path) -> Iterator[LogDirsHarness]:
+    rig = LogDirsHarness(tmp_path)
+    yield rig
+    rig.logs.close(clean=False)
+
+
+async def test_null_topics_show_every_log_under_its_directory(rig: LogDirsHarness) -> None:
+    assert await rig.list_logs() == {"a": [("t-0", 0, False)], "b": [("t-1", 0, False)], "c": [("t-2", 0, False)]}
+
+
+@pytest.mark.parametrize(
+    "requested", [{}, {"t": []}, {"none": [0]}, {"t": [3, -1]}, {"": [0]}, {"x/y": [0]}, {"__cluster_metadata": [0]}]
+)
+async def test_directories_are_listed_when_no_partition_matches(rig: LogDirsHarness, requested: dict[str, Any]) -> None:
+    assert await rig.list_logs(requested) == {"a": [], "b": [], "c": []}
+
+
+async def test_duplicate_partitions_are_listed_once(rig: LogDirsHarness) -> None:
+    assert await rig.list_logs({"t": [2, 2, 7, 0]}) == {"a": [("t-0", 0, False)], "b": [], "c": [("t-2", 0, False)]}
+
+
+async def test_size_matches_log_files(rig: LogDirsHarness) -> None:
+    rig.hosted.create("u", config=LogConfig(segment_bytes=200))
+    rig.append(TopicPartition("u", 0), 20)
+    response = await rig.response({"u": [0]})
+    [size] = [
+        item.partition_size for result in response.results for topic in result.topics for item in topic.partitions
+    ]
+    files = list(rig.hosted.log_path("u").glob("*.log"))
+    assert len(files) > 2
+    assert size == sum(file.stat().st_size for file in files) > 0
+
+
+async def test_moving_partition_lists_current_and_future_log(rig: LogDirsHarness) -> None:
+    rig.append(T0, 5)
+    future = rig.logs.create_future(T0, rig.logs.dirs[1], LogConfig())
+    logs_by_dir = await rig.list_logs()
+    assert logs_by_dir["a"] == [("t-0", 0, False)]
+    assert logs_by_dir["b"] == [("t-1", 0, False), ("t-0", 5, True)]
+    future.log.append(build_batch([(b"k", b"v")] * 3, timestamp=NOW_MS), leader_epoch=0)
+    assert (await rig.list_logs({"t": [0]}))["b"] == [("t-0", 2, True)]
+    future.log.append(build_batch([(b"k", b"v")] * 3, timestamp=NOW_MS), leader_epoch=0)
+    assert (await rig.list_logs({"t": [0]}))["b"] == [("t-0", 0, True)]  # never negative
+
+
+async def test_future_log_lag_is_unknown_if_current_log_is_offline(rig: LogDirsHarness) -> None:
+    rig.logs.create_future(T0, rig.logs.dirs[1], LogConfig())
+    rig.hosted.manager.handle_storage_failure(StorageFailure("I/O error", rig.paths[0]))
+    assert (await rig.list_logs())["b"] == [("t-1", 0, False), ("t-0", -1, True)]
+
+
+async def test_offline_directory_reports_only_an_error(rig: LogDirsHarness) -> None:
+    rig.logs.cordoned = frozenset(rig.paths)
+    rig.hosted.manager.handle_storage_failure(StorageFailure("I/O error", rig.paths[1]))
+    response = await rig.response()
+    assert response.error_code == 0
+    reported = [(item.error_code, item.total_bytes, item.usable_bytes, item.is_cordoned) for item in response.results]
+    assert reported == [(0, 1_000, 400, True), (56, -1, -1, False), (0, 1_000, 400, True)]
+    assert response.results[1].topics == []
+    assert rig.paths[1] not in rig.queried_dirs
+
+
+async def test_disk_space_error_affects_only_its_directory(rig: LogDirsHarness) -> None:
+    rig.spaces[rig.paths[2]] = StorageFailure("I/O error", rig.paths[2])
+    response = await rig.response()
+    reported = [(item.error_code, len(item.topics), item.total_bytes) for item in response.results]
+    assert reported == [(0, 1, 1_000), (0, 1, 1_000), (56, 0, -1)]
+
+
+async def test_directory_failure_during_request_is_reported(rig: LogDirsHarness) -> None:
+    rig.during_query = lambda: rig.hosted.manager.handle_storage_failure(StorageFailure("I/O error", rig.paths[0]))
+    response = await rig.response()
+    assert [item.error_code for item in response.results] == [56, 0, 0]
+    assert response.results[0].topics == []
+
+
+async def test_disk_space_is_queried_in_each_directory_executor(rig: LogDirsHarness) -> None:
+    rig.spaces = {rig.paths[0]: DiskSpace(2**63, 5), rig.paths[1]: DiskSpace(10, 0)}
+    response = await rig.response({})
+    assert rig.queried_dirs == rig.paths
+    assert [(item.total_bytes, item.usable_bytes) for item in response.results] == [
+        (2**63 - 1, 5),
+        (10, 0),
+        (1_000, 400),
+    ]
+
+
+async def test_cordoned_directories_are_marked(rig: LogDirsHarness) -> None:
+    rig.logs.cordoned = frozenset({rig.paths[1]})
+    assert [item.is_cordoned for item in (await rig.response()).results] == [False, True, False]
+
+
+@pytest.mark.parametrize("version", range(1, 6))
+async def test_response_fields_by_version(rig: LogDirsHarness, version: int) -> None:
+    rig.logs.cordoned = frozenset(rig.paths)
+    response = await rig.response(version=version)
+    assert response.error_code == 0
+    [first, _, _] = response.results
+    assert (first.error_code, first.log_dir) == (0, rig.paths[0])
+    [topic] = first.topics
+    [item] = topic.partitions
+    assert (topic.name, item.partition_index, item.partition_size, item.offset_lag) == ("t", 0, 0, 0)
+    assert (first.total_bytes, first.usable_bytes) == ((1_000, 400) if version >= 4 else (-1, -1))
+    assert first.is_cordoned is (version >= 5)
+
+
+async def test_large_request_yields_to_event_loop(rig: LogDirsHarness) -> None:
+    rig.hosted.create("u", config=LogConfig(segment_bytes=100))
+    rig.append(TopicPartition("u", 0), 60)
+    iterations = 0
+
+    async def count_iterations() -> None:
+        nonlocal iterations
+        while True:
+            iterations += 1
+            await asyncio.sleep(0)
+
+    counter_task = asyncio.create_task(count_iterations())
+    await rig.response({"none": list(range(20 * ITEMS_PER_YIELD))})
+    assert iterations >= 20
+    counter_task.cancel()

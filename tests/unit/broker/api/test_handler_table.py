@@ -1,0 +1,123 @@
+"""Tests for the handler table and the mapping from exceptions to error codes."""
+
+from __future__ import annotations
+
+import inspect
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from odradek.broker.api.docs import documented_routes
+from odradek.broker.api.errors import ERROR_CODES, lookup_error_code, to_error_code
+from odradek.broker.api.handler_table import build_handler_table, validate_route_versions
+from odradek.broker.coordinator import errors as coordinator_errors
+from odradek.broker.coordinator.transaction import errors as transaction_errors
+from odradek.broker.metadata import errors as metadata_errors
+from odradek.broker.network.route import Route
+from odradek.broker.partition import errors as partition_errors
+from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.storage import errors as storage_errors
+from tests.support.partition_host import request_context
+
+
+async def _handler(request: Any, context: Any) -> None: ...
+
+
+class FakeHandler:
+    def __init__(self, *routes: Route) -> None:
+        self._routes = routes
+
+    def routes(self) -> tuple[Route, ...]:
+        return self._routes
+
+
+@pytest.mark.pure
+def test_every_served_version_is_declared() -> None:
+    validate_route_versions(documented_routes())
+
+
+@pytest.mark.parametrize(("first", "last"), [(2, 13), (3, 14), (9, 8)])
+def test_a_version_without_a_schema_is_noticed(first: int, last: int) -> None:
+    with pytest.raises(ValueError, match="PRODUCE"):
+        validate_route_versions({ApiKey.PRODUCE: Route(ApiKey.PRODUCE, first, last, _handler)})
+
+
+def test_no_key_is_served_twice() -> None:
+    route = Route(ApiKey.FETCH, 4, 18, _handler)
+    with pytest.raises(ValueError, match="FETCH"):
+        build_handler_table((FakeHandler(route), FakeHandler(route)))
+
+
+def test_table_is_sorted_by_key() -> None:
+    table = build_handler_table(
+        (FakeHandler(Route(ApiKey.FETCH, 4, 18, _handler)), FakeHandler(Route(ApiKey.PRODUCE, 0, 13, _handler)))
+    )
+    assert list(table) == [ApiKey.PRODUCE, ApiKey.FETCH]
+
+
+@pytest.mark.pure
+def test_controller_only_apis_are_not_advertised() -> None:
+    assert not CONTROLLER_ONLY & documented_routes().keys()
+
+
+@pytest.mark.pure
+def test_only_produce_advertises_rejected_versions() -> None:
+    differing = [key for key, route in documented_routes().items() if route.accepted_from_version >= 0]
+    assert differing == [ApiKey.PRODUCE]
+    produce = documented_routes()[ApiKey.PRODUCE]
+    assert [produce.supports(version) for version in (0, 2, 3, 13, 14)] == [False, False, True, True, False]
+
+
+ERRORS = (coordinator_errors, transaction_errors, partition_errors, metadata_errors, storage_errors)
+UNMAPPED_ERRORS = (coordinator_errors.ApiError, transaction_errors.ProducerIdNeeded)
+"""Exceptions that carry their own code or never reach a client."""
+
+
+def list_leaf_exceptions(module: ModuleType) -> list[type[BaseException]]:
+    """Return a module's public exception classes that have no subclasses."""
+    declared = [
+        value
+        for name, value in vars(module).items()
+        if inspect.isclass(value)
+        and issubclass(value, BaseException)
+        and value.__module__ == module.__name__
+        and not name.startswith("_")
+    ]
+    parents = {base for value in declared for base in value.__bases__}
+    return [value for value in declared if value not in parents]
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [item for module in ERRORS for item in list_leaf_exceptions(module) if not issubclass(item, UNMAPPED_ERRORS)],
+)
+def test_every_exception_has_an_error_code(failure: type[BaseException]) -> None:
+    assert any(ancestor in ERROR_CODES for ancestor in failure.__mro__)
+
+
+def test_explicit_error_code_is_preserved() -> None:
+    assert lookup_error_code(coordinator_errors.WriteFailed(ErrorCode.NOT_COORDINATOR)) is ErrorCode.NOT_COORDINATOR
+    assert (
+        lookup_error_code(coordinator_errors.TransactionVerificationFailed(ErrorCode.INVALID_TXN_STATE))
+        is ErrorCode.INVALID_TXN_STATE
+    )
+
+
+def test_subclass_inherits_error_code() -> None:
+    class Special(storage_errors.StorageFailure):
+        pass
+
+    assert lookup_error_code(Special("x")) is ErrorCode.KAFKA_STORAGE_ERROR
+
+
+def test_unmapped_exception_is_logged_as_unknown_server_error(caplog: pytest.LogCaptureFixture) -> None:
+    assert to_error_code(RuntimeError("surprise"), request_context(ApiKey.FETCH, 12)) is ErrorCode.UNKNOWN_SERVER_ERROR
+    assert "surprise" in caplog.text
+    caplog.clear()
+    assert (
+        to_error_code(partition_errors.UnknownPartition(), request_context(ApiKey.FETCH, 12)).name
+        == "UNKNOWN_TOPIC_OR_PARTITION"
+    )
+    assert not caplog.text

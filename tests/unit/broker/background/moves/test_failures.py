@@ -1,0 +1,168 @@
+"""Tests for topic deletion, directory failure and log corruption during a move."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.partition.errors import UnknownPartition
+from tests.support.log_dir_moves import (
+    CONFIG,
+    LogDirMoveHarness,
+    cleaner_pause_count,
+    normalized_dir_names,
+    read_log_bytes,
+)
+
+
+async def test_topic_deletion_aborts_move(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    harness.host.delete("t")
+    harness.moves.abort_obsolete_moves()
+    assert not harness.moves.active_moves() and not harness.logs.future_logs
+    assert normalized_dir_names(paths[0]) == normalized_dir_names(paths[1]) == ["t-0-delete"]
+    assert cleaner_pause_count(harness, "t") == 0
+
+
+async def test_future_log_deletion_waits_for_running_step(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0])
+    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: harness.pools.waiting)
+    harness.host.delete("t")
+    harness.moves.abort_obsolete_moves()
+    assert normalized_dir_names(paths[1]) == ["t-0-future"]
+    harness.pools.release()
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert normalized_dir_names(paths[1]) == ["t-0-delete"]
+    assert harness.host.failed_dirs == []
+
+
+@pytest.mark.parametrize("recreate_in", [None, 0, 1], ids=["", "recreated", "recreated in the destination"])
+async def test_topic_deleted_before_future_log_is_created(
+    harness: LogDirMoveHarness, paths: list[Path], recreate_in: int | None
+) -> None:
+    partition = harness.create("t", paths[0])
+    harness.pools.is_blocked = lambda pool: pool == str(paths[1])
+    await harness.moves.start()
+    request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[1])))
+    await harness.run_until(lambda: harness.pools.waiting)
+    harness.host.delete("t")
+    if recreate_in is not None:
+        harness.create("t", paths[recreate_in])
+    harness.pools.is_blocked = lambda pool: False
+    harness.pools.release()
+    with pytest.raises(UnknownPartition):
+        await request
+    assert not harness.logs.future_logs and not harness.moves.active_moves()
+    assert cleaner_pause_count(harness, "t") == 0
+    if recreate_in is not None:
+        await harness.moves.alter(partition.tp, str(paths[2]))
+        await harness.run_until(lambda: not harness.moves.active_moves())
+        assert harness.logs.dir_for_partition(partition.tp) is harness.logs.dirs[2]
+
+
+async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    old = harness.create("t", paths[0])
+    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    await harness.moves.start()
+    await harness.moves.alter(old.tp, str(paths[1]))
+    await harness.run_until(lambda: harness.pools.waiting)
+    harness.host.delete("t")
+    new = harness.create("t", paths[0])
+    before = read_log_bytes(new)
+    request = asyncio.ensure_future(harness.moves.alter(new.tp, str(paths[1])))
+    await harness.run_loop()
+    harness.pools.is_blocked = lambda pool: False
+    harness.pools.release(len(harness.pools.waiting))
+    await request
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert (harness.log_dir_name(new), read_log_bytes(new)) == ("b", before)
+    assert cleaner_pause_count(harness, "t") == 0
+
+
+@pytest.mark.parametrize("turns", range(0, 60, 3))
+async def test_topic_deletion_at_any_point_removes_both_logs(
+    harness: LogDirMoveHarness, paths: list[Path], turns: int
+) -> None:
+    partition = harness.create("t", paths[0])
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_loop(turns)
+    harness.host.delete("t")
+    harness.moves.abort_obsolete_moves()
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    await harness.run_loop()
+    assert harness.host.failed_dirs == [] and not harness.logs.logs and not harness.logs.future_logs
+    assert {*normalized_dir_names(paths[0]), *normalized_dir_names(paths[1])} == {"t-0-delete"}
+    assert cleaner_pause_count(harness, "t") == 0
+
+
+@pytest.mark.parametrize("turns", range(0, 60, 3))
+@pytest.mark.parametrize("failing", [0, 1])
+async def test_directory_failure_at_any_point_leaves_at_most_one_served_log(
+    harness: LogDirMoveHarness, paths: list[Path], turns: int, failing: int
+) -> None:
+    partition = harness.create("t", paths[0])
+    before = read_log_bytes(partition)
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_loop(turns)
+    was_in_failed_dir = harness.logs.dir_for_partition(partition.tp) is harness.logs.dirs[failing]
+    harness.fail(paths[failing])
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    await harness.run_loop()
+    served = harness.host.manager.find(partition.tp)
+    assert (served is None) == was_in_failed_dir
+    if served is not None:
+        assert read_log_bytes(served) == before
+        assert harness.log_dir_name(served) == "ab"[1 - failing]
+        assert harness.append(served) == 10
+        if harness.assigned:
+            assert harness.assigned[-1][1] == harness.logs.dirs[1 - failing].directory_id
+    assert cleaner_pause_count(harness, "t") == 0
+
+
+async def test_corrupt_log_is_retried_and_logged_once(
+    harness: LogDirMoveHarness, paths: list[Path], caplog: pytest.LogCaptureFixture
+) -> None:
+    partition = harness.create("t", paths[0])
+    segment_path = Path(partition.log.path) / f"{0:020}.log"
+    original_bytes = segment_path.read_bytes()
+    with segment_path.open("r+b") as file:
+        file.seek(100)
+        file.write(b"?")
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    move = harness.get_move(partition)
+    for _ in range(3):
+        await harness.run_until(lambda: move.last_error)
+        harness.clock.wall_ms += 1_001
+        harness.moves.reconfigure(CONFIG)
+        await harness.run_loop()
+    assert "cannot copy" in move.last_error and harness.moves.failing_count == 1
+    assert caplog.text.count("move delayed by error") == 1
+    assert harness.host.failed_dirs == []
+    with segment_path.open("r+b") as file:
+        file.write(original_bytes)
+    harness.clock.wall_ms += 1_001
+    harness.moves.reconfigure(CONFIG)
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.log_dir_name(partition) == "b"
+
+
+async def test_error_delays_only_affected_move(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    first, second = harness.create("a", paths[0]), harness.create("b", paths[0])
+    with (Path(first.log.path) / f"{0:020}.log").open("r+b") as file:
+        file.seek(100)
+        file.write(b"?")
+    for partition in (first, second):
+        await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.moves.start()
+    await harness.run_until(lambda: harness.moves.completed_count)
+    assert harness.log_dir_name(second) == "b"
+    assert [move.tp for move in harness.moves.active_moves()] == [first.tp]

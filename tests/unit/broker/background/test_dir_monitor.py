@@ -1,0 +1,123 @@
+"""Tests for detecting removed, replaced, emptied and unreadable log directories."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from odradek.broker.background.dir_monitor import LogDirMonitor, LogDirReporter
+from odradek.broker.runtime.executors import Executors
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.clock import SeededRng
+from odradek.storage.env.fs import DiskSpace
+from odradek.storage.env.posix import PosixFileSystem
+from tests.support.partition_host import NODE_ID, PartitionHost
+
+
+class FakeController:
+    """Records the fatal error that it receives."""
+
+    def __init__(self) -> None:
+        self.fatal_error: Exception | None = None
+
+    def fail(self, failure: Exception) -> None:
+        self.fatal_error = failure
+
+
+class MonitorHarness:
+    def __init__(self, tmp_path: Path) -> None:
+        self.first, self.second = tmp_path / "a", tmp_path / "b"
+        self.hosted = PartitionHost(self.first, self.second)
+        self.hosted.create("t", partitions=4)
+        self.controller, self.reasons = FakeController(), list[str]()
+        self.metadata_dir: LogDir | None = None
+        self.reporter = LogDirReporter(
+            self.hosted.logs, lambda log_dir: log_dir is self.metadata_dir, self.reasons.append, 60_000
+        )
+        self.reporter.attach(self.hosted.manager, cast(Any, self.controller))
+        self.monitor = LogDirMonitor(self.hosted.logs, self.reporter, Executors())
+
+    async def check_all(self) -> None:
+        for log_dir in self.hosted.logs.dirs:
+            await self.monitor.check(log_dir)
+
+
+@pytest.fixture
+def harness(tmp_path: Path) -> MonitorHarness:
+    return MonitorHarness(tmp_path)
+
+
+async def test_healthy_directories_stay_online_and_report_disk_space(harness: MonitorHarness) -> None:
+    await harness.check_all()
+    assert harness.hosted.failed_dirs == []
+    assert [log_dir.path for log_dir in harness.monitor.disk_space] == [str(harness.first), str(harness.second)]
+    assert all(0 < space.usable_bytes <= space.total_bytes for space in harness.monitor.disk_space.values())
+
+
+def remove(path: Path) -> None:
+    shutil.rmtree(path)
+
+
+def replace_with_empty_dir(path: Path) -> None:
+    shutil.rmtree(path)
+    path.mkdir()
+
+
+def replace_with_copy(path: Path) -> None:
+    shutil.copytree(path, path.with_suffix(".copy"))
+    shutil.rmtree(path)
+    path.with_suffix(".copy").rename(path)
+
+
+def replace_with_file(path: Path) -> None:
+    shutil.rmtree(path)
+    path.write_bytes(b"")
+
+
+def move_away(path: Path) -> None:
+    path.rename(path.with_suffix(".away"))
+
+
+def empty(path: Path) -> None:
+    for entry in path.iterdir():
+        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+
+
+@pytest.mark.parametrize(
+    "damage", [remove, replace_with_empty_dir, replace_with_copy, replace_with_file, move_away, empty]
+)
+async def test_removed_or_replaced_directory_goes_offline(harness: MonitorHarness, damage: Any) -> None:
+    damage(harness.second)
+    await harness.check_all()
+    await harness.check_all()
+    assert harness.hosted.failed_dirs == [str(harness.second)], "reported once"
+    assert (len(harness.hosted.manager), harness.hosted.manager.offline_count) == (2, 2)
+    assert [log_dir.path for log_dir in harness.monitor.disk_space] == [str(harness.first)]
+
+
+async def test_statvfs_error_takes_directory_offline(harness: MonitorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    def space(fs: PosixFileSystem, path: str) -> DiskSpace:
+        raise OSError(5, "Input/output error")
+
+    monkeypatch.setattr(PosixFileSystem, "space", space)
+    await harness.monitor.check(harness.hosted.logs.dirs[0])
+    assert harness.hosted.failed_dirs == [str(harness.first)]
+
+
+async def test_separate_metadata_directory_is_monitored(harness: MonitorHarness, tmp_path: Path) -> None:
+    metadata_dir = harness.metadata_dir = LogDir(PosixFileSystem(), str(tmp_path / "metadata"))
+    metadata_dir.open()
+    metadata_dir.assign_identity("cluster", NODE_ID, SeededRng(1))
+    await harness.monitor.check(metadata_dir)
+    shutil.rmtree(metadata_dir.path)
+    await harness.monitor.check(metadata_dir)
+    await harness.monitor.check(metadata_dir)
+    assert len(harness.reasons) == 1, "reported once"
+    assert metadata_dir.path in harness.reasons[0]
+    assert harness.controller.fatal_error is metadata_dir.failure
+    assert harness.hosted.failed_dirs == []
+    assert not metadata_dir.is_online
+    metadata_dir.release()

@@ -1,0 +1,176 @@
+"""Offset storage, expiration and transactional commits."""
+
+import asyncio
+
+import pytest
+
+from odradek.broker.coordinator.group.offsets import OffsetFetchTopicQuery, OffsetMetadataManager
+from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
+from odradek.protocol.uuids import ZERO_UUID
+from tests.support.sim.groups import GroupRig, settle
+from tests.support.sim.members import SimMember
+
+MINUTE_MS = 60_000
+
+
+async def test_simple_group_expires_with_its_last_offset() -> None:
+    rig = GroupRig(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
+    await rig.commit("g", 1)
+    await rig.time.advance(45_000)
+    assert await rig.committed("g") == {("t", 0): 1}
+    await rig.commit("g", 2, partition=1)
+    await rig.time.advance(20_000)
+    assert await rig.committed("g") == {("t", 1): 2}
+    await rig.time.advance(45_000)
+    for current in (rig, rig.restarted()):
+        assert await current.committed("g") == {}
+        assert list(current.coordinator.groups()) == []
+
+
+async def test_commit_can_override_retention() -> None:
+    rig = GroupRig(offsets_retention_minutes=100, offsets_retention_check_interval_ms=1000)
+    await rig.commit("g", 1, retention_time_ms=5000)
+    await rig.commit("g", 2, partition=1)
+    await rig.time.advance(4500)
+    rig = rig.restarted(offsets_retention_minutes=100, offsets_retention_check_interval_ms=1000)
+    assert len(await rig.committed("g")) == 2
+    await rig.time.advance(2000)
+    assert await rig.committed("g") == {("t", 1): 2}
+
+
+async def test_subscribed_offsets_do_not_expire_even_after_restart() -> None:
+    rig = GroupRig(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
+    member = SimMember(rig)
+    member.start()
+    await rig.time.advance(1000)
+    for topic in ("t", "u"):
+        await rig.commit("g", 7, topic=topic, generation_id=1, member_id=member.member_id)
+    await rig.time.advance(50_000)
+    assert len(await rig.committed("g")) == 2
+    member.rig = rig.restarted(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
+    await rig.time.advance(90_000)
+    assert await member.rig.committed("g") == {("t", 0): 7}, "u is not subscribed to"
+
+
+async def test_retention_starts_when_group_becomes_empty() -> None:
+    rig = GroupRig(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
+    member = SimMember(rig)
+    member.start()
+    await rig.time.advance(1000)
+    await rig.commit("g", 7, generation_id=1, member_id=member.member_id)
+    await rig.time.advance(40_000)
+    await member.leave()
+    await rig.time.advance(10_000)
+    rig = rig.restarted(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
+    await rig.time.advance(45_000)
+    assert await rig.committed("g") == {("t", 0): 7}
+    await rig.time.advance(15_000)
+    assert await rig.committed("g") == {}
+    assert list(rig.coordinator.groups()) == []
+
+
+async def test_group_without_offsets_is_deleted_only_when_empty() -> None:
+    rig = GroupRig(offsets_retention_check_interval_ms=1000)
+    member = SimMember(rig)
+    member.start()
+    await rig.time.advance(5000)
+    assert len(list(rig.coordinator.groups())) == 1
+    await member.leave()
+    await rig.time.advance(2000)
+    for current in (rig, rig.restarted()):
+        assert list(current.coordinator.groups()) == []
+
+
+async def test_topic_deletion_writes_tombstones_in_bounded_batches() -> None:
+    rig = GroupRig(partition_count=1)
+    rig.coordinator._runtime._writer._max_batch_bytes = 2000
+    for n in range(100):
+        await rig.commit(f"group-{n}", n)
+    before = rig.log.batch_count()
+    rig.coordinator.on_topics_deleted(["t"])
+    await settle()
+    await settle()
+    assert rig.log.batch_count() > before + 2
+    assert rig.coordinator._runtime.get_shard(0).offsets.group_ids() == []
+    assert [group.state.value for group in rig.coordinator.groups()] == ["Empty"] * 100
+
+
+# -- transactions ----------------------------------------------------------------------------------------------------
+
+
+def committed(offset: int, record_offset: int) -> CommittedOffset:
+    return CommittedOffset(offset, -1, "", 0, record_offset=record_offset)
+
+
+def fetched(offsets: OffsetMetadataManager, *, require_stable: bool) -> tuple[int, bool]:
+    [topic] = offsets.fetch("g", [OffsetFetchTopicQuery("t", ZERO_UUID, [0])], require_stable=require_stable)
+    return topic.partitions[0].offset, topic.partitions[0].is_unstable
+
+
+def test_transactional_offset_is_visible_only_after_commit() -> None:
+    offsets = OffsetMetadataManager()
+    key = OffsetKey("g", "t", 0)
+    offsets.replay(key, committed(1, 0), -1)
+    offsets.replay(key, committed(2, 1), 9)
+    assert fetched(offsets, require_stable=False) == (1, False)
+    assert fetched(offsets, require_stable=True) == (-1, True)
+    assert offsets.fetch_all("g", require_stable=True)[0].partitions[0].is_unstable
+    offsets.replay_end_transaction(9, is_commit=True)
+    assert fetched(offsets, require_stable=True) == (2, False)
+    assert not offsets.has_open_transactions("g")
+
+
+def test_aborted_offset_is_never_visible() -> None:
+    offsets = OffsetMetadataManager()
+    offsets.replay(OffsetKey("g", "t", 0), committed(2, 1), 9)
+    offsets.replay_end_transaction(9, is_commit=False)
+    offsets.replay_end_transaction(9, is_commit=True)
+    assert fetched(offsets, require_stable=True) == (-1, False)
+    assert not offsets.has_offsets("g")
+
+
+@pytest.mark.parametrize(("plain_at", "expected"), [(0, 2), (5, 1)])
+def test_later_record_wins_between_regular_and_transactional_commit(plain_at: int, expected: int) -> None:
+    offsets = OffsetMetadataManager()
+    key = OffsetKey("g", "t", 0)
+    offsets.replay(key, committed(2, 3), 9)
+    offsets.replay(key, committed(1, plain_at), -1)
+    offsets.replay_end_transaction(9, is_commit=True)
+    assert fetched(offsets, require_stable=True) == (expected, False)
+
+
+def test_tombstone_removes_pending_commits() -> None:
+    offsets = OffsetMetadataManager()
+    key = OffsetKey("g", "t", 0)
+    offsets.replay(key, committed(1, 0), 9)
+    assert len(list(offsets.tombstones_for_group("g"))) == 1
+    assert len(list(offsets.tombstones_for_topics(frozenset({"t"})))) == 1
+    offsets.replay(key, None, -1)
+    offsets.replay_end_transaction(9, is_commit=True)
+    assert fetched(offsets, require_stable=True) == (-1, False)
+
+
+async def test_offset_expiration_yields_between_partitions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rig = GroupRig(partition_count=4)
+    turns = 0
+    scan_iterations: list[int] = []
+
+    async def count_iterations() -> None:
+        nonlocal turns
+        while True:
+            turns += 1
+            await asyncio.sleep(0)
+
+    def record_scan(shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
+        scan_iterations.append(turns)
+        return CoordinatorResult(None)
+
+    monkeypatch.setattr(GroupCoordinatorShard, "expire_offsets", record_scan)
+    counter_task = asyncio.ensure_future(count_iterations())
+    await rig.coordinator.expire_offsets()
+    counter_task.cancel()
+    assert len(set(scan_iterations)) == 4

@@ -1,0 +1,41 @@
+"""Cached views of the dynamic broker config."""
+
+from __future__ import annotations
+
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig, DynamicConfigView
+from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataImage
+from odradek.config.builders import build_consumer_group_config
+from odradek.config.resolver import ConfigResolver
+from odradek.config.views import ConsumerGroupConfig, LogConfig
+
+INTERVAL = "group.consumer.assignment.interval.ms"
+
+
+def image_with(**configs: dict[str, str]) -> MetadataImage:
+    return MetadataImage("c", configs={(BROKER_RESOURCE, name): values for name, values in configs.items()})
+
+
+def test_view_is_rebuilt_only_after_config_change() -> None:
+    image = MetadataImage("c")
+    built = []
+
+    def build(resolver: ConfigResolver) -> ConsumerGroupConfig:
+        built.append(resolver)
+        return build_consumer_group_config(resolver)
+
+    view = DynamicConfigView(DynamicBrokerConfig(ConfigResolver({}), 1), lambda: image, build)
+    assert view().defaults.assignment_interval_ms == 1_000
+    image = image_with(**{"": {INTERVAL: "5000"}})
+    assert [view().defaults.assignment_interval_ms for _ in range(2)] == [5_000, 5_000]
+    image = image_with(**{"": {INTERVAL: "5000"}, "1": {INTERVAL: "7000"}})
+    assert view().defaults.assignment_interval_ms == 7_000
+    image = MetadataImage("c")
+    assert view().defaults.assignment_interval_ms == 1_000
+    assert len(built) == 4
+
+
+def test_invalid_stored_topic_configs_fall_back_to_defaults() -> None:
+    """Values written by another version must not enable scheduling or remove the delay limit."""
+    stored = {"delivery.mode": "sometimes", "delivery.max.delay.ms": "soon", "delivery.schedule.monotonic": "maybe"}
+    image = MetadataImage("c", configs={(TOPIC_RESOURCE, "t"): stored})
+    assert DynamicBrokerConfig(ConfigResolver({}), 1).log_config("t", image) == LogConfig()

@@ -1,0 +1,296 @@
+"""The HTTP server: metrics, health and readiness routes, invalid requests and resource limits."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import select
+import socket
+from collections.abc import AsyncIterator
+
+import pytest
+from prometheus_client import CollectorRegistry, Gauge
+
+from odradek.broker.monitoring.http import server
+from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, health_routes
+from odradek.broker.monitoring.http.server import (
+    MAX_HEAD_BYTES,
+    MAX_REQUESTS,
+    MAX_TARGET_LENGTH,
+    HttpRequest,
+    HttpResponse,
+    HttpServer,
+    text_response,
+)
+from odradek.broker.monitoring.metrics.endpoint import accepts_gzip, gzip_compress
+from odradek.broker.monitoring.metrics.prometheus_adapter import negotiate_format
+
+LARGE = bytes(16 * 1024 * 1024)
+"""Larger than the kernel's socket buffers."""
+TIMEOUT_S = 30.0
+
+
+@pytest.fixture(autouse=True)
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the server's timeouts so that they cannot cause disconnects on a slow machine."""
+    for timeout in ("HEAD_TIMEOUT_SECONDS", "READING_TIMEOUT_SECONDS"):
+        monkeypatch.setattr(server, timeout, 2 * TIMEOUT_S)
+
+
+def connect_stalled_client(port: int) -> socket.socket:
+    """Connect a client that never reads."""
+    connection = socket.socket()
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    connection.connect(("127.0.0.1", port))
+    return connection
+
+
+async def wait_for_reset(connection: socket.socket) -> None:
+    """Wait until the other side has dropped a connection."""
+    poller = select.epoll()
+    poller.register(connection, select.EPOLLHUP)
+    assert await asyncio.to_thread(poller.poll, TIMEOUT_S)
+    poller.close()
+
+
+class HttpHarness:
+    def __init__(self) -> None:
+        registry = CollectorRegistry()
+        Gauge("some_gauge", "A number", registry=registry).set(7)
+        self.reason = ""
+        routes = {
+            **health_routes(self.scrape, lambda: self.reason),
+            "/": self.echo,
+            "/under/": self.echo,
+            "/broken": self.fail,
+            "/held": self.hold,
+            "/large": self.respond_large,
+        }
+        self.server = HttpServer(routes, NOT_FOUND_HINT)
+        self.registry = registry
+        self.port = 0
+        self.may_respond = asyncio.Event()
+        self.arrived: asyncio.Queue[str] = asyncio.Queue()
+
+    async def scrape(self, accept: str, accept_encoding: str) -> tuple[str, bytes, bool]:
+        exposition_format = negotiate_format(accept)
+        is_gzip = accepts_gzip(accept_encoding)
+        body = exposition_format.encode(self.registry)
+        return exposition_format.content_type, gzip_compress([body]) if is_gzip else body, is_gzip
+
+    async def echo(self, request: HttpRequest) -> HttpResponse:
+        return text_response(f"{request.path} {request.query}")
+
+    async def fail(self, request: HttpRequest) -> HttpResponse:
+        raise ValueError("of ours")
+
+    async def hold(self, request: HttpRequest) -> HttpResponse:
+        self.arrived.put_nowait(request.path)
+        await self.may_respond.wait()
+        return text_response("at last")
+
+    async def respond_large(self, request: HttpRequest) -> HttpResponse:
+        self.arrived.put_nowait(request.path)
+        return HttpResponse("200 OK", "application/octet-stream", LARGE)
+
+    async def send(self, request: bytes) -> tuple[bytes, dict[bytes, bytes], bytes]:
+        """Send raw bytes and return the status line, headers and body."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        writer.write(request)
+        response = await asyncio.wait_for(reader.read(), 5)
+        writer.close()
+        head, _, body = response.partition(b"\r\n\r\n")
+        status, *lines = head.split(b"\r\n")
+        headers = dict(line.split(b": ", 1) for line in lines)
+        return status, headers, body
+
+    async def get(self, path: str, *headers: str) -> tuple[bytes, dict[bytes, bytes], bytes]:
+        return await self.send("\r\n".join((f"GET {path} HTTP/1.1", "Host: x", *headers, "", "")).encode())
+
+
+@pytest.fixture
+async def harness() -> AsyncIterator[HttpHarness]:
+    harness = HttpHarness()
+    harness.port = await harness.server.open("127.0.0.1", 0)
+    yield harness
+    await harness.server.close()
+
+
+async def test_metrics_are_served_as_text(harness: HttpHarness) -> None:
+    status, headers, body = await harness.get("/metrics")
+    assert status == b"HTTP/1.1 200 OK"
+    assert headers[b"Content-Type"].startswith(b"text/plain; version=")
+    assert int(headers[b"Content-Length"]) == len(body)
+    assert b"\nsome_gauge 7.0\n" in body
+
+
+@pytest.mark.parametrize("accepted", ["gzip", "deflate, GZIP;q=1.0, *;q=0.5"])
+async def test_response_is_gzipped_when_accepted(harness: HttpHarness, accepted: str) -> None:
+    _, headers, body = await harness.get("/metrics", f"Accept-Encoding: {accepted}")
+    assert (headers[b"Content-Encoding"], headers[b"Vary"]) == (b"gzip", b"Accept-Encoding")
+    assert int(headers[b"Content-Length"]) == len(body)
+    assert b"\nsome_gauge 7.0\n" in gzip.decompress(body)
+
+
+@pytest.mark.parametrize("accepted", ["identity", "gzip;q=0", "gzip; q=0.0, br", ""])
+async def test_response_is_uncompressed_when_gzip_not_accepted(harness: HttpHarness, accepted: str) -> None:
+    _, headers, body = await harness.get("/metrics", f"Accept-Encoding: {accepted}")
+    assert b"Content-Encoding" not in headers and b"\nsome_gauge 7.0\n" in body
+
+
+async def test_openmetrics_is_served_when_requested(harness: HttpHarness) -> None:
+    _, headers, body = await harness.get("/metrics?x=1", "accept: application/openmetrics-text; version=1.0.0")
+    assert headers[b"Content-Type"].startswith(b"application/openmetrics-text")
+    assert body.endswith(b"# EOF\n")
+
+
+@pytest.mark.parametrize("version", ["banana", "1.x.0", "", "\u00b2"])
+async def test_invalid_format_version_is_tolerated(harness: HttpHarness, version: str) -> None:
+    status, _, body = await harness.get("/metrics", f"Accept: application/openmetrics-text; version={version}")
+    assert status == b"HTTP/1.1 200 OK"
+    assert b"\nsome_gauge 7.0\n" in body
+
+
+async def test_healthz_succeeds_while_readyz_reports_reason(harness: HttpHarness) -> None:
+    harness.reason = "log recovery"
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+    status, _, body = await harness.get("/readyz")
+    assert (status, body) == (b"HTTP/1.1 503 Service Unavailable", b"not ready: log recovery\n")
+    harness.reason = ""
+    status, _, body = await harness.get("/readyz")
+    assert (status, body) == (b"HTTP/1.1 200 OK", b"ready\n")
+
+
+async def test_head_returns_length_without_body(harness: HttpHarness) -> None:
+    status, headers, body = await harness.send(b"HEAD /metrics HTTP/1.1\r\n\r\n")
+    assert status == b"HTTP/1.1 200 OK"
+    assert int(headers[b"Content-Length"]) > 0
+    assert body == b""
+
+
+@pytest.mark.parametrize(
+    ("request_line", "status"),
+    [
+        (b"GET /elsewhere HTTP/1.1", b"404"),
+        (b"GET  HTTP/1.1", b"404"),
+        (b"GET * HTTP/1.1", b"404"),
+        (b"GET http://x/elsewhere HTTP/1.1", b"404"),
+        (b"GET ftp://x/metrics HTTP/1.1", b"404"),
+        (b"POST /metrics HTTP/1.1", b"405"),
+        (b"nonsense", b"400"),
+        (b"GET /?" + b"x" * MAX_TARGET_LENGTH + b" HTTP/1.1", b"414"),
+    ],
+)
+async def test_invalid_requests_are_rejected(harness: HttpHarness, request_line: bytes, status: bytes) -> None:
+    line, _, _ = await harness.send(request_line + b"\r\n\r\n")
+    assert line.split()[1] == status
+
+
+async def test_prefix_route_receives_undecoded_path(harness: HttpHarness) -> None:
+    assert (await harness.get("/under/a%2Fb/c?q=%41"))[2] == b"/under/a%2Fb/c q=%41\n"
+    assert (await harness.get("/?q"))[2] == b"/ q\n"
+    assert (await harness.get("/under"))[0] == b"HTTP/1.1 404 Not Found"
+
+
+async def test_responses_have_security_headers(harness: HttpHarness) -> None:
+    for path in ("/metrics", "/healthz", "/elsewhere"):
+        _, headers, _ = await harness.get(path)
+        assert headers[b"Cache-Control"] == b"no-store"
+        assert headers[b"X-Content-Type-Options"] == b"nosniff"
+        assert headers[b"Referrer-Policy"] == b"no-referrer"
+        assert headers[b"Content-Security-Policy"] == b"default-src 'none'; frame-ancestors 'none'"
+        assert headers[b"Connection"] == b"close"
+
+
+async def test_handler_exception_returns_500_and_is_logged(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    status, _, body = await harness.get("/broken")
+    assert status == b"HTTP/1.1 500 Internal Server Error"
+    assert b"of ours" not in body
+    assert "http page failed request='GET /broken HTTP/1.1'" in caplog.text
+
+
+@pytest.mark.parametrize("target", ["http://x/healthz", "HTTP://x:1/healthz?a=http://b/"])
+async def test_absolute_form_target_is_accepted(harness: HttpHarness, target: str) -> None:
+    assert (await harness.get(target))[2] == b"ok\n"
+
+
+async def test_unsupported_method_returns_allow_header(harness: HttpHarness) -> None:
+    _, headers, _ = await harness.send(b"POST /metrics HTTP/1.1\r\n\r\n")
+    assert headers[b"Allow"] == b"GET, HEAD"
+    assert b"Allow" not in (await harness.get("/metrics"))[1]
+
+
+async def test_oversized_headers_return_431(harness: HttpHarness) -> None:
+    status, _, _ = await harness.send(b"GET / HTTP/1.1\r\nX: " + b"x" * (2 * MAX_HEAD_BYTES))
+    assert status == b"HTTP/1.1 431 Request Header Fields Too Large"
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+
+
+async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) -> None:
+    idle_clients = [await asyncio.open_connection("127.0.0.1", harness.port) for _ in range(MAX_REQUESTS)]
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+    assert await asyncio.wait_for(idle_clients[0][0].read(), TIMEOUT_S) == b""
+    idle_clients[1][1].write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    assert b"ok" in await asyncio.wait_for(idle_clients[1][0].read(), TIMEOUT_S)
+    for _, writer in idle_clients:
+        writer.close()
+
+
+async def test_connection_limit_rejects_new_client_when_all_are_busy(harness: HttpHarness) -> None:
+    harness.may_respond.clear()
+    requests = [asyncio.ensure_future(harness.get("/held")) for _ in range(MAX_REQUESTS)]
+    for _ in requests:
+        await harness.arrived.get()
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
+    writer.close()
+    harness.may_respond.set()
+    assert {status for status, _, _ in await asyncio.gather(*requests)} == {b"HTTP/1.1 200 OK"}
+
+
+async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "READING_TIMEOUT_SECONDS", 0.05)
+    with connect_stalled_client(harness.port) as connection:
+        connection.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        await wait_for_reset(connection)
+
+
+async def test_stalled_client_is_dropped_at_unsent_bytes_limit(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_UNSENT_BYTES", len(LARGE))
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # older, but has no unsent bytes
+    with connect_stalled_client(harness.port) as first, connect_stalled_client(harness.port) as second:
+        first.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        await harness.arrived.get()
+        second.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        await wait_for_reset(first)
+        assert not second.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    assert b"ok" in await asyncio.wait_for(reader.read(), TIMEOUT_S)
+    writer.close()
+
+
+async def test_client_disconnect_does_not_affect_others(harness: HttpHarness) -> None:
+    _, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    writer.write(b"GET /met")
+    writer.close()
+    await writer.wait_closed()
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+
+
+async def test_close_drops_incomplete_request_without_logging(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    harness = HttpHarness()
+    harness.port = await harness.server.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    writer.write(b"GET /metrics")
+    await harness.get("/healthz")  # ensures that the earlier connection has been accepted
+    await harness.server.close()
+    assert await asyncio.wait_for(reader.read(), 5) == b""
+    writer.close()
+    await asyncio.sleep(0)
+    assert not caplog.records

@@ -1,0 +1,62 @@
+"""EndOffsetHistory gives correct bounds on append times, even after old entries are dropped."""
+
+from __future__ import annotations
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from odradek.broker.monitoring.lag.timestamps import MAX_HISTORY_ENTRIES, EndOffsetHistory
+
+
+def test_bounds_come_from_adjacent_observations() -> None:
+    history = EndOffsetHistory()
+    for end, now_ms in ((10, 100), (10, 200), (20, 300), (20, 400)):
+        history.record(end, now_ms)
+    assert history.append_time_bounds(9) == (None, 100)
+    assert history.append_time_bounds(10) == history.append_time_bounds(19) == (200, 300)
+    assert history.append_time_bounds(20) == (400, None)
+
+
+def test_empty_history_has_no_bounds() -> None:
+    assert EndOffsetHistory().append_time_bounds(5) == (None, None)
+
+
+def test_history_resets_on_truncation_or_backward_clock_step() -> None:
+    for end, now_ms in ((5, 200), (20, 50)):
+        history = EndOffsetHistory()
+        history.record(10, 100)
+        history.record(end, now_ms)
+        assert (len(history), history.append_time_bounds(end)) == (1, (now_ms, None))
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 1000)), max_size=300), st.integers(0, 900))
+def test_bounds_stay_valid_after_downsampling(steps: list[tuple[int, int]], offset: int) -> None:
+    history, observations, end, now_ms = EndOffsetHistory(), [], 0, 0
+    for offset_delta, elapsed_ms in steps:
+        end, now_ms = end + offset_delta, now_ms + elapsed_ms
+        history.record(end, now_ms)
+        observations.append((end, now_ms))
+    after_ms, before_ms = history.append_time_bounds(offset)
+    exact_after = max((ms for end, ms in observations if end <= offset), default=None)
+    exact_before = min((ms for end, ms in observations if end > offset), default=None)
+    assert len(history) <= MAX_HISTORY_ENTRIES
+    if exact_after is None:
+        assert after_ms is None
+    else:
+        assert after_ms is None or after_ms <= exact_after
+    if exact_before is None:
+        assert before_ms is None
+    else:
+        assert before_ms is not None and before_ms >= exact_before
+
+
+def test_newest_half_is_not_downsampled() -> None:
+    history = EndOffsetHistory()
+    for number in range(10_000):
+        history.record(number, number * 1000)
+    for offset in range(9_970, 9_999):
+        assert history.append_time_bounds(offset) == (offset * 1000, offset * 1000 + 1000)
+    after_ms, before_ms = history.append_time_bounds(5_000)
+    assert after_ms is None or after_ms <= 5_000_000
+    assert before_ms is not None and before_ms > 5_000_000

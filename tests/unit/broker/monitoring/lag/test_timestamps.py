@@ -1,0 +1,164 @@
+"""Record timestamp lookups: caching, eviction, errors and append time estimates."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+import odradek.broker.monitoring.lag.monitor as watch_module
+import odradek.broker.monitoring.lag.timestamps as record_times_module
+from odradek.broker.monitoring.lag.timestamps import TIMESTAMP_UNAVAILABLE, PartitionTimestamps, RecordTimestampCache
+from odradek.broker.runtime.executors import Executors
+from odradek.storage.errors import StorageFailure
+from tests.support.partition_host import NOW_MS
+from tests.unit.broker.monitoring.lag.conftest import LagHarness
+
+
+class CountingPools:
+    """Forwards executor calls and records the offsets they look up."""
+
+    def __init__(self, pools: Executors) -> None:
+        self._pools = pools
+        self.looked_up: list[int] = []
+        self.gate: asyncio.Event | None = None
+
+    async def io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+        if self.gate is not None:
+            await self.gate.wait()
+        assert isinstance(call, partial)
+        for plan in call.args[0]:
+            self.looked_up += [lookup.offset for lookup in plan._targets]
+        return await self._pools.run_io(log_dir, call)
+
+
+class TimestampRequester:
+    """Requests record timestamps from one partition."""
+
+    def __init__(self, harness: LagHarness) -> None:
+        self.failures: list[StorageFailure] = []
+        self.pools = CountingPools(harness.host.pools)
+        self.cache = RecordTimestampCache(self.pools, harness.host.clock.monotonic_ns, self.failures.append)  # type: ignore[arg-type]
+        self.partition = harness.host.create("t")
+        for _ in range(20):
+            harness.produce("t")
+            harness.advance_seconds(1)
+
+    async def request(self, *offsets: int, timeout_seconds: float = 5.0) -> list[int | None]:
+        self.cache.begin_collection()
+        timestamps = self.cache.for_partition(self.partition)
+        for offset in offsets:
+            timestamps.request(offset)
+        await self.cache.end_collection(partial(asyncio.sleep, 0))
+        await self.cache.wait_for_lookups(timeout_seconds)
+        return [timestamps.get_timestamp(offset) for offset in offsets]
+
+
+@pytest.fixture
+def requester(harness: LagHarness) -> TimestampRequester:
+    return TimestampRequester(harness)
+
+
+async def test_offset_stays_cached_while_requested(requester: TimestampRequester) -> None:
+    assert await requester.request(3, 5, 3) == [NOW_MS + 3000, NOW_MS + 5000, NOW_MS + 3000]
+    await requester.request(3, 5)
+    await requester.request(5, 7)
+    assert requester.pools.looked_up == [3, 5, 7]
+    await requester.request(3)
+    assert requester.pools.looked_up == [3, 5, 7, 3], "evicted by the previous collection"
+
+
+async def test_lookups_run_in_chunks(requester: TimestampRequester, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(record_times_module, "OFFSETS_PER_CHUNK", 3)
+    monkeypatch.setattr(record_times_module, "PAUSE_FACTOR", 0)
+    assert await requester.request(*range(20)) == [NOW_MS + 1000 * offset for offset in range(20)]
+
+
+async def test_slow_lookup_completes_in_later_collection(requester: TimestampRequester) -> None:
+    requester.pools.gate = asyncio.Event()
+    assert await requester.request(3, timeout_seconds=0) == [None]
+    assert await requester.request(3, 4, timeout_seconds=0) == [None, None]
+    requester.pools.gate.set()
+    assert await requester.request(3, 4) == [NOW_MS + 3000, NOW_MS + 4000]
+
+
+async def test_result_is_discarded_after_concurrent_truncation(
+    requester: TimestampRequester, harness: LagHarness
+) -> None:
+    requester.pools.gate = asyncio.Event()
+    await requester.request(3, timeout_seconds=0)
+    requester.partition.log.truncate_to(2)
+    requester.pools.gate.set()
+    await requester.cache.wait_for_lookups(5)
+    harness.produce("t", 4)
+    assert await requester.request(3) == [NOW_MS + 20_000]
+
+
+async def test_io_error_is_reported_and_corruption_is_not_retried(
+    requester: TimestampRequester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = requester.partition.log
+    log._state.segments.active.log.open().write_at(bytes(16), 0)
+    assert await requester.request(3) == [None]
+    assert await requester.request(3) == [None]
+    assert requester.pools.looked_up == [3]
+    assert requester.failures == []
+
+    def fails(*_args: Any, **_options: Any) -> Any:
+        raise OSError(5, "bad disk")
+
+    log._state.segments.active.release_files()
+    monkeypatch.setattr(type(log._state.fs), "open", fails)
+    assert await requester.request(4) == [None]
+    assert [failure.path for failure in requester.failures] == [log.path]
+
+
+async def test_deleted_log_is_not_a_failure(requester: TimestampRequester, harness: LagHarness) -> None:
+    harness.host.delete("t")
+    assert await requester.request(3) == [None]
+    assert requester.failures == []
+
+
+async def test_history_gives_estimate_while_lookup_is_pending(
+    harness: LagHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.host.create("t")
+    harness.commit("g", "t", 0)
+    await harness.refresh()
+    harness.advance_seconds(10)
+    harness.produce("t")
+    monkeypatch.setattr(watch_module, "LOOKUP_TIMEOUT_SECONDS", 0)
+    assert await harness.time_lags() == {("g", "t", "0"): 5.0}
+    assert harness.monitor._timestamp_cache is not None
+    await harness.monitor._timestamp_cache.wait_for_lookups(5)
+    assert await harness.time_lags() == {("g", "t", "0"): 0.0}
+
+
+async def test_previous_timestamp_is_used_while_lookup_is_pending(
+    requester: TimestampRequester, harness: LagHarness
+) -> None:
+    await requester.request(3, 9)
+    requester.pools.gate = asyncio.Event()
+    await requester.request(12, timeout_seconds=0)
+    timestamps = requester.cache.for_partition(requester.partition)
+    assert timestamps.get_timestamp(12) is None
+    assert timestamps.estimate_append_time_ms(12) == NOW_MS + 9000
+    assert timestamps.estimate_append_time_ms(8) == NOW_MS + 3000
+    assert timestamps.estimate_append_time_ms(2) is None
+    requester.pools.gate.set()
+    await requester.cache.wait_for_lookups(5)
+    assert timestamps.estimate_append_time_ms(12) == NOW_MS + 12_000
+
+
+def test_record_without_timestamp_uses_first_observation(harness: LagHarness) -> None:
+    timestamps = PartitionTimestamps(harness.host.create("t"))
+    timestamps.cached = {3: TIMESTAMP_UNAVAILABLE}
+    assert timestamps.estimate_append_time_ms(3) is None
+    timestamps.record_end_offset(10, NOW_MS)
+    timestamps.record_end_offset(20, NOW_MS + 5000)
+    assert timestamps.estimate_append_time_ms(3) == NOW_MS
+    assert timestamps.estimate_append_time_ms(4) is None, "not looked up yet"
+    assert timestamps.estimate_append_time_ms(12) == NOW_MS + 2500

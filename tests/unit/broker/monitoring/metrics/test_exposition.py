@@ -1,0 +1,138 @@
+"""The renderer's output is equivalent to prometheus_client's in both exposition formats."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from prometheus_client.exposition import generate_latest as plain_text
+from prometheus_client.openmetrics.exposition import generate_latest as openmetrics_text
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
+from prometheus_client.parser import text_string_to_metric_families as parse_plain
+
+from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricFamily, MetricType
+from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format_value, render_exposition
+from odradek.broker.monitoring.metrics.sources import AnySource, HistogramSource, MetricSource, TableSource
+from odradek.broker.runtime.instruments import Histogram
+from odradek.config.views import MetricsConfig
+from tests.support.metrics import MetricsHarness
+from tests.support.prometheus import build_registry
+
+CONFIG = MetricsConfig()
+COUNTER = Metric(MetricFamily.ODRADEK, "c", MetricType.COUNTER, 'A "help" with \\ and \n in it', ("a", "b"))
+GAUGE = Metric(MetricFamily.JMX, "g", MetricType.GAUGE, "Another", ("a", "b"))
+OTHER = Metric(MetricFamily.KAFKA_EXPORTER, "h", MetricType.GAUGE, "A third", ("a", "b"))
+HISTOGRAM = Metric(MetricFamily.ODRADEK, "s", MetricType.HISTOGRAM, "Seconds", ("a",))
+
+
+def parse_families(text: str, parse: Callable[[str], Any]) -> list[Any]:
+    """Return all families with their samples, NaN made comparable."""
+    return [
+        (
+            family.name,
+            family.type,
+            family.documentation,
+            [(s.name, s.labels, repr(float(s.value))) for s in family.samples],
+        )
+        for family in parse(text)
+    ]
+
+
+def freeze(source: AnySource) -> AnySource:
+    """Snapshot a source, since some return different values on each read."""
+    metric, read = source
+    values = list(read())
+    return type(source)(metric, lambda: values)  # type: ignore[arg-type]
+
+
+def assert_matches_library(sources: list[AnySource]) -> None:
+    """Compare both formats with prometheus_client's output."""
+    sources = [freeze(source) for source in sources]
+    registry = build_registry(sources, lambda: CONFIG)
+    rendered = "".join(render_exposition(sources, CONFIG, is_openmetrics=False))
+    assert parse_families(rendered, parse_plain) == parse_families(plain_text(registry).decode(), parse_plain)
+    rendered = "".join(render_exposition(sources, CONFIG, is_openmetrics=True)) + "# EOF\n"
+    assert parse_families(rendered, parse_openmetrics) == parse_families(
+        openmetrics_text(registry).decode(), parse_openmetrics
+    )
+
+
+def test_all_broker_metrics_match_library(exported: MetricsHarness) -> None:
+    exported.stats.for_api("fetch").latency.observe(0.3)
+    assert_matches_library(list(exported.sources))
+
+
+values = st.one_of(st.integers(-(2**63), 2**63), st.floats())
+texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\r"), max_size=8)
+
+
+@given(st.dictionaries(st.tuples(texts, texts), st.tuples(values, st.none() | values), max_size=5))
+@settings(max_examples=100, deadline=None)
+def test_arbitrary_labels_and_values_match_library(rows: dict[tuple[str, str], tuple[float, float | None]]) -> None:
+    lines = [*rows.items(), None]
+    counter_samples = [(labels, abs(numbers[0])) for labels, numbers in rows.items() if not math.isnan(numbers[0])]
+    assert_matches_library(
+        [MetricSource(COUNTER, lambda: [None, *counter_samples]), TableSource((GAUGE, OTHER), lambda: lines)]
+    )
+
+
+@given(st.lists(st.floats(0, 100), max_size=5))
+@settings(max_examples=50, deadline=None)
+def test_histograms(seconds: list[float]) -> None:
+    histogram = Histogram()
+    for observed in seconds:
+        histogram.observe(observed)
+    assert_matches_library([HistogramSource(HISTOGRAM, lambda: [(("x",), histogram), (('"',), Histogram((1.0,)))])])
+
+
+def test_lone_surrogate_is_replaced() -> None:
+    text = "".join(
+        render_exposition([MetricSource(GAUGE, lambda: [(("\udc80", ""), 1)])], CONFIG, is_openmetrics=False)
+    )
+    assert text.encode(errors="replace").endswith(b'g{a="?",b=""} 1\n')
+
+
+@pytest.mark.parametrize("count", [0, 1, LINES_PER_CHUNK, 10 * LINES_PER_CHUNK + 1])
+def test_chunk_size_is_bounded(count: int) -> None:
+    rows = [((str(index), ""), (index, index)) for index in range(count)]
+    source = MetricSource(COUNTER, lambda: [(labels, numbers[0]) for labels, numbers in rows])
+    chunks = list(render_exposition([source, TableSource((GAUGE, OTHER), lambda: rows)], CONFIG, is_openmetrics=False))
+    assert max(chunk.count("\n") for chunk in chunks) <= 10 * LINES_PER_CHUNK
+    assert "".join(chunks).count("{") == 3 * count
+
+
+def test_renderer_yields_when_source_emits_none() -> None:
+    read_count = 0
+
+    def lines() -> Iterator[Any]:
+        nonlocal read_count
+        for _ in range(5):
+            read_count += 1
+            yield None
+        yield (("", ""), (1, 2))
+
+    seen = [read_count for _ in render_exposition([TableSource((GAUGE, OTHER), lines)], CONFIG, is_openmetrics=False)]
+    assert seen[:5] == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("families", "shown"), [(("jmx",), "g"), (("kafka_exporter",), "h"), (("jmx", "kafka_exporter"), "gh"), ((), "")]
+)
+def test_table_renders_only_enabled_metrics(families: tuple[str, ...], shown: str) -> None:
+    table = TableSource((GAUGE, OTHER), lambda: [(("x", "y"), (1, 2))])
+    text = "".join(render_exposition([table], MetricsConfig(families), is_openmetrics=False))
+    assert [family.name for family in parse_plain(text)] == list(shown)
+
+
+def test_values_keep_full_precision() -> None:
+    assert [format_value(value) for value in (True, 2**53 + 1, 0.1, math.inf, -math.inf)] == [
+        "1.0",
+        "9007199254740993",
+        "0.1",
+        "+Inf",
+        "-Inf",
+    ]

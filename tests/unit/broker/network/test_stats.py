@@ -1,0 +1,58 @@
+"""Tests for on-demand connection statistics."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from odradek.broker.monitoring.metrics.sources import ITEMS_PER_YIELD
+from odradek.broker.network.stats import (
+    BufferUsage,
+    count_connections_by_listener,
+    count_pending_requests,
+    measure_buffer_usage,
+)
+
+
+def connection(**values: Any) -> Any:
+    defaults = {
+        "recv_buffer": b"",
+        "large_frame": None,
+        "large_frame_received_bytes": 0,
+        "send_queue": SimpleNamespace(size_bytes=0),
+        "pending": None,
+        "muted": False,
+        "context": SimpleNamespace(api_key=1),
+        "listener": SimpleNamespace(name="PLAINTEXT"),
+    }
+    return SimpleNamespace(**{**defaults, **values})
+
+
+def test_buffer_usage_is_summed() -> None:
+    connections = [
+        connection(recv_buffer=b"abc", send_queue=SimpleNamespace(size_bytes=10)),
+        connection(large_frame=bytearray(100), large_frame_received_bytes=40, send_queue=SimpleNamespace(size_bytes=5)),
+    ]
+    assert list(measure_buffer_usage(connections))[-1] == BufferUsage(
+        received_bytes=43, large_frame_bytes=100, unsent_bytes=15
+    )
+
+
+def test_pending_requests_are_counted_by_api_excluding_muted() -> None:
+    connections = [
+        connection(pending=object()),
+        connection(pending=object(), context=SimpleNamespace(api_key=11)),
+        connection(pending=object(), muted=True),
+        connection(),
+    ]
+    assert list(count_pending_requests(connections))[-1] == {1: 1, 11: 1}
+
+
+def test_connections_are_counted_by_listener() -> None:
+    assert list(count_connections_by_listener([connection(), connection()]))[-1] == {"PLAINTEXT": 2}
+
+
+def test_long_scan_yields_periodically() -> None:
+    connections = [connection()] * (3 * ITEMS_PER_YIELD)
+    for collect in (measure_buffer_usage, count_pending_requests, count_connections_by_listener):
+        assert [item is None for item in collect(connections)] == [True, True, True, False]

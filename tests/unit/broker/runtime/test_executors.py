@@ -1,0 +1,76 @@
+"""Cancellation and error handling in the executors."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from typing import Any
+
+import pytest
+
+from odradek.broker.runtime.executors import Executors
+from odradek.storage.errors import StorageFailure
+
+
+async def test_cancellation_waits_for_running_call() -> None:
+    executors = Executors()
+    started, release = threading.Event(), threading.Event()
+    done: list[str] = []
+
+    def call() -> None:
+        started.set()
+        release.wait()
+        done.append("written")
+
+    task = asyncio.create_task(executors.run_io("dir", call))
+    await asyncio.get_running_loop().run_in_executor(None, started.wait)
+    task.cancel()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert not task.done()
+    release.set()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert done == ["written"]
+    executors.close()
+
+
+@pytest.mark.parametrize("failure", [StorageFailure("no disk", "/data"), KeyError("a bug")])
+async def test_failure_of_abandoned_call_is_logged_once(failure: Exception, caplog: pytest.LogCaptureFixture) -> None:
+    executors = Executors()
+    started, release = threading.Event(), threading.Event()
+    unhandled: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: unhandled.append(context))
+
+    def call() -> None:
+        started.set()
+        release.wait()
+        raise failure
+
+    task = asyncio.create_task(executors.run_io("dir", call))
+    await asyncio.get_running_loop().run_in_executor(None, started.wait)
+    task.cancel()
+    await asyncio.sleep(0)
+    release.set()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    executors.close()
+    del task
+    gc.collect()
+    assert unhandled == []
+    [record] = caplog.records
+    assert record.getMessage() == f"abandoned call failed pool=dir reason={failure}"
+    assert (record.exc_info is None) == isinstance(failure, StorageFailure)
+
+
+async def test_results_and_exceptions_propagate() -> None:
+    executors = Executors()
+    assert await executors.run_io("dir", lambda: 7) == 7
+    with pytest.raises(OSError, match="no disk"):
+        await executors.run_io("dir", _fail)
+    executors.close()
+
+
+def _fail() -> None:
+    raise OSError("no disk")

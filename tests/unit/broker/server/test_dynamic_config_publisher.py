@@ -1,0 +1,116 @@
+"""Dynamic broker configs are pushed to the components that cache them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
+from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.server.publishers import DynamicConfigPublisher
+from odradek.config.resolver import ConfigResolver
+from odradek.config.sources import SourcedValue
+from odradek.config.views import AlterLogDirsConfig, MetricsConfig
+from odradek.storage.errors import StorageFailure
+from tests.support.partition_host import NODE_ID, PartitionHost
+
+CORDONED = "cordoned.log.dirs"
+
+
+class Harness:
+    """A config publisher with two log directories, a and b."""
+
+    def __init__(self, directory: Path, **static: str) -> None:
+        self.a, self.b = str(directory / "a"), str(directory / "b")
+        self.hosted = PartitionHost(Path(self.a), Path(self.b))
+        self.logs = self.hosted.logs
+        self.limits: list[Any] = []
+        values = {"log.dirs": f"{self.a},{self.b}"} | {key.replace("_", "."): text for key, text in static.items()}
+        dynamic_config = DynamicBrokerConfig(
+            ConfigResolver({key: SourcedValue(text, "test") for key, text in values.items()}), NODE_ID
+        )
+        self.recovery = SimpleNamespace(thread_count=0)
+        listeners = SimpleNamespace(limit=self.limits.append)
+        self.moves: list[AlterLogDirsConfig] = []
+        moves = SimpleNamespace(reconfigure=self.moves.append)
+        self.publisher = DynamicConfigPublisher(
+            dynamic_config,
+            self.logs,
+            cast("Any", self.recovery),
+            cast("Any", listeners),
+            cast("Any", moves),
+            MetricsConfig(),
+        )
+
+    def image(self, **values: str) -> MetadataImage:
+        """Return an image in which this broker has these dynamic values."""
+        configs = {key.replace("_", "."): text for key, text in values.items()}
+        return MetadataImage("c", configs={(BROKER_RESOURCE, str(NODE_ID)): configs})
+
+
+@pytest.fixture
+def harness(tmp_path: Path):
+    rig = Harness(tmp_path)
+    yield rig
+    rig.logs.close(clean=False)
+
+
+def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
+    image = harness.image(
+        cordoned_log_dirs=harness.a,
+        max_connections="7",
+        num_recovery_threads_per_data_dir="3",
+        replica_alter_log_dirs_io_max_bytes_per_second="1000",
+        odradek_metrics_families="jmx",
+        odradek_metrics_per_partition="false",
+    )
+    harness.publisher.publish(MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "t")})), image)
+    assert (harness.logs.cordoned, harness.limits) == (frozenset(), [])
+    harness.publisher.publish(MetadataDelta(changed_configs=frozenset({(BROKER_RESOURCE, str(NODE_ID))})), image)
+    assert harness.logs.cordoned == {harness.a}
+    assert harness.recovery.thread_count == 3
+    assert [limits.max_connections for limits in harness.limits] == [7]
+    assert [config.max_bytes_per_second for config in harness.moves] == [1000]
+    assert harness.publisher.metrics == MetricsConfig(("jmx",), per_partition=False)
+
+
+def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Harness) -> None:
+    accepts_replicas = harness.publisher.accepts_replicas
+    assert accepts_replicas(harness.image())
+    assert accepts_replicas(harness.image(cordoned_log_dirs=harness.a))
+    assert not accepts_replicas(harness.image(cordoned_log_dirs="*"))
+    harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.b))
+    assert not accepts_replicas(harness.image(cordoned_log_dirs=harness.a))
+    assert accepts_replicas(harness.image(cordoned_log_dirs=harness.b))
+
+
+def test_accepts_replicas_evaluates_unpublished_image(tmp_path: Path) -> None:
+    """The controller plans commands on images that are not published yet."""
+    rig = Harness(tmp_path, cordoned_log_dirs="*")
+    rig.publisher.apply(rig.image())
+    assert rig.logs.cordoned == {rig.a, rig.b}
+    assert not rig.publisher.accepts_replicas(rig.image())
+    assert rig.publisher.accepts_replicas(rig.image(cordoned_log_dirs=""))
+    assert rig.logs.cordoned == {rig.a, rig.b}
+    rig.logs.close(clean=False)
+
+
+def test_delivery_config_conflict_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Static configs take effect without being validated against existing topics."""
+    rig = Harness(tmp_path, log_cleanup_policy="compact")
+    topics = {
+        (TOPIC_RESOURCE, name): {"delivery.mode": mode} for name, mode in (("t", "scheduled"), ("u", "immediate"))
+    }
+    image = MetadataImage("c", configs=topics)
+    rig.publisher.apply(image)
+    rig.publisher.apply(image)
+    assert [record.getMessage().partition(" reason=")[0] for record in caplog.records] == [
+        "ignoring config that conflicts with scheduled delivery topic=t"
+    ]
+    rig.publisher.apply(MetadataImage("c"))
+    rig.publisher.apply(image)
+    assert len(caplog.records) == 2, "the conflict was resolved in between"
+    rig.logs.close(clean=False)

@@ -1,0 +1,70 @@
+"""Argument parsing and number formatting in `odradek configs`."""
+
+from __future__ import annotations
+
+import pytest
+
+from odradek.broker.tools.cli.config_quotas import format_java_double
+from odradek.broker.tools.cli.configs import parse_configs
+from odradek.broker.tools.cli.errors import CommandError
+from tests.support import cli
+
+
+@pytest.mark.parametrize(
+    ("text", "configs"),
+    [
+        ("a=1", {"a": "1"}),
+        ("a=1,b=[2,3],c=[4]", {"a": "1", "b": "2,3", "c": "4"}),
+        (" a = 1 , b=", {"a": "1", "b": ""}),
+        ("s=[iterations=8192,password=x]", {"s": "iterations=8192,password=x"}),
+        ("a=b=c", {"a": "b=c"}),
+    ],
+)
+def test_brackets_group_values(text, configs):
+    assert parse_configs(text) == configs
+
+
+@pytest.mark.parametrize("text", ["a", "=1", "a=1,b"])
+def test_malformed_config_is_rejected(text):
+    with pytest.raises(CommandError, match="all configs to be added must be in the format"):
+        parse_configs(text)
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (0.0, "0.0"),
+        (1024.0, "1024.0"),
+        (50.5, "50.5"),
+        (9999999.0, "9999999.0"),
+        (1e7, "1.0E7"),
+        (10485760.0, "1.048576E7"),
+        (123456789012.0, "1.23456789012E11"),
+        (1.5e300, "1.5E300"),
+        (0.001, "0.001"),
+        (0.0001, "1.0E-4"),
+        (-12345678.9, "-1.23456789E7"),
+    ],
+)
+def test_double_formatting_matches_java(value, text):
+    assert format_java_double(value) == text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["--describe"], "At least one entity type must be specified"),
+        (["--describe", "--entity-type", "cats"], "Invalid entity type cats"),
+        (["--describe", "--topic", "t", "--user", "u"], "Only 'users' and 'clients'"),
+        (["--describe", "--topic", "t", "--entity-name", "x"], "should not be used in conjunction"),
+        (["--describe", "--entity-type", "topics", "--entity-default"], "--entity-default must not be specified"),
+        (["--describe", "--entity-type", "broker-loggers"], "An entity name must be specified with --describe"),
+        (["--alter", "--broker", "one", "--add-config", "a=b"], "must be a valid integer broker id, but it is: one"),
+        (["--alter", "--entity-type", "users", "--add-config", "a=b"], "An entity-name or default entity must be"),
+        (["--alter", "--topic", "t"], "At least one of --add-config"),
+        (["--describe", "--alter", "--topic", "t"], "exactly one action: --describe or --alter"),
+        (["--describe", "--topic", "t", "--bootstrap-controller", "x:1"], "--bootstrap-controller is not supported"),
+    ],
+)
+def test_invalid_arguments_are_rejected_before_connecting(arguments, reason):
+    assert reason in cli.run_expecting_error("configs", *arguments, bootstrap="127.0.0.1:1")

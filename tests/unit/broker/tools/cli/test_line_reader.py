@@ -1,0 +1,74 @@
+"""Parsing of input lines in `odradek produce`."""
+
+from __future__ import annotations
+
+import pytest
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.produce import LineMessageReader, read_lines
+
+KEYED = {"parse.key": "true"}
+KEY_AND_HEADERS = {"parse.key": "true", "parse.headers": "true"}
+
+
+def records(properties, *lines):
+    return list(LineMessageReader(properties).read_records(list(lines)))
+
+
+def test_whole_line_is_value_by_default():
+    assert records({}, b"a\tb", b"") == [(None, b"a\tb", None), (None, b"", None)]
+
+
+def test_key_ends_at_first_separator():
+    assert records(KEYED, b"k\tv\tw", b"\tv") == [(b"k", b"v\tw", None), (b"", b"v", None)]
+    assert records({**KEYED, "key.separator": "::"}, b"k::v") == [(b"k", b"v", None)]
+
+
+def test_headers_precede_key():
+    assert records(KEY_AND_HEADERS, b"h:1,i:a:b,h:\tk\tv") == [(b"k", b"v", [("h", b"1"), ("i", b"a:b"), ("h", b"")])]
+    assert records({"parse.headers": "TRUE "}, b"h:1,\tv") == [(None, b"v", [("h", b"1")])]
+
+
+def test_null_marker_is_parsed_as_none():
+    properties = {**KEY_AND_HEADERS, "null.marker": "NULL"}
+    assert records(properties, b"NULL\tNULL\tNULL", b"h:NULL\tk\tv") == [
+        (None, None, None),
+        (b"k", b"v", [("h", None)]),
+    ]
+    with pytest.raises(CommandError, match="Header keys should not be equal to the null marker 'NULL'"):
+        records(properties, b"NULL:1\tk\tv")
+
+
+def test_missing_separator_fails_unless_errors_are_ignored():
+    with pytest.raises(CommandError, match="No key separator found on line number 2: 'bad'"):
+        records(KEYED, b"k\tv", b"bad")
+    with pytest.raises(CommandError, match="No headers delimiter found on line number 1: 'bad'"):
+        records(KEY_AND_HEADERS, b"bad")
+    with pytest.raises(CommandError, match="No header key separator found in pair 'h' on line number 1"):
+        records(KEY_AND_HEADERS, b"h\tk\tv")
+    lenient_properties = {**KEY_AND_HEADERS, "ignore.error": "true"}
+    assert records(lenient_properties, b"bad", b"h\tk\tv") == [(None, b"bad", None), (b"k", b"v", [("h", None)])]
+
+
+def test_ambiguous_separators_are_rejected():
+    with pytest.raises(CommandError, match=r"headers\.delimiter and headers\.separator may not be equal"):
+        LineMessageReader({"headers.delimiter": ","})
+    with pytest.raises(CommandError, match=r"null\.marker and key\.separator may not be equal"):
+        LineMessageReader({"null.marker": "\t", "headers.delimiter": ";"})
+    with pytest.raises(CommandError, match=r"key\.separator may not be empty"):
+        LineMessageReader({"key.separator": ""})
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 100])
+def test_line_terminators_match_java_for_any_chunk_size(size):
+    text = b"a\nb\r\nc\rd\n\n\r\ne\r\r\nlast"
+    chunks = [text[start : start + size] for start in range(0, len(text), size)]
+    read = iter([*chunks, b""])
+    lines = [line for chunk_lines in read_lines(lambda: next(read)) for line in chunk_lines]
+    assert lines == [b"a", b"b", b"c", b"d", b"", b"", b"e", b"", b"last"]
+
+
+@pytest.mark.parametrize(("text", "lines"), [(b"", []), (b"\n", [b""]), (b"a\n", [b"a"]), (b"a\r", [b"a"])])
+def test_final_line_terminator_is_optional(text, lines):
+    read = iter([text, b""] if text else [b""])
+    assert [line for chunk_lines in read_lines(lambda: next(read)) for line in chunk_lines] == lines

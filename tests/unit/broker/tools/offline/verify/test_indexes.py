@@ -1,0 +1,103 @@
+"""Offset and time index checks."""
+
+from __future__ import annotations
+
+import pytest
+
+from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.offline.verify.indexes import IndexSource, OffsetIndexChecker, TimeIndexChecker
+from odradek.protocol.records.batch import parse_header
+from odradek.storage.segment.indexes import OFFSET_ENTRY as OFFSET
+from odradek.storage.segment.indexes import TIME_ENTRY as TIME
+from tests.support import batches
+
+BASE = 100
+# (position, header): ten batches of two records each, from offset 100 on, at times 1000, 1010, …
+BATCHES = [
+    (
+        number * 200,
+        parse_header(batches.from_values("a", "b", base_offset=BASE + 2 * number, timestamp=1000 + 10 * number)),
+    )
+    for number in range(10)
+]
+
+
+def source(data: bytes, *, may_be_preallocated: bool = False) -> IndexSource:
+    return IndexSource("path", BASE, data, FindingCollector(), may_be_preallocated, False)
+
+
+def check_offset_index(*entries: tuple[int, int], tail: bytes = b"", may_be_preallocated: bool = False) -> list[str]:
+    index = source(b"".join(OFFSET.pack(*entry) for entry in entries) + tail, may_be_preallocated=may_be_preallocated)
+    check = OffsetIndexChecker(index)
+    for position, header in BATCHES:
+        check.check_batch(position, header)
+    check.finish(2000)
+    return [finding.kind for finding in index.findings.to_list()]
+
+
+def check_time_index(*entries: tuple[int, int], tail: bytes = b"", may_be_preallocated: bool = False) -> list[str]:
+    index = source(b"".join(TIME.pack(*entry) for entry in entries) + tail, may_be_preallocated=may_be_preallocated)
+    check = TimeIndexChecker(index)
+    for _, header in BATCHES:
+        check.check_batch(header)
+    check.finish()
+    return [finding.kind for finding in index.findings.to_list()]
+
+
+def test_valid_offset_entries_are_accepted() -> None:
+    assert check_offset_index() == []
+    assert check_offset_index((3, 200), (7, 600), (19, 1800)) == []
+
+
+def test_entry_for_multi_batch_append_is_accepted() -> None:
+    assert check_offset_index((7, 200), (19, 800)) == []
+
+
+@pytest.mark.parametrize(
+    ("entries", "kind"),
+    [
+        ([(3, 201)], "index-position"),
+        ([(3, 200), (9, 2000)], "index-position"),
+        ([(2, 200)], "index-offset"),
+        ([(7, 200), (9, 400)], "index-offset"),
+        ([(3, 200), (3, 400)], "index-order"),
+        ([(5, 400), (3, 600)], "index-order"),
+        ([(3, 400), (5, 400)], "index-order"),
+    ],
+)
+def test_invalid_offset_entries_are_reported(entries: list[tuple[int, int]], kind: str) -> None:
+    assert check_offset_index(*entries) == [kind]
+
+
+def test_trailing_zeros_are_accepted_only_if_preallocated() -> None:
+    assert check_offset_index((3, 200), tail=bytes(80), may_be_preallocated=True) == []
+    assert check_offset_index((3, 200), tail=bytes(80)) == ["index-size"]
+    assert check_offset_index((3, 200), tail=b"\1\2\3") == ["index-size"]
+    assert check_offset_index(tail=bytes(8)) == ["index-size"]
+    assert check_time_index((1090, 19), tail=bytes(120), may_be_preallocated=True) == []
+
+
+def test_valid_time_entries_are_accepted() -> None:
+    assert check_time_index((1000, 1), (1050, 11), (1090, 19)) == []
+    # Older versions indexed the record's offset instead of the batch's last offset.
+    assert check_time_index((1000, 0), (1050, 10), (1090, 18)) == []
+
+
+@pytest.mark.parametrize(
+    ("entries", "kind"),
+    [
+        ([(1000, 1), (1051, 11), (1090, 19)], "timeindex-entry"),
+        ([(1000, 3), (1090, 19)], "timeindex-entry"),
+        ([(1090, 19), (1100, 25)], "timeindex-entry"),
+        ([(1050, 11), (1040, 13)], "timeindex-order"),
+        ([(1050, 11), (1090, 9)], "timeindex-order"),
+        ([(1000, 1)], "timeindex-incomplete"),
+        ([], "timeindex-incomplete"),
+    ],
+)
+def test_invalid_time_entries_are_reported(entries: list[tuple[int, int]], kind: str) -> None:
+    assert check_time_index(*entries) == [kind]
+
+
+def test_active_segment_may_lack_final_entry_after_crash() -> None:
+    assert check_time_index((1000, 1), may_be_preallocated=True) == []

@@ -1,0 +1,53 @@
+"""Parallel log verification in worker processes."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.tools.offline.verify import verifier
+from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCheckResult
+from odradek.broker.tools.offline.verify.verifier import VerifyWorkerError, check_logs
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.types import TopicPartition
+from tests.support import batches
+
+
+def create_logs(directory: Path, count: int) -> list[LogCheckContext]:
+    contexts = []
+    for number in range(count):
+        partition_dir = directory / f"t-{number}"
+        partition_dir.mkdir()
+        (partition_dir / f"{0:020}.log").write_bytes(batches.from_values("x") * (number + 1))
+        contexts.append(LogCheckContext(TopicPartition("t", number), str(partition_dir)))
+    return contexts
+
+
+@pytest.mark.parametrize("jobs", [1, 2, 9])
+def test_each_log_is_checked_once_and_progress_is_complete(tmp_path: Path, jobs: int) -> None:
+    contexts = create_logs(tmp_path, 5)
+    progress: list[int] = []
+    results = [result for result, _ in check_logs(PosixFileSystem(), contexts, jobs, progress.append)]
+    assert sorted(result.tp.partition for result in results) == list(range(5))
+    assert sum(progress) == sum(result.size_bytes for result in results) > 0
+
+
+def test_worker_death_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def die(*arguments: object) -> LogCheckResult:
+        os.kill(os.getpid(), signal.SIGKILL)
+        raise AssertionError
+
+    monkeypatch.setattr(verifier, "_check_log", die)
+    with pytest.raises(VerifyWorkerError):
+        list(check_logs(PosixFileSystem(), create_logs(tmp_path, 3), 2, lambda count: None))
+
+
+def test_closing_generator_terminates_workers(tmp_path: Path) -> None:
+    outcomes = check_logs(PosixFileSystem(), create_logs(tmp_path, 5), 3, lambda count: None)
+    next(outcomes)
+    outcomes.close()  # type: ignore[attr-defined]
+    assert multiprocessing.active_children() == []

@@ -1,0 +1,108 @@
+"""BoundedDecompressor either matches `decompress` or returns None, at a bounded cost."""
+
+import gzip
+import time
+import tracemalloc
+
+import lz4.frame
+import pytest
+import zstandard
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from odradek.protocol.records.compression import BoundedDecompressor, CompressionType, compress, decompress
+from tests.unit.protocol.records.test_decompression_bombs import BOMBS, xerial
+
+KIB = 1024
+MAX_SIZE = 256 * KIB
+CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]
+
+
+@given(
+    st.sampled_from(CODECS),
+    st.binary(max_size=300),
+    st.integers(0, 400),
+    st.sampled_from([0, 100, 4 * KIB, MAX_SIZE]),
+)
+@settings(max_examples=150, deadline=None)
+def test_round_trip_within_limit_else_none(codec: CompressionType, piece: bytes, count: int, max_size: int) -> None:
+    data = piece * count
+    payload = compress(codec, data)
+    section = BoundedDecompressor().try_decompress(codec, memoryview(payload), max_size)
+    assert section == (data if max(len(data), len(payload)) <= max_size else None)
+
+
+@given(st.sampled_from(CODECS), st.binary(min_size=1, max_size=300), st.data())
+@settings(max_examples=200, deadline=None)
+def test_corrupt_payload_matches_decompress_or_returns_none(
+    codec: CompressionType, data: bytes, draw: st.DataObject
+) -> None:
+    payload = bytearray(compress(codec, data * 9))
+    change = draw.draw(st.sampled_from(["byte", "cut", "append"]))
+    position = draw.draw(st.integers(0, len(payload) - 1))
+    if change == "byte":
+        payload[position] = draw.draw(st.integers(0, 255))
+    elif change == "cut":
+        del payload[position:]
+    else:
+        payload += draw.draw(st.one_of(st.binary(min_size=1, max_size=9), st.just(bytes(payload))))
+    decompressor = BoundedDecompressor()
+    section = decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE)
+    if section is not None:
+        assert section == decompress(codec, payload)
+    whole = compress(codec, b"after")
+    assert decompressor.try_decompress(codec, memoryview(whole), MAX_SIZE) == b"after", (
+        "decoder state leaked into the next payload"
+    )
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_size_limit_is_exact(codec: CompressionType) -> None:
+    data = bytes(range(256)) * 1024
+    payload = memoryview(compress(codec, data))
+    assert BoundedDecompressor().try_decompress(codec, payload, len(data)) == data
+    assert BoundedDecompressor().try_decompress(codec, payload, len(data) - 1) is None
+
+
+def test_unknown_codec_returns_none() -> None:
+    assert BoundedDecompressor().try_decompress(7, memoryview(b"whatever"), MAX_SIZE) is None
+
+
+EXPENSIVE_PAYLOADS = {
+    "gzip members": (CompressionType.GZIP, gzip.compress(b"") * 5000),
+    "snappy blocks": (CompressionType.SNAPPY, xerial(*[b"\x01\x00a"] * 30_000)),
+    "zstd frames": (CompressionType.ZSTD, zstandard.ZstdCompressor().compress(b"") * 10_000),
+    "zstd blocks": (CompressionType.ZSTD, b"\x28\xb5\x2f\xfd\x00\x58" + b"\x00\x00\x00" * 60_000 + b"\x01\x00\x00"),
+    "lz4 blocks of 4 MiB": (
+        CompressionType.LZ4,
+        lz4.frame.compress(bytes(4 << 20), block_linked=False, block_size=lz4.frame.BLOCKSIZE_MAX4MB),
+    ),
+}
+
+
+@pytest.mark.parametrize("bomb", EXPENSIVE_PAYLOADS)
+def test_expensive_payload_returns_none(bomb: str) -> None:
+    codec, payload = EXPENSIVE_PAYLOADS[bomb]
+    assert BoundedDecompressor().try_decompress(codec, memoryview(payload), MAX_SIZE) is None
+
+
+@pytest.mark.parametrize("bomb", [*BOMBS, *EXPENSIVE_PAYLOADS])
+def test_bomb_uses_bounded_time_and_memory(bomb: str) -> None:
+    codec, payload = EXPENSIVE_PAYLOADS[bomb] if bomb in EXPENSIVE_PAYLOADS else (BOMBS[bomb][0], BOMBS[bomb][1]())
+    payload = payload[: 1024 * KIB]
+    decompressor = BoundedDecompressor()
+    decompressor.try_decompress(codec, memoryview(compress(codec, b"loads the module")), MAX_SIZE)
+    tracemalloc.start()
+    try:
+        assert decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE) is None
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 3 * MAX_SIZE
+    durations = []
+    for _ in range(3):
+        start_time = time.thread_time()
+        decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE)
+        durations.append(time.thread_time() - start_time)
+    # The general decoder takes at least 100 ms for each of these payloads.
+    assert min(durations) < 0.02

@@ -1,0 +1,42 @@
+"""Extraction of error codes from responses."""
+
+from __future__ import annotations
+
+from odradek.protocol.codec.schema import field_specs
+from odradek.protocol.error_counts import compile_error_collector
+from odradek.protocol.messages import RESPONSES
+from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponsePartition, MetadataResponseTopic
+from odradek.protocol.messages.offset_commit import (
+    OffsetCommitResponse,
+    OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic,
+)
+
+
+def collect_errors(response: object) -> list[int]:
+    codes: list[int] = []
+    compile_error_collector(type(response))(response, codes)
+    return codes
+
+
+def test_nested_non_zero_codes_are_collected() -> None:
+    topic = MetadataResponseTopic(
+        error_code=3,
+        name="t",
+        partitions=[MetadataResponsePartition(error_code=code) for code in (0, 5, 5)],
+    )
+    assert collect_errors(MetadataResponse(topics=[topic, MetadataResponseTopic(name="u")])) == [3, 5, 5]
+    rows = [OffsetCommitResponsePartition(partition_index=index, error_code=25 * index) for index in range(3)]
+    assert collect_errors(OffsetCommitResponse(topics=[OffsetCommitResponseTopic(name="t", partitions=rows)])) == [
+        25,
+        50,
+    ]
+
+
+def test_collector_compiles_for_every_response_type() -> None:
+    for response_type in (RESPONSES[key] for key in RESPONSES):
+        response = response_type()
+        assert collect_errors(response) == []
+        if "error_code" in field_specs(response_type):
+            response.error_code = 42
+            assert collect_errors(response) == [42], response_type

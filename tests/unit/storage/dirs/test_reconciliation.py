@@ -1,0 +1,357 @@
+"""Tests for recovering future logs at startup and keeping, promoting or marking them as stray."""
+
+import os
+import shutil
+
+import pytest
+
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.errors import DuplicateLog
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
+from tests.support.sim.logs import append, batch, read_base_offsets
+from tests.support.sim.moves import begin_move, catch_up, copy_all, swap
+
+TP = TopicPartition("t", 0)
+TOPIC_ID = bytes(range(16))
+OTHER_ID = bytes(reversed(TOPIC_ID))
+CONFIG = LogConfig(segment_bytes=3 * len(batch()))
+CHECKPOINTS = ("recovery-point-offset", "log-start-offset", "replication-offset", "cleaner-offset")
+
+
+@pytest.fixture
+def start(fs, clock, rng, tmp_path):
+    """Return a function that kills the previous manager and starts a new one over directories a, b and c."""
+    started = []
+
+    def start(*, names: str = "abc") -> LogManager:
+        for manager in started:
+            manager.close(clean=False)
+        manager = LogManager(fs, clock, rng, [str(tmp_path / name) for name in names])
+        started.append(manager)
+        manager.open_dirs(1)
+        manager.load_all(lambda tp: CONFIG)
+        return manager
+
+    yield start
+    for manager in started:
+        manager.close(clean=False)
+
+
+@pytest.fixture
+def manager_with_move(start, tmp_path):
+    """A manager with a nine-batch log in directory a and a five-batch future log in b."""
+    manager = start()
+    log = manager.create(TP, TOPIC_ID, CONFIG)
+    for _ in range(5):
+        append(log)
+    catch_up(manager, begin_move(manager, TP, str(tmp_path / "b")))
+    for _ in range(4):
+        append(log)
+    return manager
+
+
+def reconcile(manager: LogManager, *, assigned_dir: int | None = None, topic_id: bytes | None = TOPIC_ID) -> None:
+    """Reconcile all logs against metadata that assigns the partition to `assigned_dir`."""
+    directory_id = manager.dirs[assigned_dir].directory_id if assigned_dir is not None else bytes(16)
+
+    def is_current(tp: TopicPartition, found: bytes | None) -> bool:
+        return found == topic_id
+
+    manager.resolve_topic_id_conflicts(is_current)
+    for tp, log in list(manager.logs.items()):
+        if not is_current(tp, log.topic_id):
+            manager.mark_stray(tp)
+    manager.reconcile_future_logs(is_current, lambda tp: directory_id)
+    for log in manager.logs.values():
+        log.advance_high_watermark(log.log_end_offset)  # as a leader without followers would
+
+
+def partition_dirs(path) -> list[str]:
+    """List partition directories by name for current logs and by suffix for all others."""
+    found = [name for name in os.listdir(path) if os.path.isdir(path / name)]
+    return sorted(name[name.index("-", 4) :] if "." in name else name for name in found)
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_move_can_resume_after_restart(manager_with_move, start, tmp_path, is_clean):
+    if is_clean:
+        manager_with_move.close()
+    manager = start()
+    reconcile(manager, assigned_dir=0)
+    future = manager.future_logs[TP]
+    assert (future.log.log_end_offset, future.log.topic_id, future.log_dir.path) == (5, TOPIC_ID, str(tmp_path / "b"))
+    assert manager.dir_for_partition(TP).path == str(tmp_path / "a")
+    catch_up(manager, future)
+    swap(manager, TP)
+    assert read_base_offsets(manager.logs[TP]) == list(range(9))
+    assert (partition_dirs(tmp_path / "a"), partition_dirs(tmp_path / "b")) == (["-delete"], ["t-0"])
+    manager = start()
+    reconcile(manager, assigned_dir=1)
+    assert read_base_offsets(manager.logs[TP]) == list(range(9))
+    assert manager.future_logs == {}
+
+
+def test_torn_future_log_is_recovered_from_recovery_point(manager_with_move, start, tmp_path):
+    manager_with_move.checkpoint_recovery_points()
+    (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    segment = sorted(entry for entry in os.listdir(tmp_path / "b" / name) if entry.endswith(".log"))[-1]
+    with open(tmp_path / "b" / name / segment, "ab") as file:
+        file.write(b"torn")
+    manager = start()
+    assert manager.future_logs[TP].log.log_end_offset == 5
+    loader = next(entry for entry in manager.loaders if entry.log_dir.path == str(tmp_path / "b"))
+    assert (loader.log_count, loader.is_clean, loader.truncated_bytes) == (1, False, len(b"torn"))
+    assert loader.scanned_bytes < 5 * len(batch())
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_lone_future_log_in_assigned_directory_is_promoted(manager_with_move, start, tmp_path, is_clean):
+    """This is the state after a crash between the two renames of a swap."""
+    catch_up(manager_with_move, manager_with_move.future_logs[TP])
+    manager_with_move.retire(TP)
+    if is_clean:
+        manager_with_move.close()
+    manager = start()
+    assert TP not in manager.logs
+    reconcile(manager, assigned_dir=1)
+    assert manager.future_logs == {}
+    assert (manager.dir_for_partition(TP).path, manager.logs[TP].path) == (
+        str(tmp_path / "b"),
+        str(tmp_path / "b" / "t-0"),
+    )
+    assert read_base_offsets(manager.logs[TP]) == list(range(9))
+    append(manager.logs[TP])
+    manager.close()
+    assert start().logs[TP].log_end_offset == 10
+
+
+def test_promotion_is_synced_by_next_purge(manager_with_move, start, clock):
+    catch_up(manager_with_move, manager_with_move.future_logs[TP])
+    manager_with_move.retire(TP)
+    manager = start()
+    reconcile(manager, assigned_dir=1)
+    assert manager.deleted_logs.next_purge_ms() == 0
+
+
+@pytest.mark.parametrize("assigned_dir", [0, 2, None])
+def test_lone_future_log_in_other_directory_is_kept_but_not_served(
+    manager_with_move, start, tmp_path, caplog, assigned_dir
+):
+    shutil.rmtree(tmp_path / "a" / "t-0")
+    manager = start()
+    reconcile(manager, assigned_dir=assigned_dir)
+    assert manager.logs == {}
+    assert partition_dirs(tmp_path / "b") == ["-future"]
+    assert manager.future_logs[TP].log.path in caplog.text
+    with pytest.raises(StorageFailure, match="incomplete future log"):
+        manager.ensure_safe_to_recreate(TP, manager.dirs[0].directory_id)
+
+
+def test_future_log_is_not_promoted_while_current_log_exists(manager_with_move, start, tmp_path):
+    manager = start()
+    reconcile(manager, assigned_dir=1)
+    assert manager.dir_for_partition(TP).path == str(tmp_path / "a")
+    assert manager.future_logs[TP].log_dir.path == str(tmp_path / "b")
+
+
+def test_future_log_with_lost_topic_id_inherits_it(manager_with_move, start, tmp_path):
+    (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    (tmp_path / "b" / name / "partition.metadata").write_bytes(b"torn")
+    manager = start()
+    reconcile_allowing_missing_topic_id(manager)
+    assert manager.future_logs[TP].log.topic_id == TOPIC_ID
+    assert start().future_logs[TP].log.topic_id == TOPIC_ID
+
+
+def reconcile_allowing_missing_topic_id(manager: LogManager) -> None:
+    manager.reconcile_future_logs(lambda tp, topic_id: topic_id in (None, TOPIC_ID), lambda tp: None)
+
+
+def test_unsynced_file_paths_are_updated_on_promotion(manager_with_move, start, tmp_path):
+    catch_up(manager_with_move, manager_with_move.future_logs[TP])
+    manager_with_move.checkpoint_recovery_points()
+    manager_with_move.retire(TP)
+    (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    (tmp_path / "b" / name / "00000000000000000000.txnindex").write_bytes(b"torn")  # rebuilt by recovery
+    manager = start()
+    reconcile(manager, assigned_dir=1)
+    unsynced = manager.logs[TP]._state.unsynced_files
+    assert unsynced
+    assert {os.path.dirname(path) for path in unsynced} == {manager.logs[TP].path}
+
+
+@pytest.mark.parametrize("topic_id", [None, OTHER_ID])
+def test_future_log_of_deleted_topic_is_marked_stray(manager_with_move, start, tmp_path, topic_id):
+    manager = start()
+    reconcile(manager, assigned_dir=1, topic_id=topic_id)
+    assert (manager.logs, manager.future_logs) == ({}, {})
+    assert (partition_dirs(tmp_path / "a"), partition_dirs(tmp_path / "b")) == (["-stray"], ["-stray"])
+    manager.create(TP, OTHER_ID, CONFIG)
+    assert start().future_logs == {}
+
+
+def test_future_log_in_same_directory_as_current_log_is_marked_stray(manager_with_move, start, tmp_path):
+    (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    (tmp_path / "b" / name).rename(tmp_path / "a" / name)
+    manager = start()
+    manager.checkpoint_high_watermarks()
+    assert (tmp_path / "a/replication-offset-checkpoint").read_bytes() == b"0\n1\nt 0 0\n"
+    reconcile(manager, assigned_dir=0)
+    assert (list(manager.logs), manager.future_logs) == ([TP], {})
+    assert partition_dirs(tmp_path / "a") == ["-stray", "t-0"]
+
+
+@pytest.mark.parametrize("suffix", ["", f".{'0b' * 16}-future"])
+def test_duplicate_log_error_names_both_paths(manager_with_move, start, tmp_path, suffix):
+    manager_with_move.close(clean=False)
+    (future,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    first = tmp_path / "b" / future if suffix else tmp_path / "a" / "t-0"
+    second = tmp_path / "c" / f"t-0{suffix}"
+    shutil.copytree(first, second)
+    before = {path: path.read_bytes() for path in sorted(tmp_path.rglob("*")) if path.is_file() and "t-0" in str(path)}
+    with pytest.raises(DuplicateLog) as caught:
+        start()
+    assert str(first) in str(caught.value)
+    assert str(second) in str(caught.value)
+    after = {path: path.read_bytes() for path in sorted(tmp_path.rglob("*")) if path.is_file() and "t-0" in str(path)}
+    assert after == before
+    shutil.rmtree(second)
+    assert list(start().logs) == [TP]
+
+
+def test_duplicate_future_logs_in_one_directory_are_rejected(manager_with_move, start, tmp_path):
+    (future,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    shutil.copytree(tmp_path / "b" / future, tmp_path / "b" / f"t-0.{'0b' * 16}-future")
+    with pytest.raises(DuplicateLog):
+        start()
+
+
+@pytest.mark.parametrize("is_first_current", [True, False])
+def test_future_log_with_current_topic_id_wins_conflict(manager_with_move, start, tmp_path, is_first_current):
+    """The topic was recreated while the directory with its future log was offline."""
+    manager = start(names="abc")
+    manager.delete(TP)
+    assert manager.future_logs == {}
+    manager.deleted_logs.purge(1 << 60)
+    for dir_name, topic_id in (("b", TOPIC_ID), ("c", OTHER_ID)):
+        manager.set_preferred_dir(TP, str(tmp_path / "a"))
+        append(manager.create(TP, topic_id, CONFIG), 1 if dir_name == "b" else 2)
+        catch_up(manager, begin_move(manager, TP, str(tmp_path / dir_name)))
+        (name,) = [entry for entry in os.listdir(tmp_path / dir_name) if entry.endswith("-future")]
+        shutil.copytree(tmp_path / dir_name / name, tmp_path / f"kept-{dir_name}" / name)
+        if (topic_id == TOPIC_ID) is is_first_current:
+            shutil.copytree(tmp_path / "a" / "t-0", tmp_path / "kept-a" / "t-0")
+        manager.delete(TP)
+        manager.deleted_logs.purge(1 << 60)
+    manager.close(clean=False)
+    for dir_name in "abc":
+        shutil.copytree(tmp_path / f"kept-{dir_name}", tmp_path / dir_name, dirs_exist_ok=True)
+    manager = start()
+    reconcile(manager, assigned_dir=0, topic_id=TOPIC_ID if is_first_current else OTHER_ID)
+    current, other = ("b", "c") if is_first_current else ("c", "b")
+    assert (partition_dirs(tmp_path / current), partition_dirs(tmp_path / other)) == (["-future"], ["-stray"])
+    assert manager.future_logs[TP].log_dir.path == str(tmp_path / current)
+    assert manager.future_logs[TP].log.log_end_offset == manager.logs[TP].log_end_offset
+
+
+def test_checkpoints_include_future_logs_and_drop_moved_logs(manager_with_move, start, tmp_path):
+    manager = manager_with_move
+    append(manager.logs[TP], 3)
+    future = manager.future_logs[TP]
+    catch_up(manager, future)
+    manager.set_cleaner_checkpoint(TP, 3)
+    manager.logs[TP].increment_log_start_offset(10)
+    future.log.increment_log_start_offset(10)
+
+    def write() -> dict[str, list[bytes]]:
+        manager.logs[TP].flush()
+        manager.checkpoint_recovery_points()
+        manager.checkpoint_log_start_offsets()
+        manager.checkpoint_high_watermarks()
+        manager.checkpoint_cleaner_offsets()
+        return {
+            dir_name: [(tmp_path / dir_name / f"{name}-checkpoint").read_bytes() for name in CHECKPOINTS]
+            for dir_name in "ab"
+        }
+
+    in_both, clean, nothing = [b"0\n1\nt 0 12\n", b"0\n1\nt 0 10\n", b"0\n1\nt 0 12\n"], b"0\n1\nt 0 3\n", b"0\n0\n"
+    assert write() == {"a": [*in_both, clean], "b": [*in_both, nothing]}
+    swap(manager, TP)
+    assert write() == {"a": [nothing] * 4, "b": [*in_both, clean]}
+    manager.close(clean=False)
+    manager = start()
+    log = manager.logs[TP]
+    assert (log.log_start_offset, log.high_watermark, log.recovery_point) == (10, 12, 12)
+    assert manager.cleaner_checkpoint(TP) == 3
+
+
+def test_clean_shutdown_flushes_future_logs(manager_with_move, start, tmp_path):
+    future = manager_with_move.future_logs[TP]
+    current = manager_with_move.logs[TP]
+    copy_all(current, future)
+    manager_with_move.close()
+    assert (tmp_path / "b/recovery-point-offset-checkpoint").read_bytes() == b"0\n1\nt 0 9\n"
+    assert (tmp_path / "b/.kafka_cleanshutdown").exists()
+    manager = start()
+    assert (manager.future_logs[TP].log.recovery_point, manager.future_logs[TP].log.log_end_offset) == (9, 9)
+
+
+@pytest.mark.parametrize("clean_stops_later", [0, 2])
+def test_unflushed_future_log_data_is_recopied_after_unclean_shutdown(
+    manager_with_move, start, tmp_path, clean_stops_later
+):
+    """A power failure may have lost batches in the middle, which later clean shutdowns do not repair."""
+    copy_all(manager_with_move.logs[TP], manager_with_move.future_logs[TP])
+    manager_with_move.checkpoint_recovery_points()
+    manager = start()
+    for _ in range(clean_stops_later):
+        reconcile(manager, assigned_dir=0)
+        manager.close()
+        manager = start()
+    reconcile(manager, assigned_dir=0)
+    future = manager.future_logs[TP]
+    assert (future.log.log_end_offset, future.log.recovery_point_to_checkpoint) == (9, 5)
+    copy = manager.logs[TP].create_copier(future.log)
+    step = copy.plan(1 << 20)
+    assert not step.run_chunk()
+    assert future.log.log_end_offset == 5
+    copy.on_step_completed(step)
+    copy.close()
+    catch_up(manager, future)
+    assert read_base_offsets(future.log) == list(range(9))
+
+
+def test_future_log_close_failure_skips_clean_shutdown_file(manager_with_move, tmp_path):
+    append(manager_with_move.logs[TP])
+    future = manager_with_move.future_logs[TP]
+    current = manager_with_move.logs[TP]
+    copy_all(current, future)
+    shutil.rmtree(future.log.path)
+    manager_with_move.close()
+    assert not (tmp_path / "b/.kafka_cleanshutdown").exists()
+    assert (tmp_path / "a/.kafka_cleanshutdown").exists()
+
+
+def test_recovery_point_beyond_future_log_end_is_corrected_at_startup(manager_with_move, start, tmp_path):
+    manager_with_move.close()
+    (tmp_path / "b/recovery-point-offset-checkpoint").write_bytes(b"0\n1\nt 0 7\n")
+    start()
+    assert (tmp_path / "b/recovery-point-offset-checkpoint").read_bytes() == b"0\n1\nt 0 5\n"
+
+
+def test_move_resumes_after_destination_comes_back_online(manager_with_move, start, tmp_path):
+    (tmp_path / "b").rename(tmp_path / "away")
+    (tmp_path / "b").touch()
+    manager = start()
+    reconcile(manager, assigned_dir=0)
+    assert (list(manager.logs), manager.future_logs) == ([TP], {})
+    append(manager.logs[TP])
+    (tmp_path / "b").unlink()
+    (tmp_path / "away").rename(tmp_path / "b")
+    manager = start()
+    reconcile(manager, assigned_dir=0)
+    assert manager.future_logs[TP].log.log_end_offset == 5
+    catch_up(manager, manager.future_logs[TP])
+    assert manager.future_logs[TP].log.log_end_offset == 10
