@@ -158,7 +158,7 @@ class PartitionManager:
             failure: The cause.
         """
         if log_dir.is_online:
-            self._logs.fail_dir(log_dir, failure)
+            self._logs.handle_log_dir_failure(log_dir, failure)
         self._process_failed_dirs()
 
     def _process_failed_dirs(self) -> None:

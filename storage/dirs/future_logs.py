@@ -69,7 +69,9 @@ class FutureLogManager:
         log = self._log_factory.create_future(path, config, current)
         future_log = FutureLog(self._fs, log, log_dir)
         self._registry.future_logs[tp] = future_log
-        if not log_dir.is_online and self._registry.future_logs.pop(tp, None) is not None:  # raced with fail_dir
+        if (
+            not log_dir.is_online and self._registry.future_logs.pop(tp, None) is not None
+        ):  # raced with handle_log_dir_failure
             log.close_without_flush()
         if not log_dir.is_online:
             raise StorageFailure(f"log directory {log_dir.path} went offline", log_dir.path)

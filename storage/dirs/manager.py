@@ -252,7 +252,7 @@ class LogManager:
                 self.stats.record_load(worker)
             failure = loader.first_failure()
             if isinstance(failure, StorageFailure):
-                self.fail_dir(loader.log_dir, failure)
+                self.handle_log_dir_failure(loader.log_dir, failure)
             elif failure is not None:
                 raise failure
             elif not loader.is_stopped:
@@ -378,7 +378,7 @@ class LogManager:
             StorageFailure: The log could not be created in any eligible directory.
         """
         assert tp not in self.logs, tp
-        on_failure = on_failure or self.fail_dir
+        on_failure = on_failure or self.handle_log_dir_failure
         for log_dir in self._placement.candidates(tp, directory_id):
             path = os.path.join(log_dir.path, partition_dir_name(tp))
             is_new_path = not self._fs.exists(path)
@@ -537,13 +537,13 @@ class LogManager:
 
     # --- failure and shutdown ---
 
-    def fail_dir(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
+    def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
         """Take a directory offline because of `failure` and close its logs.
 
         Returns:
             The partitions whose current log was in the directory.
         """
-        return self._registry.fail_dir(log_dir, failure)
+        return self._registry.handle_log_dir_failure(log_dir, failure)
 
     def dir_for_path(self, path: str | None) -> LogDir | None:
         """Return the log directory that contains `path`, typically from a StorageFailure, or None."""
@@ -580,7 +580,7 @@ class LogManager:
         """
         for closer in closers:
             if closer.failure is not None:
-                self.fail_dir(closer.log_dir, closer.failure)
+                self.handle_log_dir_failure(closer.log_dir, closer.failure)
         for write in (
             self.checkpoint_recovery_points,
             self.checkpoint_log_start_offsets,
@@ -591,7 +591,7 @@ class LogManager:
             try:
                 log_dir.mark_clean_shutdown(broker_epoch)
             except StorageFailure as failure:
-                self.fail_dir(log_dir, failure)
+                self.handle_log_dir_failure(log_dir, failure)
         self._release_locks()
 
     def _release_locks(self) -> None:

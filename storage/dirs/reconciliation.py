@@ -203,7 +203,7 @@ class LogReconciler:
             try:
                 future_log.log.assign_topic_id(current.topic_id)
             except StorageFailure as failure:
-                self._registry.fail_dir(future_log.log_dir, failure)
+                self._registry.handle_log_dir_failure(future_log.log_dir, failure)
 
     def _promote(self, future_log: FutureLog) -> None:
         future_path = future_log.log.path

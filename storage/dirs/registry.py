@@ -175,7 +175,7 @@ class LogRegistry:
         for future_log in list(self.future_logs.values()):
             yield future_log.log_dir.path, future_log.log.size_bytes
 
-    def fail_dir(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
+    def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
         """Take a directory offline, close its logs and return the partitions that lost their current log."""
         offline_logs = self.logs_in(log_dir)
         log_dir.fail(failure, partitions=len(offline_logs))
@@ -202,7 +202,7 @@ class LogRegistry:
             except StorageFailure as failure:
                 log_dir = self.dir_for_path(failure.path)
                 assert log_dir is not None, failure
-                self.fail_dir(log_dir, failure)
+                self.handle_log_dir_failure(log_dir, failure)
 
 
 class OffsetCheckpointWriter:

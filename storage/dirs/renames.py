@@ -115,7 +115,7 @@ class LogRenamer:
             self._fs.rename(log.path, target)
         except OSError as error:
             failure = to_storage_failure("rename", error, log.path)
-            self._registry.fail_dir(log_dir, failure)
+            self._registry.handle_log_dir_failure(log_dir, failure)
             raise failure from error
         log.move_to_directory(target)
 

@@ -101,7 +101,7 @@ def test_flush_makes_partition_directory_durable(disk):
 def test_flush_after_kill_makes_unsynced_directory_durable(disk):
     log = disk.open()
     put(log, 1)
-    log.fail()
+    log.close_without_flush()
     log = disk.open()
     put(log, 2)
     disk.flush(log)
@@ -144,7 +144,7 @@ def test_flush_after_kill_makes_earlier_segment_files_durable(disk):
     put(log, 3)
     disk.flush(log)
     put(log, 3)  # rolls
-    log.fail()
+    log.close_without_flush()
     log = disk.open()
     disk.flush(log)
     assert disk.recovery_point == 6
@@ -164,7 +164,7 @@ def test_flush_syncs_closed_indexes(disk, is_recovered):
     for timestamp in (0, 9, 3, 4):  # yields one time index entry, for the second record
         append(log, timestamp=NOW + timestamp)
     if is_recovered:
-        log.fail()
+        log.close_without_flush()
         log = disk.open(config)
     else:
         log._state.segments.active.release_files()
@@ -197,7 +197,7 @@ def test_flush_after_kill_makes_earlier_roll_durable(disk):
     put(log, 3)
     disk.flush(log)
     log.roll()
-    log.fail()
+    log.close_without_flush()
     log = disk.open()
     for _ in range(2):
         put(log, 1)
@@ -225,7 +225,7 @@ def test_full_truncation_is_durable_before_log_start_checkpoint_is_dropped(disk)
 def test_recovered_epochs_are_checkpointed_before_recovery_point_advances(disk):
     log = disk.open()
     put(log, 2)
-    log.fail()
+    log.close_without_flush()
     assert not os.path.exists(os.path.join(log.path, "leader-epoch-checkpoint")), "a flush writes it"
     log = disk.open()
     assert log.epoch_entries() == [(0, 0)]
@@ -240,7 +240,7 @@ def _assert_epochs(log: PartitionLog, entries: list[tuple[int, int]]) -> None:
 def test_recovered_epochs_survive_leader_change_and_clean_shutdown(disk):
     log = disk.open()
     put(log, 2)
-    log.fail()
+    log.close_without_flush()
     assert not os.path.exists(os.path.join(log.path, "leader-epoch-checkpoint")), "a flush writes it"
     log = disk.open()
     log.assign_epoch(1)  # at the log end, without a batch
@@ -332,7 +332,7 @@ def test_tail_truncated_by_recovery_does_not_reappear(disk):
     disk.flush(log)
     log._state.segments.active.log.open().write_at(bytes(batch())[:40], 2 * SIZE)
     log._state.segments.active.log.open().sync()
-    log.fail()
+    log.close_without_flush()
     log = disk.open()
     log.roll()
     put(log, 1)

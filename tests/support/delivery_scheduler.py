@@ -19,9 +19,9 @@ class FakeScheduledPartition:
         self.harness = harness
         self.due_ms: int | None = due_ms
         self.next_due_ms: int | None = None  # due time after the next release
-        self.is_behind = False
+        self.is_lagging = False
         self.stays_behind = False  # regardless of the search result
-        self.has_uncounted = False
+        self.has_unmeasured_ranges = False
         self.has_failed = False
         self.log = self
         self.delivery: FakeScheduledPartition | None = self
@@ -29,18 +29,18 @@ class FakeScheduledPartition:
         self.path = f"/{tp}"
 
     def plan_search(self, now_ms: int) -> FakeScheduledPartition | None:
-        return self if self.is_behind else None
+        return self if self.is_lagging else None
 
     def run(self) -> None:
         self.harness.searched.append(self.tp)
         if self.fails:
             raise RuntimeError("out of order")
 
-    def take(self, search: FakeScheduledPartition, found: None) -> bool:
-        self.is_behind = self.stays_behind
+    def apply_search_result(self, search: FakeScheduledPartition, found: None) -> bool:
+        self.is_lagging = self.stays_behind
         return False
 
-    def release_due(self) -> None:
+    def release_due_records(self) -> None:
         self.harness.clock.now_ns += 400_000
         self.harness.released.append(self.tp)
         if self.fails:

@@ -30,7 +30,7 @@ class InlinePools:
     def __init__(self) -> None:
         self.before: Callable[[Any], None] = lambda call: None
 
-    async def io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+    async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
         self.before(call)
         await asyncio.sleep(0)
         return call()

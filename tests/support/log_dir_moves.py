@@ -32,7 +32,7 @@ class BlockablePools:
         self.calls: list[str] = []  # pool name of each executed call
         self.before: Callable[[str, Any], None] = lambda pool, call: None
 
-    async def io(self, pool: str, call: Callable[[], Any]) -> Any:
+    async def run_io(self, pool: str, call: Callable[[], Any]) -> Any:
         if self.is_blocked(pool):
             released = asyncio.Event()
             self.waiting.append((pool, released))

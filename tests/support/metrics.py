@@ -76,7 +76,7 @@ class MetricsHarness:
                 count_partitions=lambda: Counter(loading=1, active=49),
                 stats=CoordinatorRuntimeMetrics(),
             ),
-            verifier=SimpleNamespace(seconds=Histogram(), failure_count=4),
+            verifier=SimpleNamespace(latency_seconds=Histogram(), failure_count=4),
         )
         connections: Any = _FakeConnections()
         assert host.disk is not None
@@ -84,7 +84,7 @@ class MetricsHarness:
         recovery = LogRecoveryManager(host.logs, pools, scheduler, 1, lambda: 0)
         self.cleaner = CleanerHarness(host).cleaner
         self.cleaner._passes[TopicPartition("t", 1)] = cast(
-            Any, SimpleNamespace(tp=TopicPartition("t", 1), read_bytes=70, left_bytes=30)
+            Any, SimpleNamespace(tp=TopicPartition("t", 1), read_bytes=70, remaining_bytes=30)
         )
         self.client_metrics = ClientMetricsStore()
         self.client_metrics.put("i", "app", [DataPoint("m.x", (("node", "1"),), 2.5, False)])
@@ -106,7 +106,7 @@ class MetricsHarness:
             self.cleaner,
             cast(Any, _FakeLogDirMoves()),
             host.logs,
-            cast(Any, SimpleNamespace(spaces={host.logs.dirs[0]: DiskSpace(900, 400)})),
+            cast(Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})),
             self.client_metrics,
             self.quotas,
             sync_times,
@@ -172,17 +172,22 @@ class _FakeConnections:
     def __iter__(self) -> Iterator[Any]:
         listener = SimpleNamespace(name="PLAINTEXT")
         yield SimpleNamespace(
-            kept=b"four",
-            own=bytearray(100),
+            recv_buffer=b"four",
+            large_frame=bytearray(100),
             large_frame_received_bytes=60,
             send_queue=SimpleNamespace(size_bytes=7),
-            waiting=object(),
+            pending=object(),
             muted=False,
             context=SimpleNamespace(api_key=ApiKey.FETCH),
             listener=listener,
         )
         yield SimpleNamespace(
-            kept=b"", own=None, send_queue=SimpleNamespace(size_bytes=0), waiting=None, muted=False, listener=listener
+            recv_buffer=b"",
+            large_frame=None,
+            send_queue=SimpleNamespace(size_bytes=0),
+            pending=None,
+            muted=False,
+            listener=listener,
         )
 
 
@@ -203,14 +208,14 @@ class _FakeLogDirMoves:
         tp=TopicPartition("t", 0),
         source=SimpleNamespace(path="/a"),
         destination=SimpleNamespace(path="/b"),
-        done_bytes=300,
-        left_bytes=100,
+        completed_bytes=300,
+        remaining_bytes=100,
         lag=7,
         rate=lambda now_ns: now_ns / 2,
-        left_seconds=lambda now_ns: 2.0,
+        remaining_seconds=lambda now_ns: 2.0,
     )
 
-    def running(self) -> list[Any]:
+    def active_moves(self) -> list[Any]:
         return [self.move]
 
     def now_ns(self) -> int:

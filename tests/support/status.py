@@ -53,7 +53,7 @@ class FakeGroupCoordinator:
         )
         return [shard, SimpleNamespace(all_groups=lambda: iter(()))]
 
-    def group(self, group_id: str) -> AnyGroup:
+    def get_group(self, group_id: str) -> AnyGroup:
         if self.error is not None:
             raise self.error
         if group_id not in self.groups_by_id:
@@ -74,12 +74,12 @@ def fake_move(host: PartitionHost, **fields: Any) -> Any:
         "tp": TopicPartition("t", 0),
         "source": source,
         "destination": destination,
-        "done_bytes": 100,
-        "left_bytes": 300,
-        "failure": "",
+        "completed_bytes": 100,
+        "remaining_bytes": 300,
+        "last_error": "",
         "started_ns": 0,
         "rate": lambda now_ns: 50.0,
-        "left_seconds": lambda now_ns: 6.0,
+        "remaining_seconds": lambda now_ns: 6.0,
     }
     return SimpleNamespace(**{**defaults, **fields})
 
@@ -110,7 +110,7 @@ class StatusHarness:
         self.moves: list[Any] = []
         self.spaces: dict[Any, DiskSpace] = {}
         self.cleaner = CleanerHarness(self.host).cleaner
-        self.retention = SimpleNamespace(checked_count=0, to_check_count=0, last_run_seconds=0.0)
+        self.retention = SimpleNamespace(checked_count=0, total_count=0, last_run_seconds=0.0)
         self.stats = BrokerStats()
         self.stats.deliveries = self.host.delivery_stats
         listener = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
@@ -120,7 +120,7 @@ class StatusHarness:
         components = MonitoredComponents(
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
-            connections=cast(Any, SimpleNamespace(connection_count=3, bound=lambda: (listener,))),
+            connections=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),
             partitions=self.host.manager,
             delivery_scheduler=self.host.delivery_scheduler,
             fetch_sessions=unused,
@@ -128,9 +128,11 @@ class StatusHarness:
             disk_io=self.host.disk,
             storage_stats=self.host.logs.stats,
             cleaner=self.cleaner,
-            log_dir_moves=cast(Any, SimpleNamespace(running=lambda: self.moves, now_ns=lambda: 0, completed_count=2)),
+            log_dir_moves=cast(
+                Any, SimpleNamespace(active_moves=lambda: self.moves, now_ns=lambda: 0, completed_count=2)
+            ),
             log_manager=self.host.logs,
-            log_dir_monitor=cast(Any, SimpleNamespace(spaces=self.spaces)),
+            log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces)),
             client_metrics=unused,
             quotas=unused,
             fsync_stats=unused,

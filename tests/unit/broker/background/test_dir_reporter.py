@@ -34,7 +34,9 @@ class FakeController:
     def image(self) -> Any:
         return self._hosted.current_image
 
-    async def directories_offline(self, offline: Collection[bytes], assignments: dict[TopicPartition, bytes]) -> None:
+    async def handle_directories_offline(
+        self, offline: Collection[bytes], assignments: dict[TopicPartition, bytes]
+    ) -> None:
         self.offline.append((frozenset(offline), assignments))
         await self.may_respond.wait()
         if self.failure is not None:

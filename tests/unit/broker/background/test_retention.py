@@ -165,7 +165,7 @@ async def test_files_in_offline_directory_are_not_unlinked(harness: RetentionHar
     await harness.retention.run_once()
     log_dir = harness.hosted.logs.dir_for_partition(partition.tp)
     assert log_dir is not None
-    harness.hosted.logs.fail_dir(log_dir, StorageFailure("I/O error", partition.log.path))
+    harness.hosted.logs.handle_log_dir_failure(log_dir, StorageFailure("I/O error", partition.log.path))
     harness.advance_clock(DELAY_MS)
     await harness.checkpoints.purge()
     assert file_names(partition, ".deleted")

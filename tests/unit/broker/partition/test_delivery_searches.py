@@ -19,7 +19,7 @@ async def test_awaited_search_runs_first() -> None:
     harness = DeliverySchedulerHarness()
     stubs = [harness.add_partition(50) for _ in range(3)]
     for stub in stubs:
-        stub.is_behind = True
+        stub.is_lagging = True
     harness.run_next()
     assert not harness.searched
     await harness.deliveries.catch_up(stubs[2])  # type: ignore[arg-type]
@@ -36,7 +36,7 @@ async def test_failing_search_is_isolated_and_retried(
     harness = DeliverySchedulerHarness()
     first, second, _ = stubs = [harness.add_partition(50) for _ in range(3)]
     for stub in stubs:
-        stub.is_behind = True
+        stub.is_lagging = True
     harness.run_next()
     first.fails = second.fails = True
     await harness.wait_for_searches()
@@ -51,7 +51,7 @@ async def test_failing_search_is_isolated_and_retried(
 
 async def test_partition_is_not_polled_during_search() -> None:
     harness = DeliverySchedulerHarness()
-    harness.add_partition(50).is_behind = True
+    harness.add_partition(50).is_lagging = True
     harness.run_next()
     harness.run_next()  # scheduled before the search was requested
     assert harness.run_next() == 1000
@@ -63,7 +63,7 @@ async def test_failed_search_backs_off_despite_fetches(
 ) -> None:
     harness = DeliverySchedulerHarness()
     stub = harness.add_partition(50)
-    stub.is_behind = True
+    stub.is_lagging = True
     harness.run_next()
     stub.fails = True
     await harness.wait_for_searches()
@@ -120,7 +120,7 @@ async def test_failed_lateness_scan_is_skipped(
 async def test_search_without_progress_gives_up_after_max_attempts() -> None:
     harness = DeliverySchedulerHarness()
     stub = harness.add_partition(50)
-    stub.is_behind = stub.stays_behind = True
+    stub.is_lagging = stub.stays_behind = True
     harness.run_next()
     await harness.wait_for_searches()
     assert harness.searched == ["t-0"] * MAX_SEARCH_ATTEMPTS and harness.deliveries.stalled_partitions == [stub]

@@ -37,11 +37,11 @@ def test_a_traceback_keeps_its_lines(stream: io.StringIO) -> None:
 
 
 def test_configured_levels_apply_only_to_broker_loggers(stream: io.StringIO) -> None:
-    broker_logger, kafka_logger = logging.getLogger("broker.made.up"), logging.getLogger("kafka.server.KafkaApis")
-    set_initial_levels([("root", "OFF"), ("broker.made", "DEBUG"), (kafka_logger.name, "ALL")])
+    broker_logger, kafka_logger = logging.getLogger("odradek.made.up"), logging.getLogger("kafka.server.KafkaApis")
+    set_initial_levels([("root", "OFF"), ("odradek.made", "DEBUG"), (kafka_logger.name, "ALL")])
     try:
         broker_logger.debug("heard")
         kafka_logger.critical("not heard")
-        assert [line.split(" ", 2)[2] for line in stream.getvalue().splitlines()] == ["DEBUG broker.made.up heard"]
+        assert [line.split(" ", 2)[2] for line in stream.getvalue().splitlines()] == ["DEBUG odradek.made.up heard"]
     finally:
-        logging.getLogger("broker.made").setLevel(logging.NOTSET)
+        logging.getLogger("odradek.made").setLevel(logging.NOTSET)

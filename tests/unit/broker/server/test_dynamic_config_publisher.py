@@ -33,7 +33,7 @@ class Harness:
             ConfigResolver({key: SourcedValue(text, "test") for key, text in values.items()}), NODE_ID
         )
         self.recovery = SimpleNamespace(thread_count=0)
-        listeners = SimpleNamespace(limit=self.limits.append)
+        listeners = SimpleNamespace(update_limits=self.limits.append)
         self.moves: list[AlterLogDirsConfig] = []
         moves = SimpleNamespace(reconfigure=self.moves.append)
         self.publisher = DynamicConfigPublisher(

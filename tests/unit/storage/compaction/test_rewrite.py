@@ -453,7 +453,7 @@ def test_progress_reports_include_finished_groups(open_log, put, fs, clock):
         put(log, (b"%d" % n, b"v" * 100))
     reports = []
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock, reports.append)
-    assert tuple(progress.pending_groups for progress in reports if progress.pending_groups) == result.groups
+    assert tuple(progress.finished for progress in reports if progress.finished) == result.groups
     assert len(result.groups) > 1
     assert [progress.bytes_read for progress in reports] == sorted(progress.bytes_read for progress in reports)
     assert {progress.bytes_to_read for progress in reports} == {2 * result.stats.bytes_read}

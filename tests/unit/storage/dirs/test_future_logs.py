@@ -90,7 +90,7 @@ def test_swap_makes_future_log_current(manager, tmp_path, clock):
     content = read_all(before)
     future = begin_move(manager, TP, str(tmp_path / "b"))
     catch_up(manager, future)
-    read_result = before.read(0, max_bytes=1000, bound=5, min_one_batch=True)
+    read_result = before.read(0, max_bytes=1000, max_offset=5, min_one_batch=True)
     swap(manager, TP)
     log = manager.logs[TP]
     assert log is future.log

@@ -101,7 +101,7 @@ def test_load_failure_takes_only_that_directory_offline(faulty, start_manager, t
         append(manager.create(TopicPartition("t", number), TOPIC_ID, LogConfig()), 3)
     manager.close()
     skip_open = 1 if suffix == "/b" else 0  # LogDir.open also lists the directory
-    faulty.inject_fault(operation, tmp_path / "b", suffix, spared=skip_open)
+    faulty.inject_fault(operation, tmp_path / "b", suffix, skip_count=skip_open)
     reopened = start_manager(tmp_path / "a", tmp_path / "b")
     assert [log_dir.is_online for log_dir in reopened.dirs] == [True, False]
     assert list(reopened.logs) == [TP]
@@ -168,7 +168,7 @@ def test_remnant_of_failed_creation_is_removed_at_next_startup(faulty, start_man
     target = tmp_path / failing
     faulty.inject_fault("write_file", target, "partition.metadata.tmp")
     if not is_removed:
-        faulty.inject_fault("unlink", target, ".log", spared=1)  # log creation also starts with an unlink
+        faulty.inject_fault("unlink", target, ".log", skip_count=1)  # log creation also starts with an unlink
     log = None
     for number in range(2):
         log = manager.create(TopicPartition("t", number), TOPIC_ID, LogConfig())

@@ -328,10 +328,10 @@ def test_unwritten_records_are_deduplicated_but_not_searchable(deferred_log):
         batch(producer_id=5, producer_epoch=0, base_sequence=6, timestamp=NOW + 6), leader_epoch=0
     )
     assert (repeated.is_duplicate, repeated.base_offset) == (True, 6)
-    assert deferred_log.offset_for_timestamp(NOW + 5, bound=8) is None
+    assert deferred_log.offset_for_timestamp(NOW + 5, max_offset=8) is None
     assert deferred_log.offset_of_max_timestamp(8) is None
     run_pending_writes(deferred_log)
-    assert deferred_log.offset_for_timestamp(NOW + 5, bound=8).offset == 5
+    assert deferred_log.offset_for_timestamp(NOW + 5, max_offset=8).offset == 5
     assert deferred_log.offset_of_max_timestamp(8).offset == 7
 
 

@@ -230,7 +230,7 @@ def test_clean_restart_reuses_indexes(open_legacy_log):
         reopened_log.offset_for_timestamp(time, max_offset=end) for time in (0, *TIMESTAMPS, APPEND_TIME_MS)
     ] == times
     assert read_all_bytes(reopened_log)[: len(content)] == content
-    reopened_log.fail()
+    reopened_log.close_without_flush()
     sealed = [name for name in names if name.startswith("0" * 20)]
     assert sealed and all(os.stat(os.path.join(log.path, name)).st_mtime_ns == names[name] for name in sealed)
 
@@ -264,7 +264,7 @@ def test_segment_without_timestamps_is_not_reindexed_on_startup(open_legacy_log,
     assert "rebuilding" not in caplog.text
     os.unlink(os.path.join(reopened_log.path, "00000000000000000000.timeindex"))
     reopened_log.close()
-    assert open_legacy_log(clean=True).offset_for_timestamp(0, bound=301).offset == 300
+    assert open_legacy_log(clean=True).offset_for_timestamp(0, max_offset=301).offset == 300
 
 
 def test_empty_time_index_is_rebuilt_if_records_have_timestamps(open_log):

@@ -114,7 +114,7 @@ class Consumer:
             return await self.api.fetch(request, request_context)
         if not isinstance(buffers, list):
             delayed, response_future = buffers, asyncio.get_running_loop().create_future()
-            delayed.begin(response_future.set_result, response_future.set_exception)
+            delayed.set_callbacks(response_future.set_result, response_future.set_exception)
             try:
                 buffers = await response_future
             except asyncio.CancelledError:

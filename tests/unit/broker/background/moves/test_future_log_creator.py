@@ -38,7 +38,7 @@ class FakeDisk:
         if self.sync_failure is not None:
             raise self.sync_failure
 
-    async def io(self, path: str, call: Any) -> Any:
+    async def run_io(self, path: str, call: Any) -> Any:
         assert path == self.path
         return call()
 

@@ -240,7 +240,7 @@ async def test_group_limit_prefers_groups_with_members(harness: LagHarness, monk
     harness.host.create("t")
     for group in "abcd":
         harness.commit(group, "t", 0)
-    harness.groups["c"].put(ConsumerGroupMember("m"))
+    harness.groups["c"].update_member(ConsumerGroupMember("m"))
     snapshot = await harness.refresh()
     assert snapshot.group_labels == [("c",), ("a",)]
     assert [labels[0] for labels in snapshot.partition_labels] == ["c", "a"]

@@ -26,7 +26,7 @@ class CountingPools:
         self.looked_up: list[int] = []
         self.gate: asyncio.Event | None = None
 
-    async def io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+    async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
         if self.gate is not None:
             await self.gate.wait()
         assert isinstance(call, partial)

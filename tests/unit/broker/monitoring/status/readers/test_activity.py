@@ -70,13 +70,16 @@ def fake_load_progress(**fields: Any) -> Any:
 @pytest.mark.parametrize(
     ("directories", "expected"),
     [
-        ([fake_load_progress(logs_left=4)], [BackgroundJobRow("Loading logs", "running", "/a: 6 of 10 logs", 0.6)]),
         (
-            [fake_load_progress(logs_left=9, scanned_bytes=30, bytes_to_scan=40), fake_load_progress()],
+            [fake_load_progress(remaining_log_count=4)],
+            [BackgroundJobRow("Loading logs", "running", "/a: 6 of 10 logs", 0.6)],
+        ),
+        (
+            [fake_load_progress(remaining_log_count=9, scanned_bytes=30, bytes_to_scan=40), fake_load_progress()],
             [BackgroundJobRow("Loading logs", "running", "/a: 1 of 10 logs", 0.75)],
         ),
         (
-            [fake_load_progress(scanned_bytes=5000, cut_bytes=7), fake_load_progress(log_count=2)],
+            [fake_load_progress(scanned_bytes=5000, truncated_bytes=7), fake_load_progress(log_count=2)],
             [BackgroundJobRow("Loading logs", "done", "12 logs in 0 ms, 5,000 bytes checked, 7 bytes truncated")],
         ),
         ([], []),

@@ -71,7 +71,7 @@ def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusH
 def test_stalled_moves_are_listed_up_to_limit(harness: StatusHarness) -> None:
     harness.moves += [
         fake_move(harness.host),
-        *[fake_move(harness.host, failure="no space left")] * (MAX_LISTED_ISSUES + 2),
+        *[fake_move(harness.host, last_error="no space left")] * (MAX_LISTED_ISSUES + 2),
     ]
     issues = read_issues(harness)
     destination = harness.host.logs.dirs[1].path

@@ -85,7 +85,7 @@ async def test_log_dir_rows_include_space_and_future_logs(harness: StatusHarness
     for name in ("t", "u", "v"):
         harness.host.create(name).append(batch(5))
     harness.spaces[first_dir] = DiskSpace(1000, 250)
-    harness.moves.append(fake_move(harness.host, source=first_dir, destination=second_dir, done_bytes=77))
+    harness.moves.append(fake_move(harness.host, source=first_dir, destination=second_dir, completed_bytes=77))
     harness.host.logs.cordoned = frozenset({second_dir.path})
     rows = {row.path: row for row in (await read_inventory(harness.context)).log_dirs}
     size = len(batch(5))
