@@ -89,7 +89,7 @@ def _quota_sources(quotas: ClientQuotaPublisher) -> Iterator[MetricSource]:
                 yield (quota_type.name, quota_key.user, quota_key.client_id), value(usage, now_ms)
 
     yield MetricSource(
-        custom.QUOTA_LEVEL, lambda: per_quota_key(lambda usage, now_ms: usage.stat.level(usage.limit, now_ms))
+        custom.QUOTA_LEVEL, lambda: per_quota_key(lambda usage, now_ms: usage.stat.metric_value(usage.limit, now_ms))
     )
     yield MetricSource(custom.QUOTA_LIMIT, lambda: per_quota_key(lambda usage, _: usage.limit))
     yield MetricSource(custom.QUOTA_THROTTLED, lambda: per_quota_key(lambda usage, _: usage.throttled_count))

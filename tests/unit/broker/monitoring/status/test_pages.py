@@ -91,7 +91,7 @@ async def test_overview_shows_all_sections(harness: StatusHarness) -> None:
     harness.host.create("orders", partitions=2).append(build_batch([(None, b"x")] * 5, timestamp=NOW_MS))
     harness.groups.add(ConsumerGroup("billing"), {"orders": {0: 2}})
     harness.moves.append(fake_move(harness.host))
-    harness.retention.to_check_count, harness.retention.checked_count = 10, 5
+    harness.retention.total_count, harness.retention.checked_count = 10, 5
     for _ in range(3):
         harness.host.clock.wall_ms += 5000
         await harness.context.sampler.take_sample()

@@ -187,7 +187,7 @@ def test_help_does_not_import_broker_modules():
     ],
 )
 def test_full_or_closed_standard_stream_prints_one_line_error(redirection, expected_error, arguments):
-    command = f'"{sys.executable}" -m broker {arguments} {redirection}'
+    command = f'"{sys.executable}" -m odradek {arguments} {redirection}'
     outcome = subprocess.run(["sh", "-c", command], capture_output=True, text=True, timeout=30, check=False)
     assert outcome.returncode == 1
     assert (

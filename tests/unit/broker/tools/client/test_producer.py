@@ -114,7 +114,7 @@ def test_failed_batch_is_counted_and_resets_producer_id():
     with FakeBroker(0, ErrorCode.INVALID_RECORD) as broker:
         producer = send(broker, 10)
     assert producer.failed_count == 2 and producer.sent_count == 8
-    assert producer.first_error == "The broker refused a record of the batch. (INVALID_RECORD)"
+    assert producer.first_error == "A record in the batch failed validation. (INVALID_RECORD)"
     assert broker.log[0] == values(2) + values(10)[4:]
     assert broker.producer_id_count == 2
 

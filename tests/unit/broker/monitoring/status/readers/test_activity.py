@@ -40,7 +40,7 @@ def test_idle_broker_has_idle_jobs(harness: StatusHarness) -> None:
 
 
 def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    harness.retention.checked_count, harness.retention.to_check_count = 25, 100
+    harness.retention.checked_count, harness.retention.total_count = 25, 100
     harness.moves.append(fake_move(harness.host))
     progress: Any = SimpleNamespace(bytes_read=30, bytes_to_read=40)
     passes: Any = [SimpleNamespace(tp="t-0", progress=progress), SimpleNamespace(tp="t-1", progress=None)]
@@ -57,14 +57,14 @@ def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytes
 
 
 def test_finished_retention_run_reports_duration(harness: StatusHarness) -> None:
-    harness.retention.checked_count = harness.retention.to_check_count = 9
+    harness.retention.checked_count = harness.retention.total_count = 9
     harness.retention.last_run_seconds = 0.0123
     assert jobs(harness)["Retention"] == BackgroundJobRow("Retention", "idle", "0 segments deleted, last run 12 ms")
 
 
 def fake_load_progress(**fields: Any) -> Any:
-    defaults = {"log_dir": SimpleNamespace(path="/a"), "log_count": 10, "logs_left": 0, "scanned_bytes": 0}
-    return SimpleNamespace(**{**defaults, "bytes_to_scan": 0, "cut_bytes": 0, **fields})
+    defaults = {"log_dir": SimpleNamespace(path="/a"), "log_count": 10, "remaining_log_count": 0, "scanned_bytes": 0}
+    return SimpleNamespace(**{**defaults, "bytes_to_scan": 0, "truncated_bytes": 0, **fields})
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ def test_cleaner_failures_are_reported(harness: StatusHarness) -> None:
 async def test_slow_disk_loop_stalls_and_failed_requests_are_reported(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writeback: Any = SimpleNamespace(late_count=2)
+    writeback: Any = SimpleNamespace(paused_count=2)
     monkeypatch.setattr(harness.context.components.disk_io, "writeback", writeback)
     harness.stats.for_api("fetch").failed = 1
     harness.stats.for_api("fetch").count_errors([27])
