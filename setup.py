@@ -43,14 +43,14 @@ class MypycBuild(build_ext):
 
     def run(self) -> None:
         """Translate the sources in the build directory to C, compile them and record their hashes."""
+        root, work = Path(self.build_lib).absolute(), Path(self.build_temp).absolute()
+        output = root / "odradek" / "_native"
+        shutil.rmtree(output, ignore_errors=True)
         if self.editable_mode or not self.extensions:
             self.extensions = []
             return
         from mypyc.build import mypycify
 
-        root, work = Path(self.build_lib).absolute(), Path(self.build_temp).absolute()
-        output = root / "odradek" / "_native"
-        shutil.rmtree(output, ignore_errors=True)
         # Hash first, so that a source edited during the build invalidates it.
         stamp = loader.compute_stamp(str(root))
         options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={work}/mypy"]

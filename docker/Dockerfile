@@ -1,10 +1,10 @@
-# One broker for those who use the apache/kafka image: same user, variables, volumes, start script and tools.
-# Build from the repository root: make image
+# A drop-in replacement for the apache/kafka image: same user, environment variables, volumes, entrypoint and tools.
+# Build from the repository root with `make image`.
 #
-# BASE is any Debian with Python 3.11 or newer in its archive; --build-arg BASE=… takes another one.
+# BASE can be any Debian release that ships Python 3.11 or newer: --build-arg BASE=...
 ARG BASE=debian:trixie-20251117-slim
 
-# --- the broker and what it runs on; compilers, pip and setuptools stay behind in this stage ---
+# Build stage. The compiler, pip and setuptools are not copied to the final image.
 FROM ${BASE} AS build
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
@@ -16,21 +16,20 @@ RUN python3 -m venv /opt/build \
     && python3 -m venv --without-pip /opt/odradek \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-deps \
         -r requirements.lock
-COPY pyproject.toml ./
+COPY pyproject.toml setup.py README.md ./
 COPY broker broker
 COPY config config
-COPY native native
 COPY protocol protocol
 COPY storage storage
-# The byte code is made here, once: the user who runs the broker may not write it. By hash, without a check: layers do not
-# keep times as they were.
-RUN /opt/build/bin/python -m native.build \
+COPY src src
+# Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
+RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-deps \
-        --no-build-isolation . \
+        odradek-*.whl \
     && /opt/build/bin/pip --python /opt/odradek/bin/python uninstall --quiet --yes setuptools \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
-# Kafka's scripts, each a line that calls ours; and what images of Confluent have, for those who wait on their scripts.
+# Wrappers named after Kafka's scripts, and the paths that tools expect in Confluent's images.
 RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
     && install -d /opt/kafka/config /etc/kafka/docker /etc/confluent/docker \
     && ln -s /etc/kafka/docker/defaults.properties /opt/kafka/config/server.properties \
@@ -43,14 +42,14 @@ COPY docker/entrypoint /etc/kafka/docker/run
 COPY docker/healthcheck /etc/kafka/docker/healthcheck
 COPY docker/defaults.properties /etc/kafka/docker/defaults.properties
 
-# --- the image ---
+# Final image.
 FROM ${BASE}
 ARG VERSION=dev
 LABEL org.opencontainers.image.title="odradek" \
-      org.opencontainers.image.description="A broker that speaks the Kafka protocol, without a JVM" \
+      org.opencontainers.image.description="A Kafka-compatible broker without the JVM" \
       org.opencontainers.image.version="${VERSION}"
-# The user has the name and the number that it has in the apache/kafka image. Group 0 may write what it owns, for
-# platforms that run containers as users without a name.
+# Same user name and uid as in apache/kafka. Its directories are writable by group 0, for platforms that run containers
+# with an arbitrary uid.
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends python3-minimal libpython3-stdlib \
         >/dev/null \
@@ -70,7 +69,7 @@ ENV PATH=/opt/odradek/bin:/opt/kafka/bin:/usr/local/sbin:/usr/local/bin:/usr/sbi
 USER appuser
 VOLUME ["/etc/kafka/secrets", "/var/lib/kafka/data", "/mnt/shared/config"]
 EXPOSE 9092 9093 9404
-# Requests in progress are answered and everything is flushed within odradek.shutdown.timeout.ms, 20 s: let it have them.
+# Graceful shutdown takes up to odradek.shutdown.timeout.ms (20 s); allow at least that long before SIGKILL.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s CMD ["/etc/kafka/docker/healthcheck"]
 CMD ["/etc/kafka/docker/run"]

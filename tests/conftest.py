@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import settings
 
 from odradek import _compiled
 from tests.support import java
@@ -17,7 +18,12 @@ from tests.support.broker import BrokerFactory, BrokerProcess, broker_class, is_
 from tests.support.prerequisites import is_ci, require_program
 
 # Slow suites run first and small files last, so that all workers finish at about the same time.
-SUITE_ORDER = ("container", "crash", "metrics", "conformance", "page", "cases", "faults", "property", "unit", "tidy")
+SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
+DEFAULT_SEED = 1
+
+# Examples are fixed unless SEED is set; `make soak` also passes it as --hypothesis-seed.
+settings.register_profile("odradek", deadline=None, print_blob=True, derandomize=not os.environ.get("SEED"))
+settings.load_profile("odradek")
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -54,8 +60,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def seed() -> int:
-    """The random seed for this run. Set SEED to reproduce a run."""
-    return int(os.environ.get("SEED") or random.SystemRandom().randrange(2**32))
+    """The random seed for this run: fixed, unless SEED is set."""
+    return int(os.environ.get("SEED") or DEFAULT_SEED)
 
 
 @pytest.fixture

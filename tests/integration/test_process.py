@@ -175,7 +175,7 @@ def test_corrupt_metadata_log_fails_startup_without_touching_data(broker_factory
     result = odradek("serve", str(broker.properties_path))
     assert result.returncode == 1
     (line,) = result.stderr.splitlines()
-    assert str(segment) in line and "damaged" in line
+    assert str(segment) in line and "corrupt" in line
     assert {"t-0", "u-0"} <= {entry.name for entry in broker.data_directory.iterdir()}
     assert clean_shutdown_marker(broker).exists(), "logs that were never opened must remain marked clean"
     segment.write_bytes(intact)

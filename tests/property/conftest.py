@@ -4,14 +4,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 
 from odradek.protocol.codec.primitives import ArrayType, WireType
 from odradek.protocol.codec.schema import FieldSpec, field_specs
-
-settings.register_profile("odradek", deadline=None, print_blob=True)
-settings.load_profile("odradek")
 
 TEXT = st.one_of(st.text(max_size=6), st.text(max_size=6), st.just("é" * 80))
 INTS = {

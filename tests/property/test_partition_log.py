@@ -25,8 +25,8 @@ STEPS = 120
 
 def seeds(count: int) -> Sequence[int]:
     """Return the seeds to run."""
-    seed = os.environ.get("SEED")
-    return [int(seed)] if seed else range(count * int(os.environ.get("LIVES", "1")))
+    first = int(os.environ.get("SEED", "0"))
+    return range(first, first + count)
 
 
 @pytest.fixture(autouse=True)

@@ -13,8 +13,8 @@ import pytest
 from tests.support.sim.scheduled_broker import simulate_broker
 
 EVENTS = 150
-SEED = os.environ.get("SEED")
-SEEDS = [int(SEED)] if SEED else range(16 * int(os.environ.get("LIVES", "1")))
+FIRST_SEED = int(os.environ.get("SEED", "0"))
+SEEDS = range(FIRST_SEED, FIRST_SEED + 16)
 
 
 @pytest.fixture(autouse=True)

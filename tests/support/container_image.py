@@ -31,7 +31,7 @@ BASE = "localhost/odradek-test-base"
 REPOSITORY = "localhost/odradek-test"
 BUILD_TIMEOUT_S = 900
 USER_ID = 1000
-SOURCE_SUFFIXES = {".py", ".css", ".js", ".svg"}
+SOURCE_SUFFIXES = {".py", ".css", ".html", ".js", ".svg"}
 HOST_CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 CERTIFICATES_IN_BASE = "etc/ssl/certs/of-the-host.crt"
 BUILDAH = (
@@ -78,9 +78,12 @@ def ensure_built() -> str:
 
 def _hash_build_context() -> str:
     """Hash the image's input files."""
-    paths = [ROOT / name for name in ("Makefile", "pyproject.toml", "requirements.lock", "requirements-build.lock")]
+    paths = [
+        ROOT / name
+        for name in ("Makefile", "setup.py", "pyproject.toml", "requirements.lock", "requirements-build.lock")
+    ]
     paths += [path for path in (ROOT / "docker").iterdir() if path.is_file()]
-    for package in ("broker", "config", "native", "protocol", "storage"):
+    for package in ("broker", "config", "src", "protocol", "storage"):
         paths += (path for path in (ROOT / package).rglob("*") if path.suffix in SOURCE_SUFFIXES)
     content = hashlib.sha256()
     for path in sorted(paths):

@@ -11,7 +11,7 @@ import pytest
 from tests.support.broker import BrokerFactory
 from tests.support.history.workload import ActorSpec, Workload
 
-FAULT_COUNT = int(os.environ.get("ODRADEK_TEST_SHOCKS", "6"))
+FAULT_COUNT = int(os.environ.get("ODRADEK_TEST_FAULTS", "6"))
 TOPICS = {"a": 2, "b": 1, "c": 3}
 SHORT_GROUP_TIMEOUTS = {
     "group.min.session.timeout.ms": "500",

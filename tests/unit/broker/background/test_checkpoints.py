@@ -82,7 +82,7 @@ async def test_recovery_point_is_checkpointed_after_roll(harness: CheckpointHarn
 class NoOpScheduler:
     """A scheduler that never runs its tasks."""
 
-    def schedule_periodic(self, name: str, interval_ms: int, job: Any, first_delay_ms: int | None = None) -> None:
+    def schedule_periodic(self, name: str, interval_ms: int, job: Any, initial_delay_ms: int | None = None) -> None:
         pass
 
 

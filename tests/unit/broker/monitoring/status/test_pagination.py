@@ -133,7 +133,7 @@ def test_top_groups_are_sorted_by_lag() -> None:
 def test_sorted_slice_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pagination, "SORT_RUN_LENGTH", 8)
     random = Random(7)
-    rows = [topic(str(number), size=random.randrange(5)) for number in range(100)]
+    rows = [topic(str(number), size=random.Random(number).randrange(5)) for number in range(100)]
 
     def key(row: TopicRow) -> int:
         return row.size_bytes

@@ -162,19 +162,19 @@ def test_broken_pipe_exits_silently():
 def test_help_does_not_import_broker_modules():
     script = (
         "import sys; from odradek.broker.tools.cli import main; assert main(['help']) == 0; "
-        "print(sorted(name for name in sys.modules if name.startswith(('broker', 'storage', 'protocol', 'config'))))"
+        "print(sorted(name for name in sys.modules if name.startswith('odradek.') and '._' not in name))"
     )
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert result.stdout.splitlines()[-1] == str(
         [
-            *(
-                "broker",
-                "odradek.broker.tools.cli",
-                "odradek.broker.tools.cli.commands",
-                "odradek.broker.tools.cli.errors",
-                "odradek.broker.tools.cli.imports",
-            ),
-            *("odradek.broker.runtime", "odradek.broker.runtime.gc_tuning", "odradek._version"),
+            "odradek.broker",
+            "odradek.broker.runtime",
+            "odradek.broker.runtime.gc_tuning",
+            "odradek.broker.tools",
+            "odradek.broker.tools.cli",
+            "odradek.broker.tools.cli.commands",
+            "odradek.broker.tools.cli.errors",
+            "odradek.broker.tools.cli.imports",
         ]
     )
 

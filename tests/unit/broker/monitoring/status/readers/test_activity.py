@@ -24,7 +24,9 @@ def jobs(harness: StatusHarness) -> dict[str, BackgroundJobRow]:
 
 def test_moves_are_oldest_first_and_limited(harness: StatusHarness) -> None:
     source, destination = (log_dir.path for log_dir in harness.host.logs.dirs)
-    harness.moves += [fake_move(harness.host, started_ns=age, failure=str(age)) for age in range(MAX_MOVES + 5, 0, -1)]
+    harness.moves += [
+        fake_move(harness.host, started_ns=age, last_error=str(age)) for age in range(MAX_MOVES + 5, 0, -1)
+    ]
     rows = read_moves(harness.context)
     assert rows[0] == LogDirMoveRow("t-0", source, destination, 100, 300, 50.0, 6.0, "1")
     assert len(rows) == MAX_MOVES

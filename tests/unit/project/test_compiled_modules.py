@@ -1,0 +1,104 @@
+"""The list of compiled modules, mypyc's restrictions on them, and the choice between extensions and sources."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from odradek import _compiled
+from odradek._compiled import MODULES, PURE_VARIABLE, source_path
+from tests.support.broker import ROOT, BrokerProcess
+from tests.support.prerequisites import is_ci
+
+PRINT_FORM_AND_SUFFIXES = """
+from importlib import import_module
+from odradek import _compiled
+suffixes = {import_module(module).__file__.rpartition(".")[2] for module in _compiled.MODULES}
+print(_compiled.form(), *suffixes)
+"""
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Path:
+    """A directory with a copy of the compiled package."""
+    if not _compiled.is_compiled():
+        pytest.skip(_compiled.description())
+    shutil.copytree(Path(_compiled.ROOT, "odradek"), tmp_path / "odradek")
+    return tmp_path
+
+
+def run(site: Path, code: str = PRINT_FORM_AND_SUFFIXES, *, pure: str = "") -> str:
+    environment = {**os.environ, "PYTHONPATH": str(site), PURE_VARIABLE: pure}
+    return subprocess.check_output([sys.executable, "-P", "-c", code], env=environment, text=True).strip()
+
+
+def test_listed_modules_exist_and_are_sorted_and_unique() -> None:
+    assert [module for module in MODULES if not os.path.exists(source_path(module))] == []
+    assert list(MODULES) == sorted(set(MODULES))
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_no_function_binds_two_exception_types_to_one_name(module: str) -> None:
+    """mypyc gives the name the first type and raises TypeError when the second one is caught."""
+    for function in ast.walk(ast.parse(Path(source_path(module)).read_text())):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            caught: dict[str, str] = {}
+            for node in ast.walk(function):
+                if isinstance(node, ast.ExceptHandler) and node.name and node.type:
+                    error_type = ast.unparse(node.type)
+                    assert caught.setdefault(node.name, error_type) == error_type, f"{function.name}: {node.name}"
+
+
+def test_files_omitted_from_pure_run_import_no_compiled_module() -> None:
+    (paths,) = re.findall(r"^SAME_IN_BOTH_FORMS := (.+)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    modules = ", ".join(path.removesuffix(".py").replace("/", ".") for path in paths.split())
+    assert run(ROOT, f"import sys, {modules}; print(*sys.modules.keys() & {MODULES})", pure="1") == ""
+
+
+@pytest.mark.parametrize(("pure", "expected"), [("", "compiled so"), ("0", "compiled so"), ("1", "pure py")])
+def test_extensions_are_used_unless_disabled(site: Path, pure: str, expected: str) -> None:
+    assert run(site, pure=pure) == expected
+
+
+@pytest.mark.parametrize("module", [MODULES[0], MODULES[-1]])
+def test_editing_or_deleting_one_source_disables_all_extensions(site: Path, module: str) -> None:
+    source = Path(source_path(module, str(site)))
+    source.write_text(source.read_text() + "\nEDITED = True\n")
+    assert run(site) == "pure py"
+    source.unlink()
+    assert run(site, "from odradek import _compiled; print(_compiled.form())") == "pure"
+
+
+def test_extensions_for_another_python_version_are_ignored(site: Path) -> None:
+    stamp = site / "odradek/_native/stamp"
+    stamp.write_text(stamp.read_text().replace(_compiled.SUFFIX, ".cpython-39.so"))
+    assert run(site) == "pure py"
+
+
+@pytest.mark.parametrize("name", ["stamp", _compiled.LIBRARY + _compiled.SUFFIX])
+def test_corrupt_or_incomplete_build_is_ignored(site: Path, name: str) -> None:
+    path = site / "odradek/_native" / name
+    path.write_bytes(b"\xff\xfe")
+    assert run(site) == "pure py"
+    path.unlink()
+    assert run(site) == "pure py"
+
+
+def test_broker_logs_its_form_at_startup(shared_broker: BrokerProcess, is_reference: bool) -> None:
+    if is_reference:
+        pytest.skip("not applicable to Apache Kafka")
+    (line,) = [line for line in shared_broker.log_text().splitlines() if "Kafka Server started" in line]
+    assert f" form={_compiled.form()} " in line
+
+
+@pytest.mark.skipif(not is_ci(), reason="only CI requires a compiler")
+def test_ci_runs_an_up_to_date_build() -> None:
+    assert _compiled.is_compiled() or _compiled.is_disabled(), _compiled.description()
+    assert subprocess.run(["make", "--question", "compile"], cwd=ROOT).returncode == 0, "make would compile again"
