@@ -288,5 +288,5 @@ def with_storage_errors(state: LogState, operation: str, action: Callable[[], _T
         return action()
     except OSError as error:
         raise StorageFailure(f"cannot {operation} {state.path}: {error}", state.path) from error
-    except (CorruptBatch, InvalidBatch, CorruptIndex) as error:
-        raise CorruptRecord(f"cannot {operation} {state.path}: {error}") from error
+    except (CorruptBatch, InvalidBatch, CorruptIndex) as corruption:
+        raise CorruptRecord(f"cannot {operation} {state.path}: {corruption}") from corruption

@@ -38,9 +38,9 @@ def check(server):
     assert broker.IS_USER_CODE and config.IS_USER_CODE and protocol.IS_USER_CODE and storage.IS_USER_CODE
     assert odradek.__file__.startswith(sys.prefix)
 
-def test_child_process(odradek_broker):
-    check(odradek_broker)
-    assert f"form={os.environ['FORM']}" in odradek_broker.log_text
+def test_child_process(kafka_broker):
+    check(kafka_broker)
+    assert f"form={os.environ['FORM']}" in kafka_broker.log_text
 
 def test_in_process():
     with EmbeddedBroker(in_process=True) as server:

@@ -1,7 +1,6 @@
 """Randomized simulations of a log against a list model, with and without machine crashes.
 
-A failure prints its seed. Reproduce it with `SEED=… make test-one T=tests/property/test_partition_log.py`. The LIVES
-environment variable multiplies the number of runs.
+A failure prints its seed. Reproduce it with `SEED=… make test-one T=tests/property/test_partition_log.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Randomized simulations of scheduled topics with log directory moves, failures and clock changes.
 
-A failure prints its seed. Reproduce it with `SEED=… make test-one T=tests/property/test_scheduled_broker.py`. The LIVES
-environment variable multiplies the number of runs.
+A failure prints its seed. Reproduce it with `SEED=… make test-one T=tests/property/test_scheduled_broker.py`.
 """
 
 from __future__ import annotations
