@@ -23,8 +23,10 @@ LEVELS = {
 
 _STARTUP_LEVELS = {**LEVELS, "ALL": logging.NOTSET + 1, "OFF": logging.CRITICAL + 1}
 """Adds the two Log4j levels that cannot be set at runtime."""
-PACKAGES = frozenset(("odradek",))
-"""Roots of the broker's logger names. Other names, such as Java classes in a Kafka config, are ignored."""
+PACKAGE = "odradek"
+"""The root of the broker's logger names. Other names, such as Java classes in a Kafka config, are ignored."""
+SUBPACKAGES = ("broker", "config", "protocol", "storage")
+"""The static config may name these without the "odradek." prefix."""
 
 CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
 """Translation table for control characters that terminals or log collectors would interpret."""
@@ -63,7 +65,10 @@ def set_initial_levels(levels: Iterable[tuple[str, str]]) -> None:
         levels: (logger name, Log4j level) pairs. Loggers outside the broker's packages are ignored.
     """
     for name, level in levels:
-        if name == ROOT or name.partition(".")[0] in PACKAGES:
+        package = name.partition(".")[0]
+        if package in SUBPACKAGES:
+            _get_logger(f"{PACKAGE}.{name}").setLevel(_STARTUP_LEVELS[level])
+        elif name == ROOT or package == PACKAGE:
             _get_logger(name).setLevel(_STARTUP_LEVELS[level])
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from kafka import KafkaConsumer, KafkaProducer
 
-from odradek.testing.embedded import BrokerFailed, EmbeddedBroker
+from odradek.testing import BrokerFailed, EmbeddedBroker
 from tests.support.broker import ROOT
 from tests.support.raw_client import RawClient
 
@@ -167,7 +167,7 @@ async def test_async_context_manager():
 def orphan(tmp_path: Path) -> Iterator[tuple[int, int, Path]]:
     """Start an application with a broker and yield (parent pid, broker pid, data directory)."""
     code = (
-        "import sys; from odradek.testing.embedded import EmbeddedBroker; broker = EmbeddedBroker().start();"
+        "import sys; from odradek.testing import EmbeddedBroker; broker = EmbeddedBroker().start();"
         "print(broker.pid, broker.data_dir, flush=True); sys.stdin.read()"
     )
     program = subprocess.Popen(
@@ -203,7 +203,7 @@ def wait_for_exit(pidfd: int) -> bool:
 
 
 def test_unclosed_broker_is_cleaned_up_at_exit(tmp_path: Path):
-    code = "from odradek.testing.embedded import EmbeddedBroker; print(EmbeddedBroker(in_process={}).start().pid)"
+    code = "from odradek.testing import EmbeddedBroker; print(EmbeddedBroker(in_process={}).start().pid)"
     for in_process in (False, True):
         result = subprocess.run(
             [sys.executable, "-c", code.format(in_process)],
@@ -216,30 +216,33 @@ def test_unclosed_broker_is_cleaned_up_at_exit(tmp_path: Path):
         assert list(tmp_path.iterdir()) == [], result.stderr
 
 
-def test_application_modules_with_conflicting_names(tmp_path: Path):
-    for name in ("config", "protocol", "storage"):
-        (tmp_path / f"{name}.py").write_text("")
-    code = (
-        "import config\nfrom odradek.testing.embedded import EmbeddedBroker\nwith EmbeddedBroker(in_process={}): "
-        "print('ready')"
+@both_modes
+def test_application_modules_may_share_names_with_subpackages(in_process: bool, tmp_path: Path):
+    for name in ("broker.py", "config/__init__.py", "protocol.py", "storage/__init__.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("OWNER = 'application'")
+    (tmp_path / "program.py").write_text(
+        "import broker, config\n"
+        "from odradek.testing import EmbeddedBroker\n"
+        f"with EmbeddedBroker(in_process={in_process}):\n"
+        "    import protocol, storage\n"
+        "    print(broker.OWNER, config.OWNER, protocol.OWNER, storage.OWNER)\n"
     )
+    result = subprocess.run(
+        [sys.executable, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
+    )
+    assert (result.returncode, result.stdout.split()) == (0, ["application"] * 4), result.stderr
 
-    def run(in_process: bool) -> subprocess.CompletedProcess[str]:
-        (tmp_path / "program.py").write_text(code.format(in_process))
-        return subprocess.run(
-            [sys.executable, "program.py"],
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=RUN_TIMEOUT_S,
-            check=False,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
-        )
 
-    assert run(False).stdout == "ready\n"
-    result = run(True)
-    assert result.returncode == 1
-    assert "the program must not have modules of these names" in result.stderr
+def test_start_can_be_retried_after_an_import_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    broker = EmbeddedBroker(in_process=True)
+    with monkeypatch.context() as patch, pytest.raises(ImportError):
+        patch.setitem(sys.modules, "odradek.testing._in_process", None)
+        broker.start()
+    assert list(tmp_path.iterdir()) == []
+    with broker:
+        assert broker.is_running
 
 
 def snapshot_process_state() -> dict[str, object]:

@@ -59,7 +59,9 @@ import sys
 
 def test_without_a_broker():
     assert "odradek.testing.pytest_plugin" in sys.modules
-    assert not {"odradek.testing.embedded", "odradek.broker", "odradek.config", "uvloop"} & set(sys.modules)
+    assert "odradek.testing.embedded" not in sys.modules
+    from odradek.testing import BrokerFailed, EmbeddedBroker
+    assert not {"odradek.broker", "odradek.config", "odradek.protocol", "odradek.storage", "uvloop"} & set(sys.modules)
 """
 
 

@@ -28,8 +28,6 @@ ConfigValue = str | int | float | bool
 
 LOG_TAIL_LINES = 40
 START_TIMEOUT_S = 30.0
-TOP_LEVEL_PACKAGES = ("broker", "config", "native", "protocol", "storage")
-"""Package names that an application must not shadow if it runs a broker in-process."""
 LOG_DIR_KEYS = ("log.dirs", "log.dir")
 LISTENER_KEYS = ("listeners", "advertised.listeners")
 HTTP_LISTENER_KEY = "odradek.http.listener"
@@ -77,7 +75,6 @@ class EmbeddedBroker:
         in_process: bool = False,
         start_timeout_s: float = START_TIMEOUT_S,
     ) -> None:
-
         self._config = {name: _format_value(value) for name, value in (config or {}).items()}
         if data_dir is not None and any(name in self._config for name in LOG_DIR_KEYS):
             raise ValueError("data_dir and log.dirs are mutually exclusive")
@@ -241,9 +238,16 @@ class EmbeddedBroker:
         return self._ready
 
     def _prepare(self) -> None:
-        """Choose the directory, ports and config, unless already done since the last `close`."""
-        if self._temp_dir is not None:
-            return
+        """Call `_allocate` once per `close`. A failure is rolled back, so that `start` can be retried."""
+        if self._temp_dir is None:
+            try:
+                self._allocate()
+            except BaseException:
+                self.close()
+                raise
+
+    def _allocate(self) -> None:
+        """Choose the directory, ports, config and runner."""
         self._temp_dir = Path(tempfile.mkdtemp(prefix="odradek-"))
         self._temp_dir_finalizer = weakref.finalize(self, _remove_temp_dir, self._temp_dir, os.getpid())
         properties = dict(EMBEDDED_DEFAULTS)
@@ -255,7 +259,7 @@ class EmbeddedBroker:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
         self._properties = {**properties, **self._config}
         self._runner = (
-            self._create_thread_runner()
+            import_module("odradek.testing._in_process").ThreadRunner()
             if self._in_process
             else ProcessRunner(self._temp_dir, self._temp_dir / "broker.log")
         )
@@ -263,17 +267,6 @@ class EmbeddedBroker:
     def _reserve_port(self) -> int:
         self._ports.append(ReservedPort())
         return self._ports[-1].number
-
-    def _create_thread_runner(self) -> _Runner:
-        try:
-            runner: _Runner = import_module("odradek.testing._in_process").ThreadRunner()
-        except ImportError as failure:
-            raise BrokerFailed(
-                f"{failure}; an in-process broker imports the packages {', '.join(TOP_LEVEL_PACKAGES)}, so the "
-                f"program must not have"
-                " modules of these names; omit in_process=True to use a child process instead"
-            ) from failure
-        return runner
 
     def _with_log_tail(self, summary: str, failure: BrokerFailed) -> BrokerFailed:
         """Build an error from a summary, its cause and the last lines of the broker log."""

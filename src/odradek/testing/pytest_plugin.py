@@ -13,13 +13,10 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Iterator, Mapping
-from importlib import import_module
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from odradek.testing.embedded import EmbeddedBroker
+from odradek import testing
 
 LOG_TAIL_LINES = 40
 MAX_TEST_NAME_LENGTH = 100
@@ -33,16 +30,16 @@ def kafka_broker_config() -> Mapping[str, str | int | float | bool]:
 
 
 @pytest.fixture(scope="session")
-def kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[EmbeddedBroker]:
+def kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker shared by all tests in the session."""
-    with _create_broker(kafka_broker_config) as broker:
+    with testing.EmbeddedBroker(kafka_broker_config) as broker:
         yield broker
 
 
 @pytest.fixture
-def fresh_kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[EmbeddedBroker]:
+def fresh_kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker that is private to one test."""
-    with _create_broker(kafka_broker_config) as broker:
+    with testing.EmbeddedBroker(kafka_broker_config) as broker:
         yield broker
 
 
@@ -63,8 +60,3 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
             if name in BROKER_FIXTURES:
                 log = "\n".join(broker.log_text.splitlines()[-LOG_TAIL_LINES:])
                 report.sections.append((f"Log of {name}", log))
-
-
-def _create_broker(config: Mapping[str, str | int | float | bool]) -> EmbeddedBroker:
-    broker: EmbeddedBroker = import_module("odradek.testing.embedded").EmbeddedBroker(config)
-    return broker

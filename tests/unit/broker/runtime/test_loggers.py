@@ -45,3 +45,13 @@ def test_configured_levels_apply_only_to_broker_loggers(stream: io.StringIO) -> 
         assert [line.split(" ", 2)[2] for line in stream.getvalue().splitlines()] == ["DEBUG odradek.made.up heard"]
     finally:
         logging.getLogger("odradek.made").setLevel(logging.NOTSET)
+
+
+@pytest.mark.parametrize("name", ["broker.coordinator", "storage"])
+def test_configured_logger_names_may_omit_the_package_prefix(name: str) -> None:
+    set_initial_levels([(name, "DEBUG")])
+    try:
+        assert logging.getLogger(f"odradek.{name}.child").getEffectiveLevel() == logging.DEBUG
+        assert logging.getLogger(name).level == logging.NOTSET
+    finally:
+        logging.getLogger(f"odradek.{name}").setLevel(logging.NOTSET)
