@@ -16,10 +16,9 @@ from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
 
-from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.errors import ProtocolError
-from odradek.protocol.messages import VERSIONS
 
 SIZE_PREFIX_BYTES: Final = 4
 

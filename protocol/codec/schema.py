@@ -18,6 +18,7 @@ from typing import Any, TypeVar, dataclass_transform
 
 from construct import Adapter, Container, Struct
 
+from odradek.protocol.api_keys import NEVER_FLEXIBLE
 from odradek.protocol.codec.primitives import (
     ArrayField,
     ArrayType,
@@ -29,8 +30,6 @@ from odradek.protocol.codec.primitives import (
 
 T = TypeVar("T")
 
-NEVER_FLEXIBLE = 1 << 15
-"""`FLEXIBLE_SINCE` value for a schema with no flexible versions; greater than any int16."""
 
 TAGGED_SECTION = "tagged_section"
 SPEC = "spec"

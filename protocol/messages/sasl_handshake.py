@@ -5,9 +5,9 @@
 
 from typing import ClassVar
 
-from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.api_keys import NEVER_FLEXIBLE, ApiKey
 from odradek.protocol.codec.primitives import INT16, STRING, array
-from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
+from odradek.protocol.codec.schema import field, message
 
 
 @message

@@ -2,8 +2,9 @@
 
 from typing import ClassVar
 
+from odradek.protocol.api_keys import NEVER_FLEXIBLE
 from odradek.protocol.codec.primitives import BYTES, INT8, INT32, INT64, STRING, UUID, array
-from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
+from odradek.protocol.codec.schema import field, message
 
 
 @message

@@ -6,8 +6,9 @@ ConsumerProtocolAssignment has the same layout in all versions.
 
 from typing import ClassVar
 
+from odradek.protocol.api_keys import NEVER_FLEXIBLE
 from odradek.protocol.codec.primitives import BYTES, INT32, STRING, array
-from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
+from odradek.protocol.codec.schema import field, message
 
 
 @message

@@ -14,8 +14,9 @@ GroupMetadataValue:
 
 from typing import ClassVar
 
+from odradek.protocol.api_keys import NEVER_FLEXIBLE
 from odradek.protocol.codec.primitives import BYTES, INT32, INT64, STRING, UUID, array
-from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
+from odradek.protocol.codec.schema import field, message
 
 
 @message

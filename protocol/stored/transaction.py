@@ -6,8 +6,9 @@ TransactionLogValue:
 
 from typing import ClassVar
 
+from odradek.protocol.api_keys import NEVER_FLEXIBLE
 from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, STRING, array
-from odradek.protocol.codec.schema import NEVER_FLEXIBLE, field, message
+from odradek.protocol.codec.schema import field, message
 
 
 @message

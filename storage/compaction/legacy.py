@@ -13,9 +13,9 @@ from zlib import crc32
 
 from odradek.protocol.records.batch import CODEC_MASK, LOG_APPEND_TIME_BIT
 from odradek.protocol.records.compression import compress
+from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.batches import UNCHANGED
-from odradek.storage.log.legacy_records import iter_legacy_records
 
 _MAGIC_OFFSET = 16
 _ATTRIBUTES_OFFSET = 17

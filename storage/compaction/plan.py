@@ -19,7 +19,8 @@ from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 
 if TYPE_CHECKING:  # keeps the imports of the cleaner process small
     from odradek.config.views import CleanerConfig, LogConfig
-    from odradek.storage.log.state import LogState
+    from odradek.storage.producers.state import ProducerStateManager
+    from odradek.storage.segment.local_log import LocalLog
     from odradek.storage.segment.segment import LogSegment
 
 logger = logging.getLogger(__name__)
@@ -45,19 +46,17 @@ class DirtyRange(NamedTuple):
         return self.cleanable_bytes / total if total else 0.0
 
 
-def compute_dirty_range(state: LogState, checkpoint: int | None, now_ms: int) -> DirtyRange:
+def compute_dirty_range(log: LocalLog, checkpoint: int | None, now_ms: int) -> DirtyRange:
     """Compute a log's cleanable range.
 
     If a compaction lag is configured, this reads index pages and one batch header per dirty segment.
     """
-    config = state.config
-    first_dirty, is_reset = _first_dirty_offset(state, checkpoint)
-    active = state.segments.active
-    sealed = [segment for segment in state.segments if segment is not active]
+    config = log.config
+    first_dirty, is_reset = _first_dirty_offset(log, checkpoint)
+    active = log.segments.active
+    sealed = [segment for segment in log.segments if segment is not active]
     dirty = _segments_from(sealed, first_dirty) if first_dirty < active.base_offset else []
-    bound = min(
-        state.offsets.last_stable_offset, active.base_offset, _first_offset_within_min_lag(state, dirty, now_ms)
-    )
+    bound = min(log.offsets.last_stable_offset, active.base_offset, _first_offset_within_min_lag(log, dirty, now_ms))
     bound = max(bound, first_dirty)
     first_uncleanable = active.base_offset
     if bound < active.base_offset:
@@ -78,17 +77,17 @@ def compute_dirty_range(state: LogState, checkpoint: int | None, now_ms: int) ->
     )
 
 
-def _first_dirty_offset(state: LogState, checkpoint: int | None) -> tuple[int, bool]:
+def _first_dirty_offset(log: LocalLog, checkpoint: int | None) -> tuple[int, bool]:
     """Return the first dirty offset and whether the checkpoint is out of range."""
-    offsets = state.offsets
+    offsets = log.offsets
     if checkpoint is None:
         return offsets.log_start_offset, False
     if offsets.log_start_offset <= checkpoint <= offsets.log_end_offset:
         return checkpoint, False
-    if checkpoint > offsets.log_end_offset or not state.config.is_delete:  # expected after retention
+    if checkpoint > offsets.log_end_offset or not log.config.is_delete:  # expected after retention
         logger.warning(
             "resetting invalid cleaner checkpoint topic=%s partition=%d checkpoint=%d start=%d end=%d",
-            *state.tp,
+            *log.tp,
             checkpoint,
             offsets.log_start_offset,
             offsets.log_end_offset,
@@ -102,16 +101,16 @@ def _segments_from(segments: Sequence[LogSegment], offset: int) -> list[LogSegme
     return list(segments[max(index, 0) :])
 
 
-def _first_offset_within_min_lag(state: LogState, dirty: Iterable[LogSegment], now_ms: int) -> int:
+def _first_offset_within_min_lag(log: LocalLog, dirty: Iterable[LogSegment], now_ms: int) -> int:
     """Return the base offset of the first dirty segment with a record newer than min.compaction.lag.ms."""
-    config = state.config
+    config = log.config
     if config.min_compaction_lag_ms <= 0:
         return LONG_MAX
     for segment in dirty:
         segment.ensure_indexes_loaded()
         largest_timestamp_ms = segment.largest_timestamp
         if largest_timestamp_ms < 0:
-            largest_timestamp_ms = state.fs.mtime_ms(segment.log.path)
+            largest_timestamp_ms = log.fs.mtime_ms(segment.log.path)
         if largest_timestamp_ms > now_ms - config.min_compaction_lag_ms:
             return segment.base_offset
     return LONG_MAX
@@ -137,31 +136,36 @@ def is_cleanable(dirty_range: DirtyRange, config: LogConfig) -> bool:
 
 
 def create_cleaning_task(
-    state: LogState, dirty_range: DirtyRange, *, now_ms: int, cleaner_config: CleanerConfig
+    log: LocalLog,
+    dirty_range: DirtyRange,
+    *,
+    producers: ProducerStateManager,
+    now_ms: int,
+    cleaner_config: CleanerConfig,
 ) -> CleaningTask | None:
     """Capture the inputs of a pass without I/O; return None if there is nothing to clean."""
     sources = tuple(
         SourceSegment(segment.base_offset, segment.log.size)
-        for segment in state.segments
-        if segment.base_offset < dirty_range.first_uncleanable_offset and segment is not state.segments.active
+        for segment in log.segments
+        if segment.base_offset < dirty_range.first_uncleanable_offset and segment is not log.segments.active
     )
     if not sources or dirty_range.first_dirty_offset >= dirty_range.first_uncleanable_offset:
         return None
-    config = state.config
+    config = log.config
     compression_levels = ((codec, config.compression_level(codec.name.lower())) for codec in _CODECS_WITH_LEVELS)
     return CleaningTask(
-        directory=state.path,
-        tp=state.tp,
-        truncation_count=state.truncation_count,
+        directory=log.path,
+        tp=log.tp,
+        truncation_count=log.truncation_count,
         sources=sources,
         txn_indexes=tuple(
             TxnIndexSource(segment.base_offset, segment.txn_index.size)
-            for segment in state.segments
+            for segment in log.segments
             if segment.txn_index.size
         ),
         active_producers=tuple(
             LastRecord(entry.producer_id, entry.producer_epoch, entry.last_offset)
-            for entry in state.producers.producers.values()
+            for entry in producers.producers.values()
             if entry.last_offset < dirty_range.first_uncleanable_offset
         ),
         first_dirty_offset=dirty_range.first_dirty_offset,

@@ -91,7 +91,7 @@ def clean_segments(
         UncleanableLog: The data is corrupt or exceeds a configured limit.
         OSError: An I/O error occurred.
     """
-    remove_cleaned(fs, task.directory)  # stale files would break swap recovery; see odradek.storage.compaction.swap
+    remove_cleaned(fs, task.directory)  # stale files would break swap recovery; see odradek.storage.log.swap
     try:
         return _Cleaner(task, fs, clock, report).run()
     except (RecordsError, CorruptIndex) as error:

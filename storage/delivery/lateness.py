@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.delivery.timestamp_scan import ScanBounds, scan_until_pending
 from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
-from odradek.storage.log.state import LogState
-from odradek.storage.log.views import LogView, lookup_position
+from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import LOG_SUFFIX
 from odradek.storage.segment.segment import SegmentView
+from odradek.storage.segment.views import LogView, lookup_position
 
 MAX_STEPS: Final = 65_536
 """Work limit of one scan, about 50 ms, since a latency-sensitive search may be queued after it."""
@@ -41,11 +41,11 @@ class LatenessScan:
 
     __slots__ = ("_fs", "_released", "_views")
 
-    def __init__(self, state: LogState, released: ReleasedRange) -> None:
-        self._fs = state.fs
+    def __init__(self, log: LocalLog, released: ReleasedRange) -> None:
+        self._fs = log.fs
         self._released = released
-        segments = state.segments.overlapping(released.first_offset, released.end_offset)
-        self._views = LogView(state, segments[:MAX_SEGMENTS])
+        segments = log.segments.overlapping(released.first_offset, released.end_offset)
+        self._views = LogView(log, segments[:MAX_SEGMENTS])
 
     def run(self, record_lateness: Callable[[int, int], None]) -> ReleasedRange | None:
         """Scan the range, up to a work limit. Blocks on disk I/O and CPU; may run in any thread.

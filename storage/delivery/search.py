@@ -2,7 +2,7 @@
 
 The search finds the first batch at or after an offset whose max timestamp is above a cutoff. It skips ahead using the
 time indexes and otherwise scans batch headers. It tries fallbacks that are too slow for the owner thread, and stops at
-unreadable data. The owner thread must check `is_valid` before using the result; see `odradek.storage.log.views`.
+unreadable data. The owner thread must check `is_valid` before using the result; see `odradek.storage.segment.views`.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from odradek.storage.delivery.timestamp_scan import (
 )
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptIndex, LogClosed
-from odradek.storage.log.state import LogState
-from odradek.storage.log.views import LogView, lookup_position, open_time_index
+from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import LOG_SUFFIX
 from odradek.storage.segment.segment import LogSegment, SegmentView, TimestampTrust
+from odradek.storage.segment.views import LogView, lookup_position, open_time_index
 
 MAX_SEGMENTS: Final = 1024
 """Segments per search. Each view costs the owner thread 1-2 µs; the next search covers the rest."""
@@ -50,25 +50,25 @@ class PendingBatchSearch:
     __slots__ = ("_cutoff_ms", "_end_offset", "_fs", "_offset", "_position", "_segments", "_views", "now_ms")
 
     def __init__(
-        self, state: LogState, offset: int, cursor: tuple[LogSegment, int] | None, cutoff_ms: int, now_ms: int
+        self, log: LocalLog, offset: int, cursor: tuple[LogSegment, int] | None, cutoff_ms: int, now_ms: int
     ) -> None:
-        self._fs: FileSystem = state.fs
+        self._fs: FileSystem = log.fs
         self.now_ms = now_ms
         self._cutoff_ms = cutoff_ms
         self._offset = offset
-        segments = state.segments.from_offset(offset)
+        segments = log.segments.from_offset(offset)
         count = min(len(segments), MAX_SEGMENTS)
-        if state.write_queue.files:
-            count = _count_searchable_segments(segments[:count], state.write_queue.files[0])
+        if log.write_queue.files:
+            count = _count_searchable_segments(segments[:count], log.write_queue.files[0])
         self._segments = segments[:count]
-        self._end_offset = segments[count].base_offset if count < len(segments) else state.offsets.log_end_offset
+        self._end_offset = segments[count].base_offset if count < len(segments) else log.offsets.log_end_offset
         is_position_known = cursor is not None and cursor[0] is self._segments[0]
         self._position = cursor[1] if cursor is not None and is_position_known else None
-        self._views = LogView(state, self._segments)
+        self._views = LogView(log, self._segments)
 
-    def is_valid(self, state: LogState) -> bool:
+    def is_valid(self, log: LocalLog) -> bool:
         """Return whether the planned segments are unchanged. Owner thread only."""
-        return self._views.is_valid(state)
+        return self._views.is_valid(log)
 
     def run(self) -> PendingSearchResult:
         """Run the search. Blocks on disk I/O and CPU; may run in any thread.

@@ -32,8 +32,7 @@ from odradek.storage.delivery.timestamp_scan import (
     verify_largest_timestamp,
 )
 from odradek.storage.errors import CorruptIndex, InvalidTimestamp
-from odradek.storage.log.reader import cache_position
-from odradek.storage.log.state import LogState, with_storage_errors
+from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.segment import LogSegment, TimestampTrust
 from odradek.storage.types import TopicPartition
 
@@ -93,21 +92,21 @@ class DeliveryTracker:
     __slots__ = (
         "_cursor",
         "_largest_timestamp",
+        "_log",
         "_measured_offset",
         "_next_warning_ms",
         "_pending_since_ms",
         "_previous_cutoff_ms",
-        "_state",
         "_unmeasured_ranges",
         "has_failed",
         "pending_timestamp",
         "watermark",
     )
 
-    def __init__(self, state: LogState) -> None:
-        self._state = state
+    def __init__(self, log: LocalLog, released_offset: int) -> None:
+        self._log = log
         # A lower bound of the true watermark. Cheap to read.
-        self.watermark = max(state.released_offset, state.offsets.log_start_offset)
+        self.watermark = max(released_offset, log.offsets.log_start_offset)
         # Timestamp of the batch at the watermark, or None if no batch is known to be pending.
         self.pending_timestamp: int | None = None
         self._cursor: tuple[LogSegment, int] | None = None  # segment and position of the first unreleased batch
@@ -123,21 +122,19 @@ class DeliveryTracker:
     def due_ms(self) -> int | None:
         """When the batch at the watermark is due, in epoch ms, or None if none is known to be pending."""
         pending_timestamp = self.pending_timestamp
-        return (
-            None if pending_timestamp is None else pending_timestamp + self._state.config.delivery_clock_uncertainty_ms
-        )
+        return None if pending_timestamp is None else pending_timestamp + self._log.config.delivery_clock_uncertainty_ms
 
     @property
     def pending_count(self) -> int:
         """The number of unreleased offsets. May be an overestimate while the watermark is lagging."""
-        return self._state.offsets.log_end_offset - self.watermark
+        return self._log.offsets.log_end_offset - self.watermark
 
     # --- advancing the watermark ---
 
     @property
     def is_lagging(self) -> bool:
         """Whether the last advance stopped before reaching a pending batch or the log end."""
-        return self.pending_timestamp is None and self.watermark < self._state.offsets.log_end_offset
+        return self.pending_timestamp is None and self.watermark < self._log.offsets.log_end_offset
 
     def advance(self, now_ms: int, budget: ScanBudget | None = None) -> bool:
         """Release due batches with a bounded amount of work.
@@ -155,11 +152,11 @@ class DeliveryTracker:
         pending_timestamp = self.pending_timestamp
         cutoff_ms = self._cutoff_ms(now_ms)
         if pending_timestamp is None:
-            if self.watermark >= self._state.offsets.log_end_offset:
+            if self.watermark >= self._log.offsets.log_end_offset:
                 return False
         elif pending_timestamp > cutoff_ms:
             return False
-        if self._state.is_closed:
+        if self._log.is_closed:
             return False
         if budget is None:
             budget = ScanBudget()
@@ -167,7 +164,7 @@ class DeliveryTracker:
 
     def _cutoff_ms(self, now_ms: int) -> int:
         """Return the largest timestamp that is due at `now_ms`."""
-        return now_ms - self._state.config.delivery_clock_uncertainty_ms
+        return now_ms - self._log.config.delivery_clock_uncertainty_ms
 
     def _advance(self, now_ms: int, cutoff_ms: int, budget: ScanBudget) -> bool:
         previous_watermark = self._measured_offset = self.watermark
@@ -208,7 +205,7 @@ class DeliveryTracker:
 
     def _release_due_batches(self, cutoff_ms: int, steps: int, released_timestamps: list[int] | None) -> int:
         """Move the watermark past due batches and return the remaining steps."""
-        if self._cursor is None or self._state.segments.floor(self._cursor[0].base_offset) is not self._cursor[0]:
+        if self._cursor is None or self._log.segments.floor(self._cursor[0].base_offset) is not self._cursor[0]:
             self._locate_cursor(cutoff_ms)
         if released_timestamps is not None and self._cursor is not None:
             measured_steps = min(steps, INLINE_LATENESS_STEPS)
@@ -221,7 +218,7 @@ class DeliveryTracker:
                 if not self._is_segment_due(segment, cutoff_ms):
                     steps = self._scan_with_index(segment, cutoff_ms, steps)
                     continue
-            self._skip_to_segment(self._state.segments.next_segment(segment))
+            self._skip_to_segment(self._log.segments.next_segment(segment))
         return steps
 
     def _locate_cursor(self, cutoff_ms: int) -> None:
@@ -229,7 +226,7 @@ class DeliveryTracker:
 
         Trusting a bad index could skip pending batches. No lookup is needed if the whole segment is due.
         """
-        segments, watermark = self._state.segments, self.watermark
+        segments, watermark = self._log.segments, self.watermark
         segment = segments.floor(watermark) or segments.first()
         if self._is_segment_due(segment, cutoff_ms):
             self._skip_to_segment(segments.next_segment(segment))
@@ -244,18 +241,13 @@ class DeliveryTracker:
         if segment.largest_timestamp > cutoff_ms:
             return False
         if segment.timestamp_trust is TimestampTrust.UNVERIFIED:
-            self._state.segments.mark_used(segment)
-        return verify_largest_timestamp(segment, self._segment_end_offset(segment))
-
-    def _segment_end_offset(self, segment: LogSegment) -> int:
-        """Return the exclusive upper bound of a segment's offsets."""
-        next_segment = self._state.segments.next_segment(segment)
-        return self._state.offsets.log_end_offset if next_segment is None else next_segment.base_offset
+            self._log.segments.mark_used(segment)
+        return verify_largest_timestamp(segment, self._log.segment_end_offset(segment))
 
     def _skip_to_segment(self, segment: LogSegment | None) -> None:
         """Release everything before `segment`, or the whole log if it is None."""
         if segment is None:
-            self._cursor, self.watermark = None, self._state.offsets.log_end_offset
+            self._cursor, self.watermark = None, self._log.offsets.log_end_offset
         else:
             self._cursor, self.watermark = (segment, 0), max(segment.base_offset, self.watermark)
 
@@ -294,8 +286,8 @@ class DeliveryTracker:
         """Scan the current segment batch by batch until one is pending or unreadable."""
         assert self._cursor is not None
         segment, position = self._cursor
-        self._state.segments.mark_used(segment)
-        bounds = ScanBounds(cutoff_ms, self._segment_end_offset(segment))
+        self._log.segments.mark_used(segment)
+        bounds = ScanBounds(cutoff_ms, self._log.segment_end_offset(segment))
         scan = scan_until_pending(segment.log, position, self.watermark, bounds, steps, released_timestamps)
         self._cursor, self.watermark, self.pending_timestamp = (
             (segment, scan.position),
@@ -309,19 +301,19 @@ class DeliveryTracker:
     def _cache_watermark_position(self) -> None:
         """Cache the watermark's position, so that fetches do not rely on a possibly corrupt index for it."""
         if self._cursor is not None:
-            cache_position(self._state.position_cache, self.watermark, *self._cursor)
+            self._log.cache_position(self.watermark, *self._cursor)
 
     def _report_lateness(self, cutoff_ms: int, released_timestamps: list[int]) -> None:
         for timestamp in released_timestamps:
             if timestamp > self._previous_cutoff_ms:
-                self._state.stats.on_batch_released(cutoff_ms - timestamp)
+                self._log.stats.on_batch_released(cutoff_ms - timestamp)
 
     def _record_failure(self, reason: str) -> None:
         if not self.has_failed:
             self.has_failed = True
             logger.error(
                 "cannot read log, scheduled records may be late partition=%s watermark=%d reason=%s",
-                self._state.tp,
+                self._log.tp,
                 self.watermark,
                 reason,
             )
@@ -337,10 +329,10 @@ class DeliveryTracker:
         Returns:
             The search, or None if the watermark is not lagging or the log is closed.
         """
-        state = self._state
-        if not self.is_lagging or state.is_closed:
+        log = self._log
+        if not self.is_lagging or log.is_closed:
             return None
-        return PendingBatchSearch(state, self.watermark, self._cursor, self._cutoff_ms(now_ms), now_ms)
+        return PendingBatchSearch(log, self.watermark, self._cursor, self._cutoff_ms(now_ms), now_ms)
 
     def apply_search_result(self, search: PendingBatchSearch, result: PendingSearchResult) -> bool:
         """Advance the watermark to the result of a search, unless the result is stale.
@@ -352,8 +344,8 @@ class DeliveryTracker:
         Returns:
             True if the watermark moved.
         """
-        state, previous_watermark = self._state, self.watermark
-        if state.is_closed or not search.is_valid(state) or result.offset < previous_watermark:
+        log, previous_watermark = self._log, self.watermark
+        if log.is_closed or not search.is_valid(log) or result.offset < previous_watermark:
             return False
         if result.offset > previous_watermark or self.pending_timestamp is None:
             self._cursor, self.watermark, self.pending_timestamp = (
@@ -377,12 +369,12 @@ class DeliveryTracker:
 
     def plan_lateness_scan(self) -> LatenessScan | None:
         """Plan a background lateness scan of the oldest queued range, or return None if there is none."""
-        state = self._state
-        while self._unmeasured_ranges and not state.is_closed:
+        log = self._log
+        while self._unmeasured_ranges and not log.is_closed:
             released = self._unmeasured_ranges.pop(0)
-            first_offset = max(released.first_offset, state.offsets.log_start_offset)
+            first_offset = max(released.first_offset, log.offsets.log_start_offset)
             if first_offset < released.end_offset:
-                return LatenessScan(state, released._replace(first_offset=first_offset))
+                return LatenessScan(log, released._replace(first_offset=first_offset))
         return None
 
     def requeue_range(self, released: ReleasedRange) -> None:
@@ -405,7 +397,7 @@ class DeliveryTracker:
             StorageFailure: An index cannot be read.
             CorruptRecord: The log is corrupt.
         """
-        config = self._state.config
+        config = self._log.config
         max_delay_ms = config.delivery_max_delay_ms
         if 0 <= max_delay_ms < max_timestamp - now_ms:
             raise InvalidTimestamp(
@@ -416,8 +408,8 @@ class DeliveryTracker:
         if config.delivery_schedule_monotonic:
             largest = self._largest_timestamp
             if largest is None:
-                largest = self._largest_timestamp = with_storage_errors(
-                    self._state, "find the largest timestamp in", self._compute_largest_timestamp
+                largest = self._largest_timestamp = self._log.with_storage_errors(
+                    "find the largest timestamp in", self._compute_largest_timestamp
                 )
             if largest > max_timestamp:
                 raise InvalidTimestamp(
@@ -430,24 +422,24 @@ class DeliveryTracker:
 
     def _maybe_warn_expired(self, max_timestamp: int, now_ms: int) -> None:
         """Log a rate-limited warning for a batch past retention, unless it has no timestamp."""
-        config = self._state.config
+        config = self._log.config
         if max_timestamp >= 0 and config.is_delete and now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + WARNING_INTERVAL_MS
-            warn_expired_batch(self._state.tp, max_timestamp, config.retention_ms)
+            warn_expired_batch(self._log.tp, max_timestamp, config.retention_ms)
 
     def preload_largest_timestamp(self) -> None:
         """Compute the largest timestamp in advance if delivery.schedule.monotonic is enabled.
 
         Blocks on reading the last entry of every index. Errors are left for the next append to report.
         """
-        if self._state.config.delivery_schedule_monotonic:
+        if self._log.config.delivery_schedule_monotonic:
             with suppress(OSError, CorruptBatch, CorruptIndex):
                 self._largest_timestamp = self._compute_largest_timestamp()
 
     def _compute_largest_timestamp(self) -> int:
         """Return the largest timestamp in the log, or -1 if there is none."""
         largest = NO_TIMESTAMP
-        for segment in self._state.segments:
+        for segment in self._log.segments:
             if not segment.is_timestamp_known:
                 segment.ensure_indexes_loaded()
                 segment.release_files()
@@ -467,7 +459,7 @@ class DeliveryTracker:
                 self.pending_timestamp = max_timestamp
                 self._cursor = (segment, position)
                 self._pending_since_ms = now_ms
-                cache_position(self._state.position_cache, base_offset, segment, position)
+                self._log.cache_position(base_offset, segment, position)
 
     def invalidate_largest_timestamp(self) -> None:
         """Discard the cached largest timestamp after a multi-batch append or a change of segments."""
@@ -505,33 +497,3 @@ class DeliveryTracker:
     def _clear_cached_state(self) -> None:
         self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
         self.pending_timestamp = self._cursor = self._largest_timestamp = None
-
-
-def apply_delivery_mode(state: LogState) -> None:
-    """Create or remove the tracker to match delivery.mode. Released batches stay released."""
-    delivery = state.delivery
-    if not state.config.is_scheduled:
-        if delivery is not None:
-            state.released_offset, state.delivery = delivery.watermark, None
-    elif delivery is None:
-        state.delivery = DeliveryTracker(state)
-
-
-def inherit_delivery_state(state: LogState, previous: LogState) -> None:
-    """Transfer the delivery state of the `previous` log to its promoted future log."""
-    state.released_offset = previous.released_offset
-    if state.delivery is not None and previous.delivery is not None:
-        state.delivery.inherit_from(previous.delivery)
-
-
-def truncate_delivery_state(state: LogState, offset: int) -> None:
-    """Update the delivery state after the log was truncated to `offset`."""
-    state.released_offset = min(state.released_offset, offset)
-    if state.delivery is not None:
-        state.delivery.truncate_to(offset)
-
-
-def get_released_end_offset(state: LogState) -> int:
-    """Return the offset below which all records are replicated and released, and so may be deleted."""
-    high_watermark = state.offsets.high_watermark
-    return high_watermark if state.delivery is None else min(high_watermark, state.delivery.watermark)

@@ -57,11 +57,11 @@ from odradek.storage.log.producer_replay import apply_appended_batch, read_txn_m
 from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import ValidatedBatch, validate
 from odradek.storage.producers.snapshot import take_snapshot
-from odradek.storage.producers.state import BATCHES_TO_RETAIN, BatchMetadata
+from odradek.storage.producers.state import BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
 from odradek.storage.segment.log_file import has_valid_crc, parse_any_header
 from odradek.storage.segment.segment import LogSegment, check_index_size
-from odradek.storage.types import AppendOrigin
+from odradek.storage.types import BATCHES_TO_RETAIN, AppendOrigin
 
 NO_LIMIT: Final = 1 << 62
 

@@ -16,7 +16,7 @@ Source: Kafka's ReplicaAlterLogDirsThread.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from odradek.protocol.records.batch import PREFIX_SIZE, parse_prefix
 from odradek.protocol.records.errors import CorruptBatch
@@ -24,14 +24,11 @@ from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageFailure
 from odradek.storage.log.append import LogAppender
 from odradek.storage.log.direct_writes import get_written_end_offset
 from odradek.storage.log.durability import needs_flush
-from odradek.storage.log.reader import locate_offset
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import complete_deletion, detach_segments_below_log_start
-from odradek.storage.log.state import LogState, ignore_truncation, with_storage_errors
+from odradek.storage.log.state import LogState, ignore_truncation
 from odradek.storage.segment.region import Region
 from odradek.storage.segment.segment import LogSegment
-
-if TYPE_CHECKING:
-    from odradek.storage.log.partition_log import PartitionLog
 
 BATCHES_PER_CHUNK = 128
 """Batches per append, about 200 µs of interpreter time. Other threads can run between chunks."""
@@ -178,7 +175,12 @@ class CopyStep:
 
 
 class LogCopier:
-    """Copies one log to its future log. Used on the owner thread, except for calls from `CopyStep`."""
+    """Copies one log to its future log. Used on the owner thread, except for calls from `CopyStep`.
+
+    Args:
+        source: The current log. It may have only one active copier.
+        target: The future log. Copying resumes after the data that it shares with the source.
+    """
 
     __slots__ = (
         "_appender",
@@ -193,18 +195,18 @@ class LogCopier:
         "unflushed_bytes",
     )
 
-    def __init__(self, source: LogState, target: PartitionLog, target_state: LogState) -> None:
-        self._source = source
+    def __init__(self, source: PartitionLog, target: PartitionLog) -> None:
+        self._source = source.state
         self.target = target
-        self._target_state = target_state
-        self._appender = LogAppender(target_state)
+        self._target_state = target.state
+        self._appender = LogAppender(target.state)
         self._is_divergence_checked = False  # the target is known to be a prefix of the source
         self._truncation_offset: int | None = None  # lowest truncation of the source since the last step
         self._cursor: CopyCursor | None = None
         self._min_read_bytes = 0  # size of the next batch, if known
         self.copied_bytes = 0
         self.unflushed_bytes = 0  # updated by CopyStep
-        source.on_truncated = self._on_source_truncated
+        self._source.on_truncated = self._on_source_truncated
 
     def close(self) -> None:
         """Stop tracking truncations of the source log."""
@@ -286,7 +288,7 @@ class LogCopier:
         step.high_watermark, step.log_start_offset = source.offsets.high_watermark, source.offsets.log_start_offset
         step.should_flush = should_flush
         if not truncate_fully and end == state.offsets.log_end_offset:
-            with_storage_errors(source, "plan a copy of", lambda: self._plan_append(step, end, max_bytes))
+            source.with_storage_errors("plan a copy of", lambda: self._plan_append(step, end, max_bytes))
         return step
 
     def _pop_truncation_offset(self) -> int | None:
@@ -319,7 +321,7 @@ class LogCopier:
             or cursor.position > cursor.segment.log.size
             or segments.floor(cursor.segment.base_offset) is not cursor.segment
         ):
-            location = locate_offset(self._source, offset)
+            location = self._source.locate_offset(offset)
             cursor = None if location is None else CopyCursor(*location, offset)
         while cursor is not None and cursor.position >= cursor.segment.log.written_bytes:
             next_segment = segments.next_segment(cursor.segment)

@@ -33,7 +33,6 @@ from odradek.protocol.records.batch import BatchHeader
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SUFFIX
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
-from odradek.storage.compaction.swap import complete_swaps, remove_temp_files
 from odradek.storage.env.fs import DirEntry, File
 from odradek.storage.errors import CorruptCheckpoint, CorruptIndex, CorruptRecord, InconsistentTopicId
 from odradek.storage.log.producer_replay import (
@@ -42,10 +41,12 @@ from odradek.storage.log.producer_replay import (
     to_aborted_txn,
     write_empty_snapshots,
 )
-from odradek.storage.log.state import LogOffsets, LogState
+from odradek.storage.log.state import LogState
+from odradek.storage.log.swap import complete_swaps, remove_temp_files
 from odradek.storage.log.truncation import truncate_fully
 from odradek.storage.producers.snapshot import filter_snapshot_offsets, remove_stray_snapshots, take_snapshot
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
+from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.names import (
     CLEANED_SUFFIX,
     INDEX_SUFFIX,

@@ -12,18 +12,14 @@ from typing import Final
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import LOG_OVERHEAD
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.compaction.log_compaction import LogCompaction
 from odradek.storage.delivery.watermark import (
     DeliveryTracker,
-    apply_delivery_mode,
-    get_released_end_offset,
-    inherit_delivery_state,
 )
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import Buffer, FileSystem
 from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult, LogAppender, roll
-from odradek.storage.log.copier import LogCopier
+from odradek.storage.log.compaction import LogCompaction
 from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
 from odradek.storage.log.direct_writes import LogDirectWriter, drain_writes
 from odradek.storage.log.durability import LogDurability, flush_now
@@ -31,7 +27,7 @@ from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.reader import FetchSlice, LogReader
 from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
-from odradek.storage.log.state import LogOffsets, LogState, with_storage_errors
+from odradek.storage.log.state import LogState
 from odradek.storage.log.timestamp_search import (
     AppendTimeLookup,
     TimestampAndOffset,
@@ -44,6 +40,7 @@ from odradek.storage.log.truncation import advance_log_start, truncate_fully, tr
 from odradek.storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
+from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.names import MAX_OFFSET
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import LoadProgress, StorageStats
@@ -134,16 +131,16 @@ class PartitionLog:
         """
         producers = ProducerStateManager(tp, expiration_ms=producer_id_expiration_ms)
         state = LogState(
-            fs,
-            clock,
-            rng,
-            path,
-            tp,
-            config,
-            stats or StorageStats(),
-            producers,
-            FileDeletionQueue() if deletions is None else deletions,
-            PageCacheBudget() if page_cache is None else page_cache,
+            fs=fs,
+            clock=clock,
+            rng=rng,
+            path=path,
+            tp=tp,
+            config=config,
+            stats=stats or StorageStats(),
+            producers=producers,
+            deletions=FileDeletionQueue() if deletions is None else deletions,
+            page_cache=PageCacheBudget() if page_cache is None else page_cache,
         )
         parameters = LoadParameters(recovery_point, log_start_offset, high_watermark, clean)
         local_progress = LoadProgress()
@@ -155,12 +152,17 @@ class PartitionLog:
         state.stats.record_load(local_progress)
         if open_files is not None:
             state.track_open_files(open_files)
-        apply_delivery_mode(state)
+        state.apply_delivery_mode()
         if state.delivery is not None:
             state.delivery.preload_largest_timestamp()
         return cls(state)
 
     # --- properties ---
+
+    @property
+    def state(self) -> LogState:
+        """The internal state. For use within this package only."""
+        return self._state
 
     @property
     def topic_id(self) -> bytes | None:
@@ -173,7 +175,7 @@ class PartitionLog:
         Raises:
             StorageFailure: The write failed.
         """
-        with_storage_errors(self._state, "write the topic id in", lambda: write_topic_id(self._state, topic_id))
+        self._state.with_storage_errors("write the topic id in", lambda: write_topic_id(self._state, topic_id))
         self._state.topic_id = topic_id
 
     @property
@@ -190,7 +192,7 @@ class PartitionLog:
     def config(self, config: LogConfig) -> None:
         if config != self._state.config:
             self._state.config = config
-        apply_delivery_mode(self._state)
+        self._state.apply_delivery_mode()
 
     @property
     def delivery(self) -> DeliveryTracker | None:
@@ -200,7 +202,7 @@ class PartitionLog:
     @property
     def released_end_offset(self) -> int:
         """The lower of the high watermark and the delivery watermark. Records below it may be deleted."""
-        return get_released_end_offset(self._state)
+        return self._state.released_end_offset
 
     @property
     def offsets(self) -> LogOffsets:
@@ -401,9 +403,7 @@ class PartitionLog:
             StorageFailure: The active segment's index cannot be read.
         """
         self._state.ensure_open()
-        return with_storage_errors(
-            self._state, "read append times from", lambda: AppendTimeLookup(self._state, offsets)
-        )
+        return self._state.with_storage_errors("read append times from", lambda: AppendTimeLookup(self._state, offsets))
 
     def is_search_valid(self, search: TimestampSearch | AppendTimeLookup) -> bool:
         """Return False if the log was closed, truncated or compacted since `search` was planned."""
@@ -471,7 +471,7 @@ class PartitionLog:
         """
         if self._state.is_closed:
             return None
-        return with_storage_errors(self._state, "apply retention to", lambda: apply_retention(self._state, now_ms))
+        return self._state.with_storage_errors("apply retention to", lambda: apply_retention(self._state, now_ms))
 
     @property
     def deletions(self) -> FileDeletionQueue:
@@ -485,7 +485,7 @@ class PartitionLog:
     def truncate_to(self, offset: int) -> bool:
         """Truncate the log to end at `offset` and return whether it shrank. Blocks on disk I/O."""
         self._reader.clear_position_cache()
-        return with_storage_errors(self._state, "truncate", lambda: truncate_to(self._state, offset))
+        return self._state.with_storage_errors("truncate", lambda: truncate_to(self._state, offset))
 
     def truncate_fully_and_start_at(self, offset: int, log_start_offset: int | None = None) -> None:
         """Delete all data and restart the log at an offset. Blocks on disk I/O.
@@ -495,12 +495,12 @@ class PartitionLog:
             log_start_offset: The new log start offset, or None to use `offset`.
         """
         self._reader.clear_position_cache()
-        with_storage_errors(self._state, "truncate", lambda: truncate_fully(self._state, offset, log_start_offset))
+        self._state.with_storage_errors("truncate", lambda: truncate_fully(self._state, offset, log_start_offset))
 
     def roll(self) -> None:
         """Roll a new segment at the log end offset, unless the active segment is empty."""
         if self._state.segments.active.log.size:
-            with_storage_errors(self._state, "roll", lambda: roll(self._state, self._offsets.log_end_offset))
+            self._state.with_storage_errors("roll", lambda: roll(self._state, self._offsets.log_end_offset))
 
     # --- log directory moves and shutdown ---
 
@@ -527,13 +527,9 @@ class PartitionLog:
         if offset < self._offsets.log_end_offset:
             self._state.first_unverified_offset = offset
 
-    def create_copier(self, target: PartitionLog) -> LogCopier:
-        """Start or resume copying to the future log `target`. Only one copier may be active at a time."""
-        return LogCopier(self._state, target, target._state)
-
     def inherit_delivery_state(self, previous: PartitionLog) -> None:
         """Inherit the delivery watermark of the `previous` log, which has the same records."""
-        inherit_delivery_state(self._state, previous._state)
+        self._state.inherit_delivery_state(previous._state)
 
     def flush(self) -> None:
         """Flush the log synchronously.
@@ -553,7 +549,7 @@ class PartitionLog:
             return
         self._state.is_closed = True
         try:
-            with_storage_errors(self._state, "close", self._close)
+            self._state.with_storage_errors("close", self._close)
         finally:
             self._release_files()
 
@@ -580,7 +576,7 @@ class PartitionLog:
         """Delete the log's files and, if then empty, its directory. Pinned regions stay readable."""
         self._state.is_closed = True
         self._release_files()
-        with_storage_errors(self._state, "remove", lambda: remove_log_files(self._state.fs, self._state.path))
+        self._state.with_storage_errors("remove", lambda: remove_log_files(self._state.fs, self._state.path))
 
     def move_to_directory(self, path: str) -> None:
         """Update paths after the partition directory was renamed to `path`. Open files stay open."""

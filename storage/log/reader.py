@@ -13,8 +13,6 @@ from odradek.storage.log.state import LogState
 from odradek.storage.segment.region import Region
 from odradek.storage.segment.segment import LogSegment
 
-POSITION_CACHE_SIZE: Final = 128  # sequential consumers per partition that can avoid index lookups
-
 
 class FetchSlice(NamedTuple):
     """Complete batches from one segment. An empty slice has region None and size 0.
@@ -28,25 +26,6 @@ class FetchSlice(NamedTuple):
 
 
 EMPTY_SLICE: Final = FetchSlice(None, 0, -1)
-
-
-def locate_offset(state: LogState, offset: int) -> tuple[LogSegment, int] | None:
-    """Return the segment and position of the first batch ending at or above `offset`. May block."""
-    segments = state.segments
-    segment: LogSegment | None = segments.floor(offset) or segments.first()
-    while segment is not None:
-        position = segment.locate(offset)
-        if position is not None:
-            return segment, position
-        segment = segments.next_segment(segment)
-    return None
-
-
-def cache_position(cache: dict[int, tuple[LogSegment, int]], offset: int, segment: LogSegment, position: int) -> None:
-    """Cache the location of the first batch ending at or above `offset`, evicting the oldest if full."""
-    if len(cache) >= POSITION_CACHE_SIZE and offset not in cache:
-        del cache[next(iter(cache))]
-    cache[offset] = (segment, position)
 
 
 class LogReader:
@@ -74,7 +53,7 @@ class LogReader:
         if start_offset >= max_offset:
             if start_offset == end_offset:
                 active = self._state.segments.active
-                cache_position(self._position_cache, end_offset, active, active.log.size)
+                self._state.cache_position(end_offset, active, active.log.size)
             return EMPTY_SLICE
         location = self._position_cache.get(start_offset)
         if location is None or location[1] >= location[0].log.size:
@@ -92,10 +71,10 @@ class LogReader:
 
     def _locate(self, offset: int) -> tuple[LogSegment, int] | None:
         """Locate the first batch that ends at or above `offset` and cache the result."""
-        location = locate_offset(self._state, offset)
+        location = self._state.locate_offset(offset)
         if location is not None:
             self._state.segments.mark_used(location[0])
-            cache_position(self._position_cache, offset, location[0], location[1])
+            self._state.cache_position(offset, location[0], location[1])
         return location
 
     def _max_position(self, segment: LogSegment, max_offset: int) -> int:
@@ -117,9 +96,9 @@ class LogReader:
 
     def _cache_end_position(self, segment: LogSegment, end: int, end_offset: int) -> None:
         if end < segment.log.size:
-            cache_position(self._position_cache, segment.log.base_offset_at(end), segment, end)
+            self._state.cache_position(segment.log.base_offset_at(end), segment, end)
         elif segment.is_active:
-            cache_position(self._position_cache, end_offset, segment, end)
+            self._state.cache_position(end_offset, segment, end)
 
     # --- transactions ---
 
@@ -139,8 +118,7 @@ class LogReader:
         if end < segment.log.size:
             upper_bound = segment.log.base_offset_at(end)
         else:
-            next_segment = segments.next_segment(segment)
-            upper_bound = self._state.offsets.log_end_offset if next_segment is None else next_segment.base_offset
+            upper_bound = self._state.segment_end_offset(segment)
         return self.aborted_transactions(start_offset, upper_bound)
 
     def aborted_transactions(self, start_offset: int, upper_bound: int) -> list[tuple[int, int]]:

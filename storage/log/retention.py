@@ -26,7 +26,6 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from odradek.config.views import LogConfig
-from odradek.storage.delivery.watermark import get_released_end_offset
 from odradek.storage.env.clock import monotonic_ms
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
@@ -227,7 +226,7 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
     The log start offset advances first, so that no read targets a detached segment. May raise OSError or CorruptBatch.
     """
     offsets, segments = state.offsets, state.segments
-    bounds = RetentionBounds(offsets.log_start_offset, get_released_end_offset(state), offsets.log_end_offset)
+    bounds = RetentionBounds(offsets.log_start_offset, state.released_end_offset, offsets.log_end_offset)
     decision = find_deletable_segments(segments.ascending(), bounds, state.config, now_ms)
     _maybe_warn_future_timestamp(state, decision, now_ms)
     count = len(decision.reasons)

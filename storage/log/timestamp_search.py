@@ -1,6 +1,6 @@
 """Lookups from timestamp to offset and from offset to timestamp.
 
-A lookup is planned on the owner thread, which captures the candidate segments (see `odradek.storage.log.views`). It
+A lookup is planned on the owner thread, which captures the candidate segments (see `odradek.storage.segment.views`). It
 then runs
 in any thread, opening the files by path, while the log stays in use. Afterwards the owner thread checks `is_valid` and
 plans again if necessary.
@@ -27,16 +27,16 @@ from odradek.protocol.records.batch import (
     BatchHeader,
 )
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch, RecordBodyTooLarge
+from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.protocol.records.record import find_by_timestamp, read_uncompressed_records
 from odradek.storage.env.fs import File, FileSystem, read_incrementally
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
-from odradek.storage.log.legacy_records import iter_legacy_records
 from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import max_decompressed_size
-from odradek.storage.log.views import LogView, lookup_position, open_time_index
 from odradek.storage.segment.log_file import LogFile, parse_any_header
 from odradek.storage.segment.names import LOG_SUFFIX
 from odradek.storage.segment.segment import LogSegment, SegmentView
+from odradek.storage.segment.views import LogView, lookup_position, open_time_index
 
 UNKNOWN_APPEND_TIME = -1
 """Reported for v0 records, which have no timestamp, and for a producer timestamp of 0."""

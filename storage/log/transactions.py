@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from odradek.storage.log.reader import FetchSlice, LogReader
-from odradek.storage.log.state import LogState, with_storage_errors
+from odradek.storage.log.state import LogState
 from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
 
 
@@ -77,16 +77,14 @@ class LogTransactions:
         Returns:
             (producer ID, first offset) pairs in offset order.
         """
-        return with_storage_errors(
-            self._state,
+        return self._state.with_storage_errors(
             "read aborted transactions of",
             lambda: self._reader.aborted_transactions_for_fetch(start_offset, fetch_slice),
         )
 
     def collect_aborted(self, start_offset: int, upper_bound: int) -> list[tuple[int, int]]:
         """Return (producer ID, first offset) of aborted transactions in [start_offset, upper_bound)."""
-        return with_storage_errors(
-            self._state,
+        return self._state.with_storage_errors(
             "read aborted transactions of",
             lambda: self._reader.aborted_transactions(start_offset, upper_bound),
         )

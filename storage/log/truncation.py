@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 
-from odradek.storage.delivery.watermark import truncate_delivery_state
 from odradek.storage.log.direct_writes import drain_writes, truncate_written_end_offset
 from odradek.storage.log.producer_replay import rebuild_producer_state
 from odradek.storage.log.state import LogState
@@ -31,7 +30,7 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if offset < state.segments.first().base_offset:
         truncate_fully(state, offset)
         return True
-    truncate_delivery_state(state, offset)  # first, so that a failure cannot leave the watermark too high
+    state.truncate_delivery_state(offset)  # first, so that a failure cannot leave the watermark too high
     drain_writes(state)
     later_segments = [segment for segment in state.segments if segment.base_offset > offset]
     for segment in reversed(later_segments):
@@ -93,7 +92,7 @@ def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = 
     start = offset if log_start_offset is None else log_start_offset
     state.epochs.clear()
     state.offsets.reset(start, offset)
-    truncate_delivery_state(state, offset)
+    state.truncate_delivery_state(offset)
     if state.delivery is not None:
         state.delivery.reset_to(offset)
     delete_snapshots_before(state.fs, state.path, 1 << 63)

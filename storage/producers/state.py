@@ -29,10 +29,8 @@ from odradek.storage.errors import (
     TransactionCoordinatorFenced,
 )
 from odradek.storage.producers.verification import VerificationTracker
-from odradek.storage.types import AppendOrigin, TopicPartition
+from odradek.storage.types import BATCHES_TO_RETAIN, AppendOrigin, TopicPartition
 
-BATCHES_TO_RETAIN: Final = 5
-"""Matches the maximum in-flight requests of an idempotent producer, so that any retry is detected."""
 NO_COORDINATOR_EPOCH: Final = -1
 NO_OFFSET: Final = -1
 

@@ -27,7 +27,6 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import File
-from odradek.storage.producers.state import BATCHES_TO_RETAIN
 from odradek.storage.segment.indexes import (
     MAX_RELATIVE_OFFSET,
     NO_TIMESTAMP,
@@ -38,6 +37,7 @@ from odradek.storage.segment.indexes import (
 )
 from odradek.storage.segment.log_file import LogFile, has_valid_crc, parse_any_header
 from odradek.storage.stats import LoadProgress
+from odradek.storage.types import BATCHES_TO_RETAIN
 
 WINDOW_BYTES = 1 << 20  # a window larger than the CPU caches gains nothing
 

@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.fast.fetch import FastFetchResult, decode_fetch_request, encode_fetch_response
 from odradek.protocol.codec.serde import decode, encode, encode_bytes
 from odradek.protocol.errors import ProtocolError
+from odradek.protocol.fast.fetch import FastFetchResult, decode_fetch_request, encode_fetch_response
 from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import (
     AbortedTransaction,

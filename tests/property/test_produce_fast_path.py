@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.fast.produce import FastProduceRequest, decode_produce_request, encode_produce_response
 from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.fast.produce import FastProduceRequest, decode_produce_request, encode_produce_response
 from odradek.protocol.headers import decode_request_header, encode_request_header, encode_response_header
 from odradek.protocol.messages.produce import (
     PartitionProduceData,

@@ -15,10 +15,10 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.headers import UnsupportedVersion, decode_request_header, encode_response_header
-from odradek.protocol.messages import REQUESTS, VERSIONS
+from odradek.protocol.messages import REQUESTS
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
 from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponseBroker
 

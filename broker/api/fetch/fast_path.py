@@ -27,14 +27,14 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.fast.fetch import (
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.fast.fetch import (
     FastFetchRequest,
     FastFetchResult,
     decode_fetch_request,
     encode_fetch_response,
 )
-from odradek.protocol.codec.serde import decode
-from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import decode_request_header
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse
 from odradek.storage.delivery.watermark import ScanBudget

@@ -40,9 +40,9 @@ from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import AwaitableOperation, DelayedOperation, Purgatory
 from odradek.broker.quota.clients import RequestMeter
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.fast.fetch import TopicKey
 from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.fast.fetch import TopicKey
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 from odradek.protocol.messages.fetch import (
     AbortedTransaction,

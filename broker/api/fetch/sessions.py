@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from odradek.protocol.codec.fast.fetch import FIRST_VERSION_WITH_TOPIC_IDS, FastFetchPartition, TopicKey
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.fast.fetch import FIRST_VERSION_WITH_TOPIC_IDS, FastFetchPartition, TopicKey
 from odradek.protocol.messages.fetch import FetchRequest, PartitionData
 from odradek.storage.env.clock import Rng
 

@@ -36,14 +36,14 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import TransactionVerifier, VerificationResult
 from odradek.broker.runtime.executors import Executors
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.fast.produce import (
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.fast.produce import (
     TOPIC_IDS_SINCE,
     FastProduceRequest,
     FastProduceTopic,
     decode_produce_request,
     encode_produce_response,
 )
-from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.produce import (
     BatchIndexAndErrorMessage,
     LeaderIdAndEpoch,

@@ -12,7 +12,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.registry import FutureLog
-from odradek.storage.log.copier import CopyStep
+from odradek.storage.log.copier import CopyStep, LogCopier
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class LogDirMove:
         self.log = partition.log
         self.source = source
         self.future_log = future_log
-        self.copier = partition.log.create_copier(future_log.log)
+        self.copier = LogCopier(partition.log, future_log.log)
         self.is_resumed = future_log.log.log_end_offset > future_log.log.log_start_offset  # started before a restart
         self.started_ns = now_ns
         self.retry_at_ns = 0  # set after an error

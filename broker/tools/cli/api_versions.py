@@ -10,8 +10,7 @@ from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.client.cluster import BrokerNode
 from odradek.broker.tools.client.errors import BrokerConnectionError
-from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
-from odradek.protocol.messages import VERSIONS
+from odradek.protocol.api_keys import CONTROLLER_ONLY, VERSIONS, ApiKey
 
 ApiVersionRanges = dict[int, tuple[int, int]]
 

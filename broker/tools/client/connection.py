@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 from odradek._version import VERSION
 from odradek.broker.tools.client.config import ClientConfig
 from odradek.broker.tools.client.errors import BrokerConnectionError, ClientError, UnsupportedApiError, raise_for_error
-from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.serde import decode, encode
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, unpack_size
-from odradek.protocol.messages import RESPONSES, VERSIONS
+from odradek.protocol.messages import RESPONSES
 from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
 
 CORRELATION_ID_BYTES = 4

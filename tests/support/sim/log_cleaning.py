@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from odradek.storage.compaction.swap import SegmentSwap
 from odradek.storage.compaction.task import CleaningResult
+from odradek.storage.log.swap import SegmentSwap
 from odradek.storage.segment.names import CLEANED_SUFFIX
 from tests.support.sim.compaction import SMALL_CLEANER_CONFIG, plan_cleaning, run_cleaning
 from tests.support.sim.log_model import StoredBatch, replay, stored_batches

@@ -79,7 +79,7 @@ class MovingLogSimulation(LogSimulation):
         super()._attach_log()
         self.assigned_dir_id = self.log_dir.directory_id  # the broker reports the log's actual directory
         future = self.manager.future_logs.get(TP)
-        self.copy = self.log.create_copier(future.log) if future is not None else None
+        self.copy = LogCopier(self.log, future.log) if future is not None else None
 
     def check_extra_invariants(self) -> None:
         """Check that there is one current log, and a future log only during a move."""
@@ -96,7 +96,7 @@ def begin_move(sim: MovingLogSimulation) -> None:
     if target.may_have_checkpoint_entry(TP):
         checkpoint(sim)
     future = sim.manager.create_future(TP, target, sim.config)
-    sim.copy = sim.log.create_copier(future.log)
+    sim.copy = LogCopier(sim.log, future.log)
 
 
 def copy(sim: MovingLogSimulation, *, is_flushed: bool | None = None) -> None:

@@ -25,7 +25,7 @@ def catch_up(manager: LogManager, future: FutureLog, *, max_bytes: int = 1 << 20
 
 def copy_all(current: PartitionLog, future: FutureLog, *, max_bytes: int = 1 << 20) -> LogCopier:
     """Copy the remaining records to the future log."""
-    copy = current.create_copier(future.log)
+    copy = LogCopier(current, future.log)
     while not copy.is_caught_up:
         _run_step(copy, future, copy.plan(max_bytes))
     return copy

@@ -17,6 +17,7 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, MAX_SEQUENCE, NO_TIMESTAMP
 from odradek.protocol.records.control import ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.legacy import iter_legacy_messages
 from odradek.protocol.records.record import Record, iter_records
 from odradek.protocol.stored.raft import (
     KRaftVersionRecord,
@@ -30,7 +31,6 @@ from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs, read
 from odradek.storage.checkpoints.metadata_files import read_meta_properties, read_partition_metadata
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint, CorruptSnapshot
-from odradek.storage.log.legacy_records import iter_legacy_messages
 from odradek.storage.producers.snapshot import decode_snapshot
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.names import (

@@ -16,10 +16,10 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, BatchHeader, TimestampType
 from odradek.protocol.records.control import ControlRecordType, EndTxnMarker, parse_control_type
 from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.protocol.records.record import Record, iter_uncompressed_records, read_uncompressed_records
 from odradek.protocol.records.scan import scan_records
 from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record
-from odradek.storage.log.legacy_records import iter_legacy_records
 
 _TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
 _MARKER_VALUE_BYTES = 6

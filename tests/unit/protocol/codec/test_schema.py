@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
-from odradek.protocol.api_keys import CONTROLLER_ONLY
+from odradek.protocol.api_keys import CONTROLLER_ONLY, VERSIONS
 from odradek.protocol.codec.primitives import INT32, STRING, array
 from odradek.protocol.codec.schema import build_struct, field, message
-from odradek.protocol.messages import REQUESTS, RESPONSES, VERSIONS
+from odradek.protocol.messages import REQUESTS, RESPONSES
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
 from odradek.protocol.stored.cluster import RECORDS
 

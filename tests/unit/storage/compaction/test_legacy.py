@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
+from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.batches import UNCHANGED
 from odradek.storage.compaction.legacy import filter_legacy
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.log.legacy_records import iter_legacy_records
 from odradek.storage.segment.log_file import LogFile, has_valid_crc, parse_any_header
 from tests.support import batches
 from tests.support.sim.compaction import clean

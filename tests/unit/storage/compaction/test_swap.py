@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from odradek.protocol.records.control import build_marker
-from odradek.storage.compaction.swap import SegmentSwap
 from odradek.storage.errors import StorageFailure
+from odradek.storage.log.swap import SegmentSwap
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_records
 from tests.support.sim.logs import file_names, read_all

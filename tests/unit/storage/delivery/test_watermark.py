@@ -7,6 +7,7 @@ import pytest
 from odradek.config.views import LONG_MAX, LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import InvalidTimestamp
+from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.logs import (
     NOW,
@@ -342,7 +343,7 @@ def move_log(fs, clock, rng, tmp_path):
 
     def move(log: PartitionLog) -> PartitionLog:
         target = PartitionLog.open(fs, clock, rng, str(tmp_path / "other"), TP, LogConfig())
-        copy = log.create_copier(target)
+        copy = LogCopier(log, target)
         while not copy.is_complete:
             step = copy.plan(1 << 20, should_flush=True)
             while step.run_chunk():

@@ -9,6 +9,7 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
+from odradek.storage.log.copier import LogCopier
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append, batch, read_base_offsets
 from tests.support.sim.moves import begin_move, catch_up, copy_all, swap
@@ -313,7 +314,7 @@ def test_unflushed_future_log_data_is_recopied_after_unclean_shutdown(
     reconcile(manager, assigned_dir=0)
     future = manager.future_logs[TP]
     assert (future.log.log_end_offset, future.log.recovery_point_to_checkpoint) == (9, 5)
-    copy = manager.logs[TP].create_copier(future.log)
+    copy = LogCopier(manager.logs[TP], future.log)
     step = copy.plan(1 << 20)
     assert not step.run_chunk()
     assert future.log.log_end_offset == 5

@@ -52,7 +52,7 @@ def start_copy(open_log_pair):
         log, target = open_log_pair(**options)
         for _ in range(count):
             append(log, epoch=epoch)
-        return log, target, log.create_copier(target)
+        return log, target, LogCopier(log, target)
 
     return opener
 
@@ -96,7 +96,7 @@ def test_copy_preserves_bytes_offsets_and_epochs(open_log_pair):
     log, target = open_log_pair(segment_bytes=4000)
     for n in range(100):
         append(log, 1 + n % 3, epoch=n // 30, timestamp=NOW + n)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert_equal(log, target)
     assert target.segment_count == log.segment_count
@@ -115,7 +115,7 @@ def test_step_respects_max_bytes_but_copies_oversized_batch(open_log_pair):
         append(log)
     append(log, value=b"v" * 50_000)
     append(log)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     assert [run_step(copier, 4 * small + 10), run_step(copier, 5 * small)] == [4 * small, 5 * small]
     assert (run_step(copier, 100), run_step(copier, 100), run_step(copier, 100)) == (0, large, small)
     assert copier.is_caught_up
@@ -148,7 +148,7 @@ def test_copies_beyond_high_watermark_and_tracks_it(open_log_pair):
     log, target = open_log_pair()
     append(log, 3)
     log.append(batch(2), leader_epoch=0)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert log_offsets(target) == (0, 3, 5)
     log.advance_high_watermark(5)
@@ -164,7 +164,7 @@ def test_copy_rebuilds_producer_and_transaction_state(open_log_pair):
         if n % 3 == 2:
             append_marker(log, 5, is_abort=n % 2 == 0)
     append(log, producer_id=5, producer_epoch=0, base_sequence=24, is_transactional=True)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier, 500)
     assert target.last_stable_offset == log.last_stable_offset < log.log_end_offset
     assert target.transactions.collect_aborted(0, 1000) == log.transactions.collect_aborted(0, 1000) != []
@@ -186,7 +186,7 @@ def test_trailing_offset_gap_is_preserved(open_log_pair):
     append(log, 5)
     append(log, 5)
     log.truncate_to(7)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert (target.log_end_offset, target.size_bytes) == (7, log.size_bytes)
     append(log, 2)
@@ -201,7 +201,7 @@ def test_compaction_gaps_are_preserved(open_log_pair):
             bytes(batch(3, base_offset=base_offset, leader_epoch=2)), leader_epoch=2, origin=AppendOrigin.REPLICATION
         )
     log.advance_high_watermark(log.log_end_offset)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert_equal(log, target)
 
@@ -213,7 +213,7 @@ def test_new_copier_resumes_existing_copy(start_copy):
     log, target, copier = start_copy(10)
     run_step(copier, 4 * len(batch()))
     assert target.log_end_offset == 4
-    new_copier = log.create_copier(target)
+    new_copier = LogCopier(log, target)
     catch_up(new_copier)
     assert new_copier.copied_bytes == 6 * len(batch())
     assert_equal(log, target)
@@ -225,7 +225,7 @@ def test_divergent_tail_with_equal_end_offset_is_truncated(open_log_pair):
         append(replica, 3, epoch=1)
     append(target, 2, epoch=2, value=b"never in the log....")
     append(log, 2, epoch=3, value=b"in the log..........")
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     assert not copier.is_caught_up
     catch_up(copier)
     assert_equal(log, target)
@@ -240,7 +240,7 @@ def test_epochs_unknown_to_source_are_truncated(open_log_pair):
     for epoch in (4, 5, 7):
         append(target, 2, epoch=epoch)
     target.flush()
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     run_step(copier)
     assert target.log_end_offset == 6
     catch_up(copier)
@@ -254,7 +254,7 @@ def test_common_epoch_truncates_to_lower_end_offset(open_log_pair):
     for _ in range(2):
         append(target, 3, epoch=1)
     target.flush()
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     run_step(copier)
     assert target.log_end_offset == 3
     catch_up(copier)
@@ -266,7 +266,7 @@ def test_future_log_ahead_of_source_is_truncated(open_log_pair):
     append(log, 2, epoch=1)
     for _ in range(3):
         append(target, 2, epoch=1)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert_equal(log, target)
 
@@ -278,7 +278,7 @@ def test_without_epochs_future_log_truncates_to_high_watermark(open_log_pair):
             replica.append(batch(), leader_epoch=-1)
     target.advance_high_watermark(4)
     target.flush()
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     run_step(copier)
     assert target.log_end_offset == 4
     catch_up(copier)
@@ -332,7 +332,7 @@ def test_log_start_within_batch_copies_whole_batch(open_log_pair):
     append(log, 5)
     append(log, 5)
     log.increment_log_start_offset(7)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert log_offsets(target) == (7, 15, 15)
     assert (target.first_segment_base_offset, target.log_start_to_checkpoint) == (5, 7)
@@ -343,7 +343,7 @@ def test_log_start_within_oversized_batch_makes_progress(open_log_pair):
     log, target = open_log_pair(copy_start=2)
     append(log, 5, value=b"v" * 500)
     log.increment_log_start_offset(2)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     assert catch_up(copier, 300) <= 3
     assert_equal(log, target)
 
@@ -378,7 +378,7 @@ def test_future_log_is_consistent_throughout_step(open_log_pair, clock, rng, tmp
     target = PartitionLog.open(fs, clock, rng, str(tmp_path / "watched"), TP, log.config, log_start_offset=7)
     fs.hook = lambda: starts.append((target.log_start_to_checkpoint, target.size_bytes, target.segment_count))
     log.increment_log_start_offset(7)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     run_step(copier, 300)
     log.increment_log_start_offset(log_start)
     catch_up(copier)
@@ -392,7 +392,7 @@ def test_copy_of_empty_log_has_same_start_offset(open_log_pair):
     append(log, 9)
     log.increment_log_start_offset(9)
     log.truncate_fully_and_start_at(9)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier)
     assert log_offsets(target) == (9, 9, 9)
 
@@ -415,7 +415,7 @@ def test_preallocated_log_is_copied_up_to_written_end(open_log_pair):
     for _ in range(3):
         log.append(batch(value=b"v" * 5000), leader_epoch=0)
     has_pending_writes = log.direct_writes.has_unwritten  # not on every file system
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     run_step(copier)
     run_step(copier)
     assert copier.is_caught_up is not has_pending_writes
@@ -439,7 +439,7 @@ def test_legacy_messages_are_copied_verbatim(open_log_pair, tmp_path):
     log, target = open_log_pair(clean=False, index_interval_bytes=100, segment_bytes=500)
     log.advance_high_watermark(log.log_end_offset)
     append(log, 3)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     catch_up(copier, 333)
     copied = b"".join((tmp_path / "copy" / name).read_bytes() for name in file_names(target) if name.endswith(".log"))
     assert copied[: len(content)] == content
@@ -453,7 +453,7 @@ def test_legacy_messages_are_copied_verbatim(open_log_pair, tmp_path):
 def test_random_operations_produce_identical_copy(open_log_pair, rng):
     rand = random.Random(7)
     log, target = open_log_pair(segment_bytes=2000, index_interval_bytes=100)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     epoch = 0
     for _ in range(400):
         action = rand.random()
@@ -465,7 +465,7 @@ def test_random_operations_produce_identical_copy(open_log_pair, rng):
         elif action < 0.6:
             log.increment_log_start_offset(rand.randint(log.log_start_offset, log.high_watermark))
         elif action < 0.63:
-            copier = log.create_copier(target)
+            copier = LogCopier(log, target)
         else:
             run_step(copier, rand.randint(1, 1500))
     catch_up(copier, 500)
@@ -484,7 +484,7 @@ def test_corrupt_batch_is_not_copied(open_log_pair):
     with open(log.path + "/00000000000000000000.log", "r+b") as file:
         file.seek(len(batch()) + 70)
         file.write(b"x")
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     copy_step = copier.plan(CHUNK)
     with pytest.raises(CorruptRecord, match=r"cannot copy .*/log/0+\.log"):
         while copy_step.run_chunk():
@@ -522,7 +522,7 @@ def test_plan_on_closed_log_raises(start_copy):
 def test_planned_step_completes_after_source_is_closed(open_log_pair):
     log, target = open_log_pair()
     append(log, 3)
-    copier = log.create_copier(target)
+    copier = LogCopier(log, target)
     copy_step = copier.plan(CHUNK)
     log.close_without_flush()
     execute_step(copier, copy_step)

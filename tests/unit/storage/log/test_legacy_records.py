@@ -15,8 +15,8 @@ from odradek.protocol.records.compression import (
     fix_lz4_header_checksum,
 )
 from odradek.protocol.records.errors import CorruptBatch
+from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.storage.errors import CorruptRecord
-from odradek.storage.log.legacy_records import iter_legacy_records
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.log_file import parse_any_header
 from tests.support.batches import legacy_message

@@ -1,8 +1,8 @@
 import pytest
 
 from odradek.config.views import LogConfig
+from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.storage.errors import InvalidRecord, OffsetOutOfRange
-from odradek.storage.log.legacy_records import iter_legacy_records
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.logs import NOW, append, batch, batch_headers, read_all, read_base_offsets
 

@@ -15,9 +15,9 @@ from odradek.broker.background.cleaner.state import PROGRESS_INTERVAL_NS
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta
 from odradek.config.views import LogConfig
 from odradek.storage.compaction.offset_map import SLOT_BYTES
-from odradek.storage.compaction.swap import SegmentSwap
 from odradek.storage.compaction.task import CleaningProgress
 from odradek.storage.errors import StorageFailure
+from odradek.storage.log.swap import SegmentSwap
 from tests.support.log_cleaner import COMPACT, CleanerHarness
 from tests.support.partition_host import NOW_MS
 

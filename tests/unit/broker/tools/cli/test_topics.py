@@ -8,9 +8,8 @@ import pytest
 
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.topic_filter import TopicFilter
-from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages import VERSIONS
 from odradek.protocol.messages.create_topics import CreatableTopicResult, CreateTopicsResponse
 from odradek.protocol.messages.describe_configs import (
     DescribeConfigsResourceResult,

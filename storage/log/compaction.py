@@ -5,9 +5,9 @@ from __future__ import annotations
 from odradek.config.views import CleanerConfig
 from odradek.storage.compaction.output import remove_cleaned
 from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task
-from odradek.storage.compaction.swap import SegmentSwap, install
 from odradek.storage.compaction.task import CleanedGroup, CleaningResult, CleaningTask
-from odradek.storage.log.state import LogState, with_storage_errors
+from odradek.storage.log.state import LogState
+from odradek.storage.log.swap import SegmentSwap, install
 
 
 class LogCompaction:
@@ -32,8 +32,8 @@ class LogCompaction:
         Raises:
             StorageFailure: An I/O error occurred.
         """
-        return with_storage_errors(
-            self._state, "compute the dirty range of", lambda: compute_dirty_range(self._state, checkpoint, now_ms)
+        return self._state.with_storage_errors(
+            "compute the dirty range of", lambda: compute_dirty_range(self._state, checkpoint, now_ms)
         )
 
     def create_task(
@@ -49,10 +49,10 @@ class LogCompaction:
         Returns:
             The task, or None if the log is closed or there is nothing to clean.
         """
-        return (
-            None
-            if self._state.is_closed
-            else create_cleaning_task(self._state, dirty_range, now_ms=now_ms, cleaner_config=cleaner_config)
+        if self._state.is_closed:
+            return None
+        return create_cleaning_task(
+            self._state, dirty_range, producers=self._state.producers, now_ms=now_ms, cleaner_config=cleaner_config
         )
 
     def begin_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
@@ -74,8 +74,8 @@ class LogCompaction:
         Raises:
             StorageFailure: An I/O error occurred.
         """
-        with_storage_errors(
-            self._state, "remove leftover .cleaned files in", lambda: remove_cleaned(self._state.fs, self._state.path)
+        self._state.with_storage_errors(
+            "remove leftover .cleaned files in", lambda: remove_cleaned(self._state.fs, self._state.path)
         )
 
     def install(self, result: CleaningResult) -> bool:

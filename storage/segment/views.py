@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptIndex
-from odradek.storage.log.state import LogState
 from odradek.storage.segment.indexes import OffsetIndex, TimeIndex
+from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
 from odradek.storage.segment.segment import LogSegment, SegmentView
 
@@ -22,17 +22,17 @@ class LogView:
 
     __slots__ = ("_segments", "_truncation_count", "path", "segment_views")
 
-    def __init__(self, state: LogState, segments: Sequence[LogSegment]) -> None:
-        self.path = state.path
+    def __init__(self, log: LocalLog, segments: Sequence[LogSegment]) -> None:
+        self.path = log.path
         self.segment_views = [segment.view() for segment in segments]
         self._segments = segments  # owner thread only; used by is_valid
-        self._truncation_count = state.truncation_count
+        self._truncation_count = log.truncation_count
 
-    def is_valid(self, state: LogState) -> bool:
+    def is_valid(self, log: LocalLog) -> bool:
         """Return whether no segment has been deleted, replaced, moved or truncated. Owner thread only."""
-        if state.truncation_count != self._truncation_count or state.path != self.path:
+        if log.truncation_count != self._truncation_count or log.path != self.path:
             return False
-        floor = state.segments.floor
+        floor = log.segments.floor
         return all(
             floor(view.base_offset) is segment and segment.file_suffix == view.file_suffix
             for segment, view in zip(self._segments, self.segment_views, strict=True)

@@ -1,0 +1,190 @@
+"""The segments and offsets of one log: the part of its state that readers and scans need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from odradek.config.views import LogConfig
+from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptIndex, CorruptRecord, LogClosed, StorageFailure
+from odradek.storage.segment.log_file import WriteQueue
+from odradek.storage.segment.segment import LogSegment, LogSegments
+from odradek.storage.stats import StorageStats
+from odradek.storage.types import TopicPartition
+
+POSITION_CACHE_SIZE: Final = 128  # sequential consumers per partition that can avoid index lookups
+
+_T = TypeVar("_T")
+
+
+class LogOffsets:
+    """The offsets of one log. The methods maintain these invariants.
+
+    log_start_offset <= last_stable_offset <= high_watermark <= log_end_offset, and recovery_point <= log_end_offset.
+    """
+
+    __slots__ = ("high_watermark", "last_stable_offset", "log_end_offset", "log_start_offset", "recovery_point")
+
+    def __init__(self, log_start_offset: int, log_end_offset: int, recovery_point: int, high_watermark: int) -> None:
+        assert 0 <= log_start_offset <= log_end_offset, (log_start_offset, log_end_offset)
+        self.log_start_offset = log_start_offset
+        self.log_end_offset = log_end_offset
+        self.recovery_point = min(recovery_point, log_end_offset)
+        self.high_watermark = max(min(high_watermark, log_end_offset), log_start_offset)
+        self.last_stable_offset = self.high_watermark
+
+    def advance_log_end_offset(self, log_end_offset: int) -> None:
+        """Advance the log end offset after an append."""
+        assert log_end_offset >= self.log_end_offset, (log_end_offset, self.log_end_offset)
+        self.log_end_offset = log_end_offset
+
+    def advance_high_watermark(self, offset: int) -> bool:
+        """Advance the high watermark, at most to the log end offset, and return whether it moved."""
+        if offset > self.log_end_offset:
+            offset = self.log_end_offset
+        if offset <= self.high_watermark:
+            return False
+        self.high_watermark = offset
+        return True
+
+    def advance_stable_high_watermark(self, offset: int) -> bool:
+        """Advance both the high watermark and the last stable offset. Requires no unstable transactions."""
+        if offset > self.log_end_offset:
+            offset = self.log_end_offset
+        if offset <= self.high_watermark:
+            return False
+        self.high_watermark = self.last_stable_offset = offset
+        return True
+
+    def update_last_stable_offset(self, first_unstable_offset: int | None) -> None:
+        """Derive the last stable offset from the high watermark and the oldest undecided transaction."""
+        stable = self.high_watermark
+        if first_unstable_offset is not None and first_unstable_offset < stable:
+            stable = max(first_unstable_offset, self.log_start_offset)
+        self.last_stable_offset = stable
+
+    def advance_log_start(self, offset: int) -> bool:
+        """Advance the log start offset, which must not pass the high watermark. Return whether it moved."""
+        assert offset <= self.high_watermark, (offset, self.high_watermark)
+        if offset <= self.log_start_offset:
+            return False
+        self.log_start_offset = offset
+        if self.last_stable_offset < offset:
+            self.last_stable_offset = offset
+        return True
+
+    def advance_recovery_point(self, offset: int) -> None:
+        """Record that everything below `offset` is flushed."""
+        assert offset <= self.log_end_offset, (offset, self.log_end_offset)
+        if offset > self.recovery_point:
+            self.recovery_point = offset
+
+    def truncate(self, offset: int) -> None:
+        """Lower all offsets to at most `offset`."""
+        assert offset <= self.log_end_offset, (offset, self.log_end_offset)
+        self._set_bounds(min(self.log_start_offset, offset), offset)
+
+    def reset(self, log_start_offset: int, log_end_offset: int) -> None:
+        """Reset the offsets after a full truncation."""
+        self.recovery_point = log_start_offset
+        self.high_watermark = log_start_offset
+        self._set_bounds(log_start_offset, log_end_offset)
+
+    def _set_bounds(self, log_start_offset: int, log_end_offset: int) -> None:
+        self.log_start_offset = log_start_offset
+        self.log_end_offset = log_end_offset
+        self.recovery_point = min(self.recovery_point, log_end_offset)
+        self.high_watermark = max(min(self.high_watermark, log_end_offset), log_start_offset)
+        self.last_stable_offset = max(min(self.last_stable_offset, self.high_watermark), log_start_offset)
+
+
+class LocalLog:
+    """A log's directory, config, segments and offsets, comparable to Kafka's LocalLog. Owner thread only."""
+
+    __slots__ = (
+        "config",
+        "fs",
+        "is_closed",
+        "offsets",
+        "path",
+        "position_cache",
+        "segments",
+        "stats",
+        "tp",
+        "truncation_count",
+        "write_queue",
+    )
+
+    def __init__(
+        self,
+        *,
+        fs: FileSystem,
+        path: str,
+        tp: TopicPartition,
+        config: LogConfig,
+        stats: StorageStats,
+        segments: LogSegments,
+    ) -> None:
+        self.fs = fs
+        self.tp = tp
+        self.stats = stats
+        self.path = path  # written by PartitionLog when its directory is renamed
+        self.config = config  # replaced by PartitionLog on a config change
+        self.is_closed = False  # set by PartitionLog on close, deletion or log directory failure
+        self.truncation_count = 0  # after a truncation an offset may refer to a different record
+        self.write_queue = WriteQueue()  # modified by appends and log.direct_writes
+        self.segments = segments  # written by the loader, roll, truncation and retention
+        self.offsets = LogOffsets(0, 0, 0, 0)  # set by the loader, then moved through its own methods only
+        # Offset -> location of the first batch that ends at or above it. Written by reads; cleared on segment deletion.
+        self.position_cache: dict[int, tuple[LogSegment, int]] = {}
+
+    def ensure_open(self) -> None:
+        """Raise LogClosed if the log is closed."""
+        if self.is_closed:
+            raise LogClosed(str(self.tp))
+
+    def cache_position(self, offset: int, segment: LogSegment, position: int) -> None:
+        """Cache the location of the first batch ending at or above `offset`, evicting the oldest if full."""
+        cache = self.position_cache
+        if len(cache) >= POSITION_CACHE_SIZE and offset not in cache:
+            del cache[next(iter(cache))]
+        cache[offset] = (segment, position)
+
+    def locate_offset(self, offset: int) -> tuple[LogSegment, int] | None:
+        """Return the segment and position of the first batch ending at or above `offset`. May block."""
+        segments = self.segments
+        segment: LogSegment | None = segments.floor(offset) or segments.first()
+        while segment is not None:
+            position = segment.locate(offset)
+            if position is not None:
+                return segment, position
+            segment = segments.next_segment(segment)
+        return None
+
+    def segment_end_offset(self, segment: LogSegment) -> int:
+        """Return the exclusive upper bound of a segment's offsets."""
+        next_segment = self.segments.next_segment(segment)
+        return self.offsets.log_end_offset if next_segment is None else next_segment.base_offset
+
+    def with_storage_errors(self, operation: str, action: Callable[[], _T]) -> _T:
+        """Call `action` and convert low-level errors to storage errors that name the log.
+
+        Args:
+            operation: Verb phrase for the message "cannot <operation> <path>".
+            action: The function to call.
+
+        Returns:
+            The result of `action`.
+
+        Raises:
+            StorageFailure: The action raised OSError.
+            CorruptRecord: The action found a corrupt batch or index.
+        """
+        try:
+            return action()
+        except OSError as error:
+            raise StorageFailure(f"cannot {operation} {self.path}: {error}", self.path) from error
+        except (CorruptBatch, InvalidBatch, CorruptIndex) as corruption:
+            raise CorruptRecord(f"cannot {operation} {self.path}: {corruption}") from corruption
