@@ -4,7 +4,9 @@ import errno
 from collections.abc import Sequence
 from typing import NamedTuple
 
-DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, getattr(errno, "EUCLEAN", errno.EIO)))
+from odradek import _platform
+
+DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, _platform.EUCLEAN))
 """Errnos that indicate a failed disk. Running out of space, memory or descriptors may be transient."""
 
 

@@ -18,8 +18,9 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Any, Final
 
+from odradek._platform import MSG_MORE, is_resident, read_resident
 from odradek.broker.network.prefetch import PageCacheLoader
-from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, is_resident, read_ahead_end, read_resident
+from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, read_ahead_end
 from odradek.storage.segment.region import FileRegion, MemoryRegion
 
 MAX_COALESCE_BYTES: Final = 16 * 1024
@@ -140,7 +141,7 @@ class SendQueue:
                 break
         if small_buffers:
             iovecs.append(b"".join(small_buffers))
-        flags = socket.MSG_MORE if region_follows else 0
+        flags = MSG_MORE if region_follows else 0
         if len(iovecs) == 1:
             self._consume(self._socket.send(iovecs[0], flags))
         else:

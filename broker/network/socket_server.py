@@ -8,6 +8,7 @@ import socket
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
@@ -160,6 +161,9 @@ class SocketServer:
                 self._loop.remove_reader(sock)
                 self._scheduler.call_later(ACCEPT_PAUSE_MS, self._resume_accepting, sock, listener)
                 return
+            if address is None:  # on macOS, the client reset the connection while it was in the backlog
+                client_socket.close()
+                continue
             delay_ms = self._rates.record_listener_connection(listener.name) if self._rates.is_active else 0
             if delay_ms:
                 self._loop.remove_reader(sock)
@@ -183,7 +187,8 @@ class SocketServer:
             self._record_rejection(listener, host, "connection_creation_rate")
             return
         client_socket.setblocking(False)
-        client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
+            client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._accepted_count += 1
         connection = Connection(self._resources[listener.name], client_socket, listener, host, self._accepted_count)
         connection.context.client_port = address[1]

@@ -11,11 +11,11 @@ from typing import Protocol
 
 import uvloop
 
+from odradek._platform import raise_fd_limit
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.runtime.errors import format_startup_error
 from odradek.broker.runtime.executors import set_gil_switch_interval
 from odradek.broker.runtime.gc_tuning import freeze_startup_objects, gc_disabled
-from odradek.broker.runtime.limits import raise_fd_limit
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
 from odradek.broker.server.broker import Broker
 from odradek.config.builders import build_broker_config

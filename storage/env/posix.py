@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 from collections.abc import Callable, Sequence
-from os import pread, preadv, pwrite, pwritev
+from os import pread, pwrite
 
+from odradek import _platform
+from odradek._platform import IOV_MAX, preadv, pwritev
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
-from odradek.storage.env.page_cache import AlignedBufferPool, evict
+from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
 
-MAX_VECTORS = 1024  # IOV_MAX on Linux
 READ_ONLY = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
 
 RunSync = Callable[[Callable[[int], None], int, str], None]
@@ -68,7 +68,7 @@ class PosixFile:
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
         """Write all `buffers` consecutively starting at `position`, or raise OSError."""
         total = sum(map(len, buffers))
-        if len(buffers) <= MAX_VECTORS and pwritev(self.fd, buffers, position) == total:
+        if len(buffers) <= IOV_MAX and pwritev(self.fd, buffers, position) == total:
             return
         for buffer in buffers:
             self._write_remaining(buffer, 0, position)
@@ -88,9 +88,7 @@ class PosixFile:
 
     def reserve(self, size: int) -> None:
         """Reserve disk blocks up to `size` without changing the length."""
-        from odradek.storage.env.direct import reserve_blocks  # lazy: only preallocated logs need ctypes
-
-        reserve_blocks(self.fd, size)
+        _platform.reserve_blocks(self.fd, size)
 
     def size(self) -> int:
         """Return the current length."""
@@ -98,7 +96,7 @@ class PosixFile:
 
     def sync(self) -> None:
         """Block until the file's data and size are durable (fdatasync)."""
-        self._run_sync(os.fdatasync, self.fd, self.path)
+        self._run_sync(_platform.fdatasync, self.fd, self.path)
 
     def pin(self) -> None:
         """Keep the descriptor open until a matching `unpin`, even if `close` is called."""
@@ -173,7 +171,7 @@ class PosixDirectFile(PosixFile):
 
 
 class PosixLock:
-    """An flock on an open file. The kernel releases it at process exit, so a leftover file is harmless."""
+    """A lock on an open file. The kernel releases it at process exit, so a leftover file is harmless."""
 
     __slots__ = ("_fd",)
 
@@ -259,16 +257,14 @@ class PosixFileSystem:
 
     def open_direct(self, path: str) -> PosixDirectFile | None:
         """Open an existing file with O_DIRECT; return None if the file system does not support it."""
-        from odradek.storage.env.direct import direct_block_bytes  # lazy: only preallocated logs need ctypes
-
         try:
-            fd = os.open(path, os.O_RDWR | os.O_DIRECT | os.O_CLOEXEC)
+            fd = os.open(path, os.O_RDWR | _platform.O_DIRECT | os.O_CLOEXEC)
         except OSError as error:
             if error.errno == errno.EINVAL:
                 return None
             raise
-        block_bytes = direct_block_bytes(fd)
-        if block_bytes is None:
+        block_bytes = _platform.direct_block_bytes(fd)
+        if block_bytes is None or DIRECT_WRITE_CHUNK_BYTES % block_bytes:
             os.close(fd)
             return None
         return PosixDirectFile(fd, path, block_bytes, self._buffer_pool)
@@ -292,7 +288,7 @@ class PosixFileSystem:
             while view:
                 view = view[os.write(fd, view) :]
             if sync:
-                self._run_sync(os.fdatasync, fd, path)
+                self._run_sync(_platform.fdatasync, fd, path)
         finally:
             os.close(fd)
 
@@ -358,7 +354,7 @@ class PosixFileSystem:
         """Make creations, renames and removals in `path` durable."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            self._run_sync(os.fsync, fd, path)
+            self._run_sync(_platform.fsync, fd, path)
         finally:
             os.close(fd)
 
@@ -369,15 +365,15 @@ class PosixFileSystem:
         except FileNotFoundError:
             return
         try:
-            evict(fd, position, size)
+            _platform.evict_pages(fd, position, size)
         finally:
             os.close(fd)
 
     def lock(self, path: str) -> PosixLock:
-        """Acquire an exclusive file lock, or raise BlockingIOError if another process holds it."""
+        """Acquire an exclusive file lock, or raise BlockingIOError if another broker holds it."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _platform.lock_file(fd)
         except OSError:
             os.close(fd)
             raise

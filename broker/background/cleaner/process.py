@@ -3,14 +3,13 @@
 The process only reads source segments and writes `.cleaned` files; the broker decides whether to install them. Keep the
 imports of this module minimal, because it is started on demand.
 
-Three independent mechanisms ensure that it exits with the broker: the kernel kills it when the spawning thread exits,
+Three independent mechanisms ensure that it exits with the broker: Linux kills it when the spawning thread exits,
 the receiver thread exits on EOF, and every progress report checks the parent PID. It runs at low priority, is the OOM
 killer's preferred victim, and ignores SIGINT and SIGTERM because the broker terminates it.
 """
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import os
 import signal
@@ -19,11 +18,10 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from queue import SimpleQueue
-from struct import Struct
 from typing import Any
 
+from odradek import _platform
 from odradek.broker.background.cleaner.ipc import (
     CleanerMessage,
     CleanFailure,
@@ -50,9 +48,6 @@ MAX_SLEEP_SECONDS = 0.5
 """Bounds the delay in noticing a rate change or the broker's exit."""
 RECEIVE_BYTES = 65_536
 
-_PR_SET_PDEATHSIG = 1
-_SYS_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}.get(os.uname().machine)
-_SCHED_ATTR = Struct("=IIQiIQQQ")  # size, policy, flags, nice, priority, runtime, deadline, period
 CleanerJob = Callable[[Any, Callable[[Any], None]], Any]
 """(task, report) → result."""
 
@@ -179,28 +174,10 @@ def configure_process(parent_pid: int) -> None:
     """Tie the process's lifetime to its parent and lower its CPU and OOM priority."""
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.SIG_IGN)
-    with suppress(OSError, AttributeError):  # not on Linux: rely on the receiver thread
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent_pid:  # the parent exited before prctl took effect
+    _platform.set_parent_death_signal(signal.SIGKILL)
+    if os.getppid() != parent_pid:  # the parent exited before the signal was set
         os._exit(0)
-    with suppress(OSError):
-        os.nice(NICENESS)
-    _request_short_time_slice()
-    with suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as score:
-        score.write(str(OOM_SCORE))
-
-
-def _request_short_time_slice() -> None:
-    """Request a short scheduler time slice; see sched_setattr(2). Older kernels ignore it.
-
-    Low priority alone is not enough, because a waking broker gets the core only when the current slice ends.
-    """
-    if _SYS_SCHED_SETATTR is None:
-        return
-    niceness = os.getpriority(os.PRIO_PROCESS, 0)
-    attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, os.SCHED_OTHER, 0, niceness, 0, TIME_SLICE_NS, 0, 0)
-    with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).syscall(_SYS_SCHED_SETATTR, 0, attributes, 0)
+    _platform.lower_priority(niceness=NICENESS, time_slice_ns=TIME_SLICE_NS, oom_score=OOM_SCORE)
 
 
 def clean_log(task: Any, report: Callable[[Any], None]) -> Any:

@@ -7,14 +7,12 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 
 from odradek import _compiled
+from odradek._platform import memory_limit_bytes, read_io_counter
 from odradek._version import VERSION
 from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.monitoring.metrics.catalog import custom, jmx
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.metrics.sources import AnySource, MetricSource, Sample, histogram_source, scalar_source
-from odradek.broker.runtime.limits import memory_limit_bytes, read_text
-
-PROC_SELF_IO = "/proc/self/io"
 
 
 def process_sources(loop_monitor: EventLoopMonitor, disk_io: DurabilityManager) -> Iterator[AnySource]:
@@ -34,12 +32,6 @@ def process_sources(loop_monitor: EventLoopMonitor, disk_io: DurabilityManager) 
 
 
 def _read_io_counter(name: str) -> Iterable[Sample]:
-    """Yield a counter from /proc/self/io, or nothing if the file cannot be read."""
-    try:
-        lines = read_text(PROC_SELF_IO).splitlines()
-    except OSError:
-        return
-    for line in lines:
-        key, _, value = line.partition(": ")
-        if key == name:
-            yield (), int(value)
+    """Yield a disk I/O counter, or nothing if the platform does not provide it."""
+    if (value := read_io_counter(name)) is not None:
+        yield (), value

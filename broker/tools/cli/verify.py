@@ -6,11 +6,11 @@ expected results of an unclean shutdown that the next startup repairs, and do no
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Sequence
 
+from odradek._platform import usable_cpu_count
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
@@ -36,7 +36,7 @@ def run(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("--topic", action="append", default=[], help="check only this topic (repeatable)")
     parser.add_argument(
-        "--jobs", type=int, default=_cpu_count(), help="number of worker processes (default: number of CPUs)"
+        "--jobs", type=int, default=usable_cpu_count(), help="number of worker processes (default: number of CPUs)"
     )
     parser.add_argument(
         "--force",
@@ -82,7 +82,3 @@ def _print_report(report: VerificationReport, duration_s: float, *, as_json: boo
     counts = ", ".join(f"{count} {name}" for name, count in stats.items())
     rate = format_si(stats["bytes"] / max(duration_s, 1e-3))
     print_lines([f"{counts} in {duration_s:.1f} s ({rate}B/s): {report.fault_count} faults, {note_count} notes"])
-
-
-def _cpu_count() -> int:
-    return len(os.sched_getaffinity(0))

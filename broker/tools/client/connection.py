@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections import deque
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from odradek._version import VERSION
@@ -201,7 +202,8 @@ def _connect(host: str, port: int, name: str, timeout_s: float) -> socket.socket
         raise BrokerConnectionError(f"cannot connect to {name}: {_format_os_error(error)}") from error
     except UnicodeError as error:
         raise ClientError(f"cannot connect to {name}: invalid host name") from error
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return sock
 
 

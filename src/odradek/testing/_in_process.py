@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import uvloop
 
+from odradek._platform import get_fd_limit
 from odradek.broker.runtime.errors import format_startup_error
-from odradek.broker.runtime.limits import get_fd_limit
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.main import STARTUP_ERRORS
 from odradek.config.errors import InvalidConfig

@@ -34,7 +34,7 @@ class ReservedPort:
     """Reserves a free loopback port across broker restarts.
 
     The kernel never assigns the port of a bound socket as an ephemeral port. Since this socket does not listen and both
-    sides set SO_REUSEADDR, the broker can still bind the port and listen on it.
+    sides set SO_REUSEADDR, the broker can still bind the port and listen on it. This works only on Linux.
     """
 
     def __init__(self) -> None:

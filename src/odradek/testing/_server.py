@@ -18,6 +18,7 @@ from odradek.config.loader import LoadedConfig, validate_static_config
 from odradek.config.sources import SourcedValue
 from odradek.testing._messages import StartRequest, StartupFailure, StartupInfo, encode_message
 
+SEND_TIMEOUT_S = 10.0
 CONFIG_ORIGIN = "given to EmbeddedBroker"
 WILDCARD_TO_LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """Maps each wildcard bind address to the address that a local client connects to."""
@@ -46,7 +47,6 @@ class ParentChannel:
 
     def on_starting(self, broker: Broker) -> None:
         """Start watching for the parent to exit."""
-        self._channel.setblocking(False)
         asyncio.get_running_loop().add_reader(self._channel, self._on_disconnect, broker)
 
     def on_ready(self, broker: Broker) -> None:
@@ -64,8 +64,10 @@ class ParentChannel:
 
     def _send(self, message: StartupInfo | StartupFailure) -> None:
         try:
-            self._channel.send(encode_message(message))  # no partial write: the socket buffer is still empty
-        except ConnectionError:
+            # The message may exceed the socket buffer (8 KiB on macOS), but the parent is already reading.
+            self._channel.settimeout(SEND_TIMEOUT_S)
+            self._channel.sendall(encode_message(message))
+        except OSError:
             self.is_disconnected = True
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar
 
+from odradek import _platform
 from odradek.testing._messages import BrokerFailed, StartupInfo
 from odradek.testing._process import HOST, ProcessRunner, ReservedPort
 
@@ -257,6 +258,9 @@ class EmbeddedBroker:
             properties["listeners"] = f"PLAINTEXT://{HOST}:{self._requested_port or self._reserve_port()}"
         if HTTP_LISTENER_KEY not in self._config:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
+        if not _platform.CAN_REBIND_PORT:  # a reservation would make the broker's own bind fail
+            for port in self._ports:
+                port.close()
         self._properties = {**properties, **self._config}
         self._runner = (
             import_module("odradek.testing._in_process").ThreadRunner()

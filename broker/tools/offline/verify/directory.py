@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
-import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from odradek import _platform
 from odradek.broker.tools.offline.verify.context import LogCheckResult
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.metadata import check_snapshot
@@ -34,7 +33,6 @@ from odradek.storage.types import TopicPartition
 _CHECKPOINTS = (RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, LOG_START_CHECKPOINT, CLEANER_CHECKPOINT)
 _BOOTSTRAP_SNAPSHOT = "bootstrap.checkpoint"
 _INACTIVE_DIR_SUFFIXES = (DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX)
-_FLOCK = struct.Struct("hhqqi4x")
 _CHECKPOINT_DESCRIPTIONS = {
     RECOVERY_POINT_CHECKPOINT: "the recovery point is {offset}",
     HIGH_WATERMARK_CHECKPOINT: "the high watermark is {offset}",
@@ -71,23 +69,8 @@ class LogDirContents(NamedTuple):
 
 
 def is_locked(directory: str) -> bool:
-    """Return whether Odradek (flock) or Apache Kafka (fcntl) holds the directory lock."""
-    try:
-        lock = os.open(os.path.join(directory, LOCK_FILE), os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    except OSError:
-        return False
-    try:
-        lock_info = fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-        if _FLOCK.unpack(lock_info)[0] != fcntl.F_UNLCK:
-            return True
-        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except OSError:
-        return False  # a file system without locks
-    finally:
-        os.close(lock)
-    return False
+    """Return whether Odradek or Apache Kafka holds the directory lock."""
+    return _platform.is_file_locked(os.path.join(directory, LOCK_FILE))
 
 
 def is_partition_dir(fs: FileSystem, path: str) -> bool:

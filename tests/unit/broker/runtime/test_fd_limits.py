@@ -6,13 +6,13 @@ import threading
 
 import pytest
 
+from odradek._platform import raise_fd_limit
 from odradek.broker.runtime.limits import (
     MAX_OPEN_SEGMENTS,
     RESERVED_FDS,
     current_thread_predicate,
     first_reserved_fd,
     max_open_segments,
-    raise_fd_limit,
 )
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 

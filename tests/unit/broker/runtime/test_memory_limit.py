@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.runtime.limits import memory_limit_bytes
+from odradek._platform import memory_limit_bytes
 
 GIB = 1 << 30
 PHYSICAL_BYTES = 64 * GIB

@@ -3,8 +3,8 @@ import os
 
 import pytest
 
+from odradek._platform import direct_block_bytes, reserve_blocks
 from odradek.storage.env import posix
-from odradek.storage.env.direct import direct_block_bytes, reserve_blocks
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
 from odradek.storage.env.posix import PosixFileSystem
 

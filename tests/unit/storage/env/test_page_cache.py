@@ -5,14 +5,8 @@ import os
 
 import pytest
 
-from odradek.storage.env.page_cache import (
-    FADVISE_CHUNK_BYTES,
-    advise_will_need,
-    is_resident,
-    load,
-    read_ahead_end,
-    read_resident,
-)
+from odradek._platform import is_resident, read_resident
+from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, advise_will_need, load, read_ahead_end
 from tests.support.prerequisites import skip_if_in_memory
 
 MIB = 1 << 20

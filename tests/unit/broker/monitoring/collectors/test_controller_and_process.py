@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from odradek._version import VERSION
-from odradek.broker.monitoring.collectors import process
 from tests.support.metrics import MetricsHarness
 
 CONTROLLER = "kafka_controller_kafkacontroller"
@@ -50,7 +49,7 @@ def test_idle_ratio_is_complement_of_busy_ratio(exported: MetricsHarness) -> Non
 def test_disk_io_is_read_from_proc(exported: MetricsHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     io_file = tmp_path / "io"
     io_file.write_text("rchar: 5\nread_bytes: 4096\nwrite_bytes: 8192\ncancelled_write_bytes: 1\n")
-    monkeypatch.setattr(process, "PROC_SELF_IO", str(io_file))
+    monkeypatch.setattr("odradek._platform.PROC_SELF_IO", str(io_file))
     assert exported.value("kafka_server_kafkaserver_linux_disk_read_bytes") == 4096
     assert exported.value("kafka_server_kafkaserver_linux_disk_write_bytes") == 8192
     io_file.unlink()

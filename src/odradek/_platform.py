@@ -1,0 +1,348 @@
+"""Operating system calls that differ between Linux and macOS. Ruff rejects their direct use elsewhere.
+
+Durability and locking give the same guarantees on both. Linux-only optimizations (direct I/O, preallocation, page cache
+and scheduler hints) are skipped on macOS. Keep this module cheap to import, and out of the compiled modules, because
+mypyc evaluates `sys.platform` at build time.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import resource
+import struct
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+MSG_MORE = 0x8000 if sys.platform == "linux" else 0  # a literal, because storage must not import socket
+"""Send flag that delays a partial TCP segment until the next write, or 0 if unsupported."""
+CAN_REBIND_PORT = sys.platform == "linux"
+"""Whether SO_REUSEADDR allows binding an address to which another, non-listening socket is bound."""
+IOV_MAX = 1024
+"""Maximum number of buffers in a vectored write, on both Linux and macOS."""
+EUCLEAN: int = getattr(errno, "EUCLEAN", errno.EIO)
+"""The errno for file system corruption."""
+
+# --- reads, writes and durability ---
+
+if hasattr(os, "pwritev"):
+    preadv: Callable[[int, Sequence[memoryview], int], int] = os.preadv
+    pwritev: Callable[[int, Sequence[bytes | bytearray | memoryview], int], int] = os.pwritev
+else:  # Python built for macOS 10
+
+    def preadv(fd: int, buffers: Sequence[memoryview], position: int, /) -> int:
+        """Emulate os.preadv with a short read that fills only the first buffer."""
+        data = os.pread(fd, len(buffers[0]), position)
+        buffers[0][: len(data)] = data
+        return len(data)
+
+    def pwritev(fd: int, buffers: Sequence[bytes | bytearray | memoryview], position: int, /) -> int:
+        """Emulate os.pwritev by concatenating the buffers."""
+        return os.pwrite(fd, b"".join(buffers), position)
+
+
+def fsync(fd: int) -> None:
+    """Block until a file or directory is durable.
+
+    On macOS, fsync(2) leaves data in the drive's cache, so it is used only on file systems without F_FULLFSYNC.
+
+    Raises:
+        OSError: The flush failed. A retry could succeed even though data was lost.
+    """
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+    os.fsync(fd)
+
+
+def fdatasync(fd: int) -> None:
+    """Like `fsync`, but may skip metadata that is not needed to read the data."""
+    if sys.platform == "linux":
+        os.fdatasync(fd)
+    else:
+        fsync(fd)
+
+
+# --- file locks ---
+
+_F_OFD_SETLK = 37  # missing from fcntl if Python was built against old headers
+_LINUX_FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
+_WHOLE_FILE_LOCK = _LINUX_FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+
+
+def lock_file(fd: int) -> None:
+    """Lock a file exclusively until the descriptor is closed, even against other descriptors of this process.
+
+    Kafka uses a POSIX record lock. On macOS that conflicts with flock. On Linux the two are independent, so an open
+    file description lock is taken as well.
+
+    Args:
+        fd: A descriptor open for writing. The caller must close it on failure.
+
+    Raises:
+        BlockingIOError: Odradek or Kafka holds the lock.
+    """
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    if sys.platform == "linux":
+        try:
+            fcntl.fcntl(fd, _F_OFD_SETLK, _WHOLE_FILE_LOCK)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # unsupported by the kernel
+                raise
+
+
+def is_file_locked(path: str) -> bool:
+    """Return whether Odradek or Kafka has locked a file. False if it cannot be opened or locks are unsupported."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    except OSError:
+        return False
+    try:
+        if sys.platform == "linux":
+            lock_type = _LINUX_FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, _WHOLE_FILE_LOCK))[0]
+            if lock_type != fcntl.F_UNLCK:
+                return True
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    finally:
+        os.close(fd)
+    return False
+
+
+# --- page cache ---
+
+_PROBE_INTERVAL_BYTES = 512 * 1024
+"""Linux reads ahead and reclaims in chunks of this order, so pages between two cached probes are rarely uncached."""
+_RWF_NOWAIT = getattr(os, "RWF_NOWAIT", 0)
+_probe_buffers = (bytearray(1),)
+
+if sys.platform == "linux":
+
+    def is_resident(fd: int, position: int, size: int) -> bool:
+        """Probe whether [position, position + size) of a file is in the page cache.
+
+        Returns:
+            False if a probed page is uncached or fails with EIO, which a blocking read then reports. True if the file
+            system does not support non-blocking reads.
+        """
+        last = position + size - 1
+        try:
+            while position < last:
+                os.preadv(fd, _probe_buffers, position, _RWF_NOWAIT)
+                position += _PROBE_INTERVAL_BYTES
+            os.preadv(fd, _probe_buffers, last, _RWF_NOWAIT)
+        except BlockingIOError:
+            return False
+        except OSError as error:
+            return error.errno != errno.EIO
+        return True
+
+    def read_resident(fd: int, position: int, size: int) -> bytes | None:
+        """Read a small range without blocking; return None if it is not fully cached or the read fails."""
+        data = bytearray(size)
+        try:
+            return bytes(data) if os.preadv(fd, (data,), position, _RWF_NOWAIT) == size else None
+        except OSError:
+            return None
+
+else:
+
+    def is_resident(fd: int, position: int, size: int) -> bool:
+        """Return False, so that the caller loads the range in an executor instead of blocking the event loop."""
+        return False
+
+    def read_resident(fd: int, position: int, size: int) -> bytes | None:
+        """Return None, because any read may block."""
+        return None
+
+
+def prefetch_pages(fd: int, position: int, size: int) -> None:
+    """Ask the kernel to read a range into the page cache, if supported. May raise OSError."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, position, size, os.POSIX_FADV_WILLNEED)
+
+
+def evict_pages(fd: int, position: int, size: int) -> None:
+    """Evict the clean pages of a range from the page cache, if supported. May raise OSError."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
+
+
+# --- preallocation and direct I/O ---
+
+O_DIRECT: int = getattr(os, "O_DIRECT", 0)
+"""Open flag that bypasses the page cache. 0 if unsupported, in which case `direct_block_bytes` returns None."""
+_FALLOC_FL_KEEP_SIZE = 1
+_STAT_BLOCK_BYTES = 512
+_AT_EMPTY_PATH = 0x1000
+_STATX_DIOALIGN = 0x2000  # Linux 6.1
+_STATX = struct.Struct("=I148xII96x")  # stx_mask, stx_dio_mem_align, stx_dio_offset_align
+
+
+@cache
+def _linux_function(name: str) -> Any:
+    """Return a function of the Linux C library, or None if it is missing or this is not Linux."""
+    if sys.platform != "linux":
+        return None
+    import ctypes
+
+    return getattr(ctypes.CDLL(None, use_errno=True), name, None)
+
+
+def reserve_blocks(fd: int, size: int) -> None:
+    """Allocate disk blocks for [0, size) without changing the file size. Blocks on disk I/O.
+
+    Free space is checked first, because a failing fallocate on ext4 consumes all free blocks and keeps them, which
+    makes other writes fail.
+
+    Raises:
+        OSError: The allocation failed or is unsupported (ENOSYS on macOS). No blocks remain reserved.
+    """
+    fallocate = _linux_function("fallocate64") or _linux_function("fallocate")
+    if fallocate is None:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    import ctypes
+
+    status, space = os.fstat(fd), os.fstatvfs(fd)
+    if space.f_blocks and size - status.st_blocks * _STAT_BLOCK_BYTES > space.f_bavail * space.f_frsize:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    while fallocate(fd, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(size)):
+        code = ctypes.get_errno()
+        if code != errno.EINTR:
+            with suppress(OSError):
+                os.ftruncate(fd, status.st_size)
+            raise OSError(code, os.strerror(code))
+
+
+def direct_block_bytes(fd: int) -> int | None:
+    """Query the alignment that O_DIRECT requires for a file.
+
+    Returns:
+        The alignment of positions and sizes, or None if it is unknown or page-aligned buffers are not sufficient.
+    """
+    statx = _linux_function("statx")
+    if statx is None:
+        return None
+    import ctypes
+
+    result = ctypes.create_string_buffer(_STATX.size)
+    if statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, result):
+        return None
+    mask, memory_alignment, block_bytes = _STATX.unpack(result.raw)
+    if not mask & _STATX_DIOALIGN or not memory_alignment or resource.getpagesize() % memory_alignment:
+        return None
+    return block_bytes or None
+
+
+# --- process limits and statistics ---
+
+PROC_SELF_IO = "/proc/self/io"
+_MACOS_OPEN_MAX = 10240
+
+
+def usable_cpu_count() -> int:
+    """Return the number of CPUs on which this process may run."""
+    if sys.platform == "linux":
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def raise_fd_limit() -> int:
+    """Raise the soft descriptor limit as far as possible, as the JVM does, and return the resulting limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target = hard
+    if sys.platform == "darwin":  # the hard limit is usually infinite, but the kernel guarantees only OPEN_MAX
+        target = max(soft, _MACOS_OPEN_MAX if hard == resource.RLIM_INFINITY else min(hard, _MACOS_OPEN_MAX))
+    with suppress(OSError, ValueError):  # the OS may enforce a lower maximum
+        resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
+    return get_fd_limit()
+
+
+def get_fd_limit() -> int:
+    """Return the soft file descriptor limit, or sys.maxsize if there is none."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit != resource.RLIM_INFINITY:
+        return limit
+    return _MACOS_OPEN_MAX if sys.platform == "darwin" else sys.maxsize
+
+
+def _read_text(path: str) -> str:
+    with open(path, encoding="ascii", errors="replace") as file:
+        return file.read()
+
+
+def read_io_counter(name: str) -> int | None:
+    """Return a counter of /proc/self/io, such as "read_bytes", or None if it is unavailable."""
+    with suppress(OSError):
+        for line in _read_text(PROC_SELF_IO).splitlines():
+            key, _, value = line.partition(": ")
+            if key == name:
+                return int(value)
+    return None
+
+
+def memory_limit_bytes(read: Callable[[str], str] = _read_text, physical_bytes: int | None = None) -> int:
+    """Return the minimum of physical memory and the limits of the process's cgroups, if any.
+
+    Args:
+        read: Returns the contents of a file, or raises OSError.
+        physical_bytes: Size of physical memory. None detects it.
+    """
+    limit = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") if physical_bytes is None else physical_bytes
+    with suppress(OSError):
+        for path in _iter_cgroup_limit_files(read("/proc/self/cgroup")):
+            with suppress(OSError, ValueError):  # the cgroup is not visible here, or its limit is "max"
+                limit = min(limit, int(read(path)))
+    return limit
+
+
+def _iter_cgroup_limit_files(memberships: str) -> Iterator[str]:
+    """Yield the memory limit files (v2 or v1) of the cgroups and their ancestors, including a container's root."""
+    for line in memberships.splitlines():
+        controllers, _, group = line.partition(":")[2].partition(":")
+        parts = [part for part in group.split("/") if part]
+        for depth in range(len(parts) + 1):
+            if not controllers:
+                yield os.path.join("/sys/fs/cgroup", *parts[:depth], "memory.max")
+            elif "memory" in controllers.split(","):
+                yield os.path.join("/sys/fs/cgroup/memory", *parts[:depth], "memory.limit_in_bytes")
+
+
+# --- background processes ---
+
+_PR_SET_PDEATHSIG = 1
+_SYS_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
+_SCHED_ATTR = struct.Struct("=IIQiIQQQ")  # size, policy, flags, nice, priority, runtime, deadline, period
+
+
+def set_parent_death_signal(signal_number: int) -> None:
+    """Have Linux signal this process when the thread that spawned it exits. Does nothing on macOS."""
+    if prctl := _linux_function("prctl"):
+        prctl(_PR_SET_PDEATHSIG, signal_number)
+
+
+def lower_priority(*, niceness: int, time_slice_ns: int, oom_score: int) -> None:
+    """Make this process yield CPU and memory to others. Errors are ignored.
+
+    Args:
+        niceness: Increment of the nice value.
+        time_slice_ns: Scheduler time slice, for which a waking process may have to wait. Linux 6.12 and later only.
+        oom_score: Adjustment of the OOM killer's score. Linux only.
+    """
+    with suppress(OSError):
+        os.nice(niceness)
+    number = _SYS_SCHED_SETATTR.get(os.uname().machine)
+    if number and (syscall := _linux_function("syscall")):
+        nice = os.getpriority(os.PRIO_PROCESS, 0)
+        syscall(number, 0, _SCHED_ATTR.pack(_SCHED_ATTR.size, os.SCHED_OTHER, 0, nice, 0, time_slice_ns, 0, 0), 0)
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
+        file.write(str(oom_score))
