@@ -1,4 +1,4 @@
-"""Baseline servers ("bare loops" in reports) that transfer the same bytes as the broker with no broker logic.
+"""Baseline servers that transfer the same bytes as the broker with no broker logic.
 
 Each runs in its own process on the broker's core and sends responses of the same size as the broker's.
 """

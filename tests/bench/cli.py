@@ -52,7 +52,7 @@ BENCHMARKS = {
 def main() -> int:
     """Parse the arguments, pin this process to a core, and run the selected benchmarks."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=5, help="rounds per benchmark (default: %(default)s)")
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--record", action="store_true", help="update the stored ratios of the standard suite")
     selection.add_argument(
@@ -65,9 +65,7 @@ def main() -> int:
     pinned_cores = cores()
     if pinned_cores:
         os.sched_setaffinity(0, {pinned_cores[0]})
-        print(
-            f"load on core {pinned_cores[0]}, broker and bare loops on core {pinned_cores[1]}, {options.rounds} rounds"
-        )
+        print(f"load on core {pinned_cores[0]}, broker and baseline on core {pinned_cores[1]}, {options.rounds} rounds")
     else:
         print(f"one core only: the load competes with the broker, {options.rounds} rounds")
     benchmarks = {**BENCHMARKS, "lateness": functools.partial(lateness.run, seconds=options.seconds)}

@@ -22,7 +22,7 @@ VERSION = 9
 LOG_BYTES = 1024 * MEBIBYTE
 BATCH_RECORDS = 900
 DISTINCT_BATCHES = 128
-"""Each batch is written eight times, so compaction retains an eighth of the log."""
+"""Each batch is written eight times, so compaction retains compaction to 1/8 of the log size."""
 IDLE_SECONDS = 10
 TOPIC_RESOURCE = 2
 SET = 0
@@ -72,9 +72,12 @@ def _round(
         before = _metric(broker, "odradek_log_cleaner_seconds_total")
         passes = _metric(broker, "odradek_log_cleaner_passes_total")
         _set_topic_config(client, log, "min.cleanable.dirty.ratio", "0.01")
-        eventually(lambda: _metric(broker, "odradek_log_cleaner_running"), what="the cleaning has begun")
+        eventually(lambda: _metric(broker, "odradek_log_cleaner_running"), what="compaction to start")
         steady.record_percentiles(busy, steady.run(connection, frame, response_size, _until_cleaned(broker, log)))
-    eventually(lambda: _metric(broker, "odradek_log_cleaner_passes_total") == passes + 1, what="one pass for all of it")
+    eventually(
+        lambda: _metric(broker, "odradek_log_cleaner_passes_total") == passes + 1,
+        what="expected a single cleaning pass",
+    )
     speed.append(size / 1e6 / (_metric(broker, "odradek_log_cleaner_seconds_total") - before))
     for topic in (log, other):
         client.delete_topic(topic)

@@ -29,7 +29,7 @@ class BufferedConnection:
         """Read from the socket and return the complete responses without size prefixes."""
         data = self.socket.recv(_RECEIVE_BYTES)
         if not data:
-            raise ConnectionError("closed under load")
+            raise ConnectionError("connection closed under load")
         buffer = self.buffer
         buffer += data
         responses: list[bytes] = []
@@ -137,7 +137,7 @@ class ConnectionPool:
             now = time.perf_counter()
             while schedule and schedule[0][0] <= now:
                 due_at, index = heapq.heappop(schedule)
-                assert not due[index], "a heartbeat was not answered within its interval"
+                assert not due[index], "no heartbeat response within the interval"
                 due[index] = due_at
                 self.send(index, frames[index])
                 outstanding += 1

@@ -17,7 +17,7 @@ VERSION = 11
 CHUNKS = 256
 BATCHES_PER_CHUNK = 64
 PASSES = 4
-WINDOWS = {1: "one in flight, as consumers", 2: "two in flight"}
+WINDOWS = {1: "one in flight", 2: "two in flight"}
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
@@ -86,6 +86,6 @@ def _compare(
     ]
     return [
         Result(f"fetch, 1 MiB, {WINDOWS[window]}", "MB/s", broker_rates),
-        Result("  bare sendfile", "MB/s", baseline_rates),
+        Result("  baseline: sendfile", "MB/s", baseline_rates),
         Result("  ratio", "%", ratios, ">= 70"),
     ]

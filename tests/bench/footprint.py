@@ -32,9 +32,9 @@ def run(directory: Path, rounds: int) -> list[Result]:
         finally:
             broker.close()
     return [
-        Result("exec to first accepted produce, fresh dir", "s", startup_times, "<= 0.6"),
+        Result("startup to first ack, empty log directory", "s", startup_times, "<= 0.6"),
         Result("idle resident memory", "MB", idle, "<= 60"),
-        Result(f"per idle connection, {CONNECTIONS} of them", "KB", per_connection_kb, "<= 20"),
+        Result(f"memory per idle connection (n={CONNECTIONS})", "KB", per_connection_kb, "<= 20"),
     ]
 
 

@@ -93,7 +93,7 @@ def _measure_heartbeats(
     title = f"{GROUPS:,} {name} groups of {MEMBERS}, every {interval_s:.0f} s"
     yield Result(f"{title}: sent", "beats/s", [len(latencies) / HEARTBEAT_DURATION_S])
     yield from _latencies("  latency", [latencies])
-    yield Result("  broker", "% CPU", [percent], "no evictions")
+    yield Result("  broker CPU", "% CPU", [percent], "no evictions")
 
 
 def _latencies(name: str, rounds: Sequence[Sequence[float]]) -> Iterator[Result]:
@@ -136,7 +136,7 @@ def rebalances(directory: Path, rounds: int) -> Iterator[Result]:
                 consumer = ConsumerMembers(load, LARGE_GROUP, "large", name=f"large-{number}")
                 joins.append(_join_all(consumer))
                 changes.append(_replace_last(consumer, client))
-        yield Result(f"{LARGE_GROUP} consumer members join at once", "ms", joins, "<= 2,000 from last join")
+        yield Result(f"{LARGE_GROUP} consumer members join concurrently", "ms", joins, "<= 2,000 from last join")
         yield Result(f"one of {LARGE_GROUP} consumer members rejoins", "ms", changes, "<= 2,000 from its join")
 
 
@@ -206,7 +206,7 @@ def commits(directory: Path, rounds: int) -> Iterator[Result]:
 
 
 def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]:
-    durable = "each flushed" if flushes else "page cache"
+    durable = "flush per commit" if flushes else "page cache"
     cases = ((1, 8, 8), (1, 16, 1)) if flushes else ((1, 8, 8), (1, 50, 50), (10, 8, 8), (1, 16, 1))
     count = FLUSHED_COMMITS if flushes else COMMITS
     properties = {"odradek_log_flush_on_append": "true"} if flushes else {}
@@ -221,11 +221,11 @@ def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]
                 costs.append(percents[-1] * 1e4 * elapsed_s / len(found))
                 rates.append(len(found) / elapsed_s)
                 latencies.append(found)
-            title = f"commits of {partitions}, {connections} connections, {groups} groups, {durable}"
+            title = f"{partitions}-partition commits, {connections} connections, {groups} groups, {durable}"
             yield Result(title, "req/s", rates, ">= 10,000")
             yield from _latencies("  latency", latencies)
-            yield Result("  broker", "% CPU", percents)
-            yield Result("  broker, each", "us CPU", costs)
+            yield Result("  broker CPU", "% CPU", percents)
+            yield Result("  broker CPU per commit", "us CPU", costs)
 
 
 def _commit(client: RawClient, count: int, partitions: int, connections: int, groups: int) -> tuple[float, list[float]]:

@@ -105,14 +105,16 @@ def _read(broker: PinnedBroker, topic: str, create_reader: ConsumerFactory, seco
         client.create_topic(topic, PARTITIONS, delivery_mode="scheduled")
         reader = create_reader(broker.bootstrap, ConsumerSpec(topic, PARTITIONS))
         try:
-            eventually(lambda: reader.is_ready, what=f"{topic} is read")
+            eventually(lambda: reader.is_ready, what=f"a consumer on {topic}")
             first_ms = int(now_ms() + LEAD_MS + count * LEAD_PER_RECORD_MS)
             due_ms = _append(client, topic, _times_ms(first_ms, count, seconds))
             assert now_ms() < first_ms, "some records were due before all had been sent"
             before = _scrape_delivery_metrics(broker)
             busy_ns = _cpu_ns(broker)
             time.sleep((first_ms - now_ms()) / 1000 + seconds)
-            eventually(lambda: len(reader.received) >= count, timeout_s=ARRIVAL_TIMEOUT_S, what=f"all of {topic}")
+            eventually(
+                lambda: len(reader.received) >= count, timeout_s=ARRIVAL_TIMEOUT_S, what=f"all records of {topic}"
+            )
             busy_ns = _cpu_ns(broker) - busy_ns
             after = _scrape_delivery_metrics(broker)
         finally:
@@ -181,6 +183,6 @@ def _summarize_broker_lateness(before: dict[str, float], after: dict[str, float]
 
 
 def _cpu_ns(broker: PinnedBroker) -> int:
-    """Return the processor time of all threads of the broker so far."""
+    """Return the CPU time of all threads of the broker so far."""
     tasks = Path(f"/proc/{broker.pid}/task").glob("*/schedstat")
     return sum(int(task.read_text().split()[0]) for task in tasks)

@@ -93,12 +93,12 @@ def send_pipelined(
             sent += 1
         count = connection.recv_into(buffer)
         if not count:
-            raise ConnectionError("closed under load")
+            raise ConnectionError("connection closed under load")
         received += count
         while received >= due and completed < len(blocks):
             received -= due
             completed += 1
             due = response_size(completed) if completed < len(blocks) else 1 << 62
     elapsed = time.perf_counter() - started
-    assert received == 0, f"{received} bytes too many"
+    assert received == 0, f"{received} unexpected bytes"
     return elapsed

@@ -192,7 +192,9 @@ class ConsumerMembers:
             owned = [[number for ps in self.owned[index].values() for number in ps] for index in members]
             if len({self.epochs[index] for index in members}) > 1 or any(len(numbers) != share for numbers in owned):
                 return False
-            assert sorted(itertools.chain.from_iterable(owned)) == list(range(partitions)), "two owners"
+            assert sorted(itertools.chain.from_iterable(owned)) == list(range(partitions)), (
+                "partition assigned to two members"
+            )
         return True
 
     def reconcile(self, partitions: int) -> int:

@@ -30,7 +30,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
     disks = directory / "disk-0", directory / "disk-1"
     broker.properties.update({**log_dirs(*disks), "log.segment.delete.delay.ms": "0"})
     broker.start()
-    phases = ("nothing moves", "throttled move", "move at full speed")
+    phases = ("no move", "throttled move", "move at full speed")
     latencies: dict[str, dict[str, list[float]]] = {name: {"p50": [], "p99": [], "max": []} for name in phases}
     rates: dict[str, list[float]] = {name: [] for name in phases[1:]}
     try:

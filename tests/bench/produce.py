@@ -75,7 +75,7 @@ def _measure_large_batches(client: RawClient, directory: Path, rounds: int, name
     ]
     return [
         Result(f"produce, 16 KiB batches of {name}", "MB/s", broker_result, ">= 400, or the ratio"),
-        Result("  bare receive, CRC, write", "MB/s", baseline_result),
+        Result("  baseline: receive, CRC, write", "MB/s", baseline_result),
         Result("  ratio", "%", ratios, ">= 60"),
     ]
 
@@ -92,7 +92,7 @@ def _frame(client: RawClient, topic: str, batch: bytes) -> tuple[bytes, int]:
     _, frame = client.frame("produce", VERSION, **produce_values(topic, {0: batch}, acks=1))
     client.socket.sendall(frame)
     response = client.receive_frame()
-    assert client.end_offset(topic) == batches.parse(batch)[0].count, "the first produce was refused"
+    assert client.end_offset(topic) == batches.parse(batch)[0].count, "the first produce request failed"
     return frame, len(response) + 4
 
 

@@ -41,7 +41,7 @@ class Load(NamedTuple):
     blocks: Sequence[bytes]
     response_sizes: Sequence[int]
     window: int
-    create_baseline: Callable[[Path], baseline.Serve]
+    create_baseline: Callable[[Path], baseline.ConnectionHandler]
     """Creates the baseline handler, given a scratch directory."""
 
     def seconds(self, address: tuple[str, int]) -> float:
@@ -80,16 +80,16 @@ def _ratio(load: Load, broker: tuple[str, int], directory: Path) -> float:
 
 def _loads(client: RawClient, data: Path) -> Iterator[Load]:
     single_record = _batch(1, 100)
-    yield _produce(client, "one record a request, pipelined", {0: single_record}, 40_000, per_block=50, window=8)
-    yield _produce(client, "one record a request, one in flight", {0: single_record}, 8_000, per_block=1, window=1)
+    yield _produce(client, "1 record/request, pipelined", {0: single_record}, 40_000, per_block=50, window=8)
+    yield _produce(client, "1 record/request, one in flight", {0: single_record}, 8_000, per_block=1, window=1)
     full = _batch(16, 1024)
     yield _produce(client, "16 KiB batches", {0: full}, 6_000, per_block=4, window=4)
     yield _produce(client, "64 KiB batches", {0: _batch(64, 1024)}, 1_500, per_block=1, window=4)
-    yield _produce(client, "12 partitions a request, 16 KiB each", dict.fromkeys(range(12), full), 500, window=2)
+    yield _produce(client, "12 partitions/request, 16 KiB each", dict.fromkeys(range(12), full), 500, window=2)
     yield _produce(client, "lz4, 16 KiB batches of 100 B", {0: _batch(400, 100, batches.LZ4)}, 3_000, window=4)
     _fill(client, full)
-    yield _fetch(client, data, "fetch, 1 MiB of one partition", [0], full, MEBIBYTE)
-    yield _fetch(client, data, "fetch, 64 KiB of each of 16", range(READ_PARTITIONS), full, MEBIBYTE // 16)
+    yield _fetch(client, data, "fetch, 1 MiB from one partition", [0], full, MEBIBYTE)
+    yield _fetch(client, data, "fetch, 64 KiB from each of 16 partitions", range(READ_PARTITIONS), full, MEBIBYTE // 16)
 
 
 def _batch(count: int, size: int, codec: int = batches.NONE) -> bytes:
@@ -108,7 +108,7 @@ def _produce(
     _, frame = client.frame("produce", PRODUCE_VERSION, **produce_values(topic, parts, acks=1))
     client.socket.sendall(frame)
     response = client.receive_frame()
-    assert client.end_offset(topic) == batches.parse(parts[0])[0].count, "the first produce was refused"
+    assert client.end_offset(topic) == batches.parse(parts[0])[0].count, "the first produce request failed"
     positions, position = [], 0
     for batch in parts.values():
         position = frame.index(batch, position)
@@ -145,7 +145,7 @@ def _fetch(client: RawClient, data: Path, name: str, partitions: Sequence[int], 
         client.socket.sendall(frame)
         frames.append(frame)
         sizes.append(len(client.receive_frame()) + 4)
-    assert len(set(sizes)) == 1, "the pieces differ"
+    assert len(set(sizes)) == 1, "fetch responses differ in size"
     read = count * len(batch)
     header = bytes(sizes[0] - read * len(partitions))
     files = [data / f"read-{partition}" / "00000000000000000000.log" for partition in partitions]

@@ -50,7 +50,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
                 ">= 1,000" if target else "",
             ),
             Result("  batches", "1000/s", [batch_count / 1e3 / seconds for seconds in broker_result]),
-            Result("  bare read and CRC", "MB/s", [size / 1e6 / seconds for seconds in baseline_result]),
+            Result("  baseline: read and CRC", "MB/s", [size / 1e6 / seconds for seconds in baseline_result]),
             Result(
                 "  ratio",
                 "%",

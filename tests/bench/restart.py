@@ -44,10 +44,10 @@ def run(directory: Path, rounds: int) -> list[Result]:
     return [
         Result(f"clean restart, {PARTITIONS:,} partitions", "s", samples["clean"], "<= 3"),
         Result("unclean restart", "s", samples["unclean"]),
-        Result("clean stop after writing into each", "s", samples["stop"]),
+        Result("clean shutdown, all partitions written", "s", samples["stop"]),
         Result("resident memory after the restart", "MB", samples["memory"], "<= 250"),
         Result("open descriptors after the restart", "", samples["started"]),
-        Result("open descriptors after writing into each", "", samples["written"]),
+        Result("open descriptors, all partitions written", "", samples["written"]),
     ]
 
 

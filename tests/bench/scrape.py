@@ -62,19 +62,19 @@ def run(directory: Path, rounds: int) -> list[Result]:
     finally:
         broker.close()
     return [
-        Result("first scrape, the library is loaded", "ms", samples["first"]),
+        Result("first scrape, including imports", "ms", samples["first"]),
         Result("scrape, idle broker", "ms", samples["idle"], "<= 100"),
         Result("... compressed", "ms", samples["gzip"]),
         Result("... compressed, with a producer, max", "ms", samples["loaded"], "<= 100"),
         Result("series", "", samples["series"]),
-        Result("size of the page", "MB", samples["bytes"]),
-        Result("longest wait of a produce without scrapes", "ms", samples["alone"]),
+        Result("response size", "MB", samples["bytes"]),
+        Result("max produce latency without scrapes", "ms", samples["alone"]),
         Result("... while scraped every 50 ms", "ms", samples["beside"]),
         Result("producer throughput relative to no scrapes", "", samples["rate"]),
         Result("longest event loop time slice", "ms", samples["slice"], "<= 5"),
-        Result("processor time of a scrape", "ms", samples["cpu"]),
+        Result("CPU time per scrape", "ms", samples["cpu"]),
         Result("scrape, each group has all partitions", "ms", samples["all"], "<= 100"),
-        Result("... processor time", "ms", samples["all_cpu"]),
+        Result("... CPU time", "ms", samples["all_cpu"]),
         Result("... series", "", samples["all_series"]),
     ]
 
@@ -91,7 +91,7 @@ def _measure(broker: PinnedBroker, durations: list[float], cpu: list[float], ser
 
 
 def _cpu_ns(broker: PinnedBroker) -> int:
-    """Return the processor time of the broker's main thread and the others so far."""
+    """Return the CPU time of the broker's main thread and the others so far."""
     tasks = Path(f"/proc/{broker.pid}/task").glob("*/schedstat")
     return sum(int(task.read_text().split()[0]) for task in tasks)
 

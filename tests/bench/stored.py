@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-HEADING = f"{'ratio to the bare loop, %':<45} {'min':>7} {'median':>7} {'max':>7}   {'stored':>7} {'min - max':>15}"
+HEADING = f"{'ratio to the baseline, %':<45} {'min':>7} {'median':>7} {'max':>7}   {'stored':>7} {'min - max':>15}"
 
 
 class Spread(NamedTuple):
@@ -45,7 +45,7 @@ def format_comparison(name: str, current: Spread, previous: Spread | None) -> st
     if previous is None:
         return f"{text}   {'new':>7}"
     text += f"   {previous.median:>7.1f} {f'{previous.low:.1f} - {previous.high:.1f}':>15}"
-    return f"{text}  FELL" if has_regressed(current, previous) else text
+    return f"{text}  REGRESSED" if has_regressed(current, previous) else text
 
 
 def encode(stored: StoredRatios) -> str:

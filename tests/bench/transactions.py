@@ -41,7 +41,7 @@ def run(directory: Path, rounds: int) -> Iterator[Result]:
                         waits.append(100 * waited / ended)
                 yield Result(f"transactions of {count} producers", "/s", rates, "for information")
                 yield Result("  CONCURRENT_TRANSACTIONS retries", "%", waits)
-                yield Result("  broker", "% CPU", percents)
+                yield Result("  broker CPU", "% CPU", percents)
     finally:
         broker.close()
 

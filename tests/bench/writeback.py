@@ -26,7 +26,7 @@ WINDOW_KEY = "odradek.log.writeback.window.bytes"
 def run(directory: Path, rounds: int) -> list[Result]:
     """Measure on a fresh broker for each window and round."""
     results = []
-    for name, properties in (("window of 8 MiB", {}), ("no window", {WINDOW_KEY: "0"})):
+    for name, properties in (("window of 8 MiB", {}), ("writeback disabled", {WINDOW_KEY: "0"})):
         samples = [_round(directory / "writeback", properties) for _ in range(min(rounds, MAX_ROUNDS))]
         speed, late, longest, waited, stop = map(list, zip(*samples, strict=True))
         target = "<= 50" if not properties else ""
@@ -35,7 +35,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
             Result("  append, p99.9", "ms", late),
             Result("  append, max", "ms", longest, target),
             Result("  total backpressure wait", "ms", waited),
-            Result("  stop with the last flush", "ms", stop),
+            Result("  shutdown including the final flush", "ms", stop),
         ]
     return results
 
@@ -86,7 +86,7 @@ def _receive(connection, buffer: memoryview, size: int) -> memoryview:
     while bytes_read < size:
         count = connection.recv_into(buffer[bytes_read:size])
         if not count:
-            raise ConnectionError("closed under load")
+            raise ConnectionError("connection closed under load")
         bytes_read += count
     return buffer[:size]
 

@@ -13,7 +13,7 @@ from tests.support.broker import BrokerProcess, KafkaProcess
 ODRADEK = "odradek"
 KAFKA = "kafka"
 SIDES = (ODRADEK, KAFKA)
-BASELINE = "bare loop"
+BASELINE = "baseline"
 
 SINGLE_NODE = {
     "group.initial.rebalance.delay.ms": "0",

@@ -1,7 +1,7 @@
 """Compare Odradek with Apache Kafka in alternating sessions and write a report.
 
 --only accepts workload names from --list, or prefixes of them. New results replace the same rows in
-build/bench-kafka.json. docs/benchmarks.md is written once every row has been measured.
+build/bench-kafka.json. docs/reference/benchmarks.md is written once every row has been measured.
 """
 
 import argparse
@@ -29,7 +29,7 @@ from tests.support import java
 from tests.support.broker import ROOT
 
 RESULTS = ROOT / "build" / "bench-kafka.json"
-DOCUMENT = ROOT / "docs" / "benchmarks.md"
+DOCUMENT = ROOT / "docs" / "reference" / "benchmarks.md"
 ROUNDS = 5
 ATTEMPTS = 2
 
@@ -37,15 +37,15 @@ ATTEMPTS = 2
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmarks and write the results. Return 1 if any measurement failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument("--only", nargs="+", metavar="NAME", default=[])
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="rounds per workload (default: %(default)s)")
+    parser.add_argument("--only", nargs="+", metavar="NAME", default=[], help="run only these workloads")
     parser.add_argument(
         "--scale", type=float, default=1.0, help="workload size factor; use values below 1 only for smoke tests"
     )
     parser.add_argument("--no-warm-up", action="store_true", help="skip the warm-up (for smoke tests)")
     parser.add_argument("--directory", help="data directory (default: the temporary directory)")
     parser.add_argument("--results", type=Path, default=RESULTS, help="JSON file that stores all samples")
-    parser.add_argument("--document", type=Path, default=DOCUMENT)
+    parser.add_argument("--document", type=Path, default=DOCUMENT, help="path of the Markdown report")
     parser.add_argument("--lock", type=Path, help="file to lock during each session on a shared machine")
     parser.add_argument("--render", action="store_true", help="only render the report from stored results")
     parser.add_argument("--list", action="store_true", help="list the workloads")
@@ -111,7 +111,7 @@ def _measure(options: argparse.Namespace, directory: Path, all_results: Results)
                 save_results()
     if workloads.is_selected(baseline.NAME, options.only):
         rounds = min(options.rounds, baseline.MAX_ROUNDS)
-        print(f"[{time.monotonic() - start_time:6.0f} s] bare loops, {rounds} rounds", flush=True)
+        print(f"[{time.monotonic() - start_time:6.0f} s] baseline, {rounds} rounds", flush=True)
         with _locked(options.lock):
             run_results.extend(baseline.measure(directory, rounds))
         save_results()
@@ -196,8 +196,8 @@ def _write_document(all_results: Results, path: Path) -> int:
     """Write the page if every row has been measured."""
     missing = render.missing(all_results)
     if missing:
-        print(f"{path.name} was not written, since these rows have never been measured: {', '.join(missing)}")
+        print(f"{path.name} not written; missing results: {', '.join(missing)}")
         return 0
     path.write_text(render.document(all_results), encoding="utf-8")
-    print(f"{path} was written")
+    print(f"wrote {path}")
     return 0

@@ -60,13 +60,13 @@ def _fill(session: Session, topic: str) -> tuple[int, int]:
 
 
 def _check(session: Session, topic: str, size: int) -> None:
-    """Check that about an eighth of the log remains."""
+    """Check that about compaction to 1/8 of the log size remains."""
 
     def is_compacted() -> bool:
         files = (session.broker.data_directory / f"{topic}-0").glob("*.log")
         return sum(path.stat().st_size for path in files) < size / RECORDS_PER_KEY * 1.1
 
-    eventually(is_compacted, what="an eighth of the log")
+    eventually(is_compacted, what="compaction to 1/8 of the log size")
 
 
 def _set_topic_config(client: RawClient, topic: str, name: str, value: str) -> None:

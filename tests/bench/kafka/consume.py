@@ -54,7 +54,7 @@ def _drop_from_page_cache(path: Path) -> None:
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
             return not size or not _is_resident(file, size // 2)
 
-        eventually(try_evict, timeout_s=5.0, interval_s=0.05, what=f"{path} out of the page cache")
+        eventually(try_evict, timeout_s=5.0, interval_s=0.05, what=f"page cache eviction of {path}")
     finally:
         os.close(file)
 

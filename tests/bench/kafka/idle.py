@@ -46,4 +46,4 @@ def run(session: Session, name: str) -> None:
 def _receive_response(connection: socket.socket) -> None:
     size = int.from_bytes(connection.recv(4, socket.MSG_WAITALL))
     if not size or len(connection.recv(size, socket.MSG_WAITALL)) != size:
-        raise ConnectionError("closed while it was idle")
+        raise ConnectionError("idle connection was closed")

@@ -8,8 +8,8 @@ from tests.bench.kafka.brokers import ODRADEK
 from tests.bench.kafka.results import CPU, Measurement, Results
 from tests.bench.kafka.rows import SECTIONS, Row, Section
 
-INTRODUCTION_FILE = Path(__file__).with_name("reading.md")
-CONCLUSION_FILE = Path(__file__).with_name("shortfalls.md")
+INTRODUCTION_FILE = Path(__file__).with_name("introduction.md")
+CONCLUSION_FILE = Path(__file__).with_name("analysis.md")
 """Handwritten text that is included before and after the generated tables."""
 
 PARITY_TOLERANCE = 0.05
@@ -38,8 +38,8 @@ def verdict(row: Row, ratio: float | None, failures: Iterable[str] = ()) -> str:
         return "**failed**" if list(failures) else "-"
     if row.target is not None and row.stretch_target is not None:
         if row.is_met(ratio, row.stretch_target):
-            return "aim"
-        return "reached" if row.is_met(ratio, row.target) else "**short**"
+            return "stretch met"
+        return "met" if row.is_met(ratio, row.target) else "**missed**"
     if abs(ratio - 1) <= PARITY_TOLERANCE:
         return "even"
     return "ahead" if row.is_met(ratio, 1.0) else "behind"
@@ -82,7 +82,8 @@ def _with_spread(measured: Measurement, side: str) -> str:
 def section_lines(section: Section, results: Results) -> list[str]:
     """Write a section as a table."""
     other = section.compared_with.capitalize()
-    headings = ("", "unit", "Odradek", other, "ratio", "goal", "verdict", "CPU: Odradek", other, "ratio")
+    cpu_headings = ("Odradek CPU", f"{other} CPU", "CPU ratio")
+    headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Target; stretch", "Result", *cpu_headings)
     rulers = ("---", "---", "---:", "---:", "---:", "---", "---", "---:", "---:", "---:")
     rows = (_line(cells(row, results)) for row in section.rows)
     return [f"### {section.title}", "", _line(headings), _line(rulers), *rows, ""]
@@ -101,7 +102,7 @@ def table(results: Results) -> str:
             if measured is not None:
                 title, unit, ours, theirs, ratio, _, verdict_text, *cpu_used = cells(row, results)
                 lines.append(
-                    f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<14} {ratio:>6} {verdict_text:<10} cpu "
+                    f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<17} {ratio:>6} {verdict_text:<11} cpu "
                     f"{' '.join(cpu_used)}"
                 )
     failures = [f"{key}: {text}" for key, measured in results.keys.items() for text in measured.failures]
@@ -129,13 +130,13 @@ def document(results: Results) -> str:
     """Render the Markdown report."""
     lines = [INTRODUCTION_FILE.read_text(encoding="utf-8").strip(), ""]
     lines += [
-        "## Where",
+        "## Environment",
         "",
         *(f"- {name}: {value}" for name, value in results.environment.items()),
         *_origins(results),
         "",
     ]
-    lines += ["## Numbers", ""]
+    lines += ["## Results", ""]
     for section in SECTIONS:
         lines += section_lines(section, results)
     lines += _failures(results)
@@ -162,4 +163,4 @@ def _origins(results: Results) -> list[str]:
 
 def _failures(results: Results) -> list[str]:
     found = [f"- `{key}`: {text.splitlines()[0]}" for key, item in results.keys.items() for text in item.failures]
-    return ["### What could not be measured", "", *found, ""] if found else []
+    return ["### Failed measurements", "", *found, ""] if found else []

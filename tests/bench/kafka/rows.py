@@ -37,7 +37,7 @@ class Section:
 
 
 RATE = "records/s"
-CPU_UNIT = "s per million"
+CPU_UNIT = "s/million records"
 
 
 def _higher_is_better(
@@ -53,57 +53,55 @@ def _lower_is_better(
 
 
 GOALS = Section(
-    "Goals",
+    "Main workloads",
     (
         _higher_is_better("produce-1k", "produce 1 KiB, 64 KiB batches, acks=all, 12 partitions", RATE, 1.0, 1.3),
-        _higher_is_better("produce-100b", "produce 100 B, same", RATE, 1.0, 1.3),
-        _higher_is_better("consume-1k", "consume 1 KiB, warm", RATE, 1.0, 1.5),
-        _higher_is_better("consume-100b", "consume 100 B, warm", RATE, 1.0, 1.5),
-        _lower_is_better("rate-raw-p50", "p50 at 5,000 records/s, one a request, raw sockets", "ms", 1.0, 0.5),
-        _lower_is_better("rate-raw-p99", "p99, same", "ms", 1.0, 0.5),
-        _lower_is_better("rate-java-mean", "mean at 5,000 records/s, Java producer, linger 0", "ms", 1.0, 0.5),
-        _lower_is_better("rate-java-p50", "p50, same", "whole ms", 1.0, 0.5),
-        _lower_is_better("rate-java-p99", "p99, same", "whole ms", 1.0, 0.5),
+        _higher_is_better("produce-100b", "produce 100 B, 64 KiB batches, acks=all, 12 partitions", RATE, 1.0, 1.3),
+        _higher_is_better("consume-1k", "consume 1 KiB from the page cache", RATE, 1.0, 1.5),
+        _higher_is_better("consume-100b", "consume 100 B from the page cache", RATE, 1.0, 1.5),
+        _lower_is_better("rate-raw-p50", "p50 latency, 5,000 single-record requests/s, raw socket", "ms", 1.0, 0.5),
+        _lower_is_better("rate-raw-p99", "p99 latency, 5,000 single-record requests/s, raw socket", "ms", 1.0, 0.5),
+        _lower_is_better("rate-java-mean", "mean latency, 5,000 records/s, Java, linger.ms=0", "ms", 1.0, 0.5),
+        _lower_is_better("rate-java-p50", "p50 latency, 5,000 records/s, Java, linger.ms=0", "ms (integer)", 1.0, 0.5),
+        _lower_is_better("rate-java-p99", "p99 latency, 5,000 records/s, Java, linger.ms=0", "ms (integer)", 1.0, 0.5),
+        _higher_is_better("one-in-flight-1", "sequential single-record requests, 1 connection", "requests/s", 1.0, 1.5),
         _higher_is_better(
-            "one-in-flight-1", "one record a request, one in flight, 1 connection", "requests/s", 1.0, 1.5
+            "one-in-flight-64", "sequential single-record requests, 64 connections", "requests/s", 1.0, 1.5
         ),
-        _higher_is_better("one-in-flight-64", "same, 64 connections", "requests/s", 1.0, 1.5),
         _lower_is_better("produce-1k" + CPU, "broker CPU, produce 1 KiB", CPU_UNIT, 1.0, 0.5),
         _lower_is_better("produce-100b" + CPU, "broker CPU, produce 100 B", CPU_UNIT, 1.0, 0.5),
         _lower_is_better("consume-1k" + CPU, "broker CPU, consume 1 KiB", CPU_UNIT, 1.0, 0.5),
         _lower_is_better("consume-100b" + CPU, "broker CPU, consume 100 B", CPU_UNIT, 1.0, 0.5),
         _lower_is_better("memory", "RSS under load", "MB", 1 / 6, 1 / 10),
-        _lower_is_better("start", "exec to first acknowledged record", "s", 1 / 5, 1 / 10),
-        _lower_is_better(
-            "partitions-5k-start", "5,000 partitions: clean restart to first acknowledged record", "s", 1.0, 0.5
-        ),
-        _lower_is_better("partitions-5k-memory-started", "5,000 partitions: RSS after it", "MB", 1.0, 0.5),
+        _lower_is_better("start", "startup with an empty log directory", "s", 1 / 5, 1 / 10),
+        _lower_is_better("partitions-5k-start", "5,000 partitions: clean restart", "s", 1.0, 0.5),
+        _lower_is_better("partitions-5k-memory-started", "5,000 partitions: RSS after restart", "MB", 1.0, 0.5),
     ),
 )
 
 BASELINE_GOALS = Section(
-    "Goals against bare loops that move the same bytes",
+    "Comparison with the baseline server",
     tuple(
         Row(key, title, "MB/s", False, target, stretch_target, BASELINE)
         for key, title, target, stretch_target in (
-            ("bare-produce-1", "produce 16 KiB batches of 1 KiB; receive, CRC, write", 0.6, 0.8),
-            ("bare-produce-2", "produce 16 KiB batches of 100 B; same", 0.6, 0.8),
-            ("bare-fetch-1", "fetch 1 MiB, one in flight; sendfile", 0.7, 0.9),
-            ("bare-fetch-2", "fetch 1 MiB, two in flight; same", 0.7, 0.9),
+            ("bare-produce-1", "produce 1 KiB records, 16 KiB batches", 0.6, 0.8),
+            ("bare-produce-2", "produce 100 B records, 16 KiB batches", 0.6, 0.8),
+            ("bare-fetch-1", "fetch 1 MiB, 1 request in flight", 0.7, 0.9),
+            ("bare-fetch-2", "fetch 1 MiB, 2 requests in flight", 0.7, 0.9),
         )
     ),
 )
 
 PRODUCE = Section(
-    "Produce: one thing varied",
+    "Produce variants",
     (
         _higher_is_better("produce-1k-1-partition", "1 KiB, 1 partition"),
         _higher_is_better("produce-1k-acks-1", "1 KiB, acks=1, not idempotent"),
         _higher_is_better("produce-1k-not-idempotent", "1 KiB, acks=all, not idempotent"),
-        _higher_is_better("produce-1k-16k-batches", "1 KiB, the client's default batches of 16 KiB"),
+        _higher_is_better("produce-1k-16k-batches", "1 KiB, default 16 KiB batches"),
         _higher_is_better("produce-1k-lz4", "1 KiB, lz4"),
         _higher_is_better("produce-100b-lz4", "100 B, lz4"),
-        _higher_is_better("produce-100b-lz4-16k-batches", "100 B, lz4, default batches of 16 KiB"),
+        _higher_is_better("produce-100b-lz4-16k-batches", "100 B, lz4, default 16 KiB batches"),
         _higher_is_better("produce-10k", "10 KiB"),
         _higher_is_better("produce-100k", "100 KiB"),
     ),
@@ -112,11 +110,11 @@ PRODUCE = Section(
 CONSUME = Section(
     "Consume",
     (
-        _higher_is_better("consume-100b-lz4", "100 B, lz4, warm"),
-        _higher_is_better("consume-1k-cold", "1 KiB, cold: from the disk"),
-        _higher_is_better("groups-10", "1 KiB, 10 groups on one topic, all together"),
-        _lower_is_better("tail-50-p50", "50 consumers at the tail, 100 records/s: p50 from producer to each", "ms"),
-        _lower_is_better("tail-50-p99", "p99, same", "ms"),
+        _higher_is_better("consume-100b-lz4", "100 B, lz4, from the page cache"),
+        _higher_is_better("consume-1k-cold", "1 KiB, from disk"),
+        _higher_is_better("groups-10", "1 KiB, total of 10 groups on one topic"),
+        _lower_is_better("tail-50-p50", "p50 end-to-end latency, 50 consumers, 100 records/s", "ms"),
+        _lower_is_better("tail-50-p99", "p99 end-to-end latency, 50 consumers, 100 records/s", "ms"),
     ),
 )
 
@@ -124,43 +122,43 @@ STATE = Section(
     "Memory, connections, partitions",
     (
         _lower_is_better("memory-peak", "peak RSS under load", "MB"),
-        _lower_is_better("idle-5k-memory", "5,000 idle connections: each", "KB"),
-        _higher_is_better("idle-5k-requests", "one record a request, one in flight, beside them", "requests/s"),
+        _lower_is_better("idle-5k-memory", "5,000 idle connections: RSS per connection", "KB"),
+        _higher_is_better(
+            "idle-5k-requests", "5,000 idle connections: throughput of 1 active connection", "requests/s"
+        ),
         _lower_is_better("partitions-1k-create", "1,000 partitions: create", "s"),
-        _lower_is_better("partitions-1k-metadata", "metadata of all", "ms"),
-        _lower_is_better("partitions-1k-memory", "RSS", "MB"),
-        _lower_is_better("partitions-1k-stop", "clean stop", "s"),
-        _lower_is_better("partitions-1k-start", "clean restart to first acknowledged record", "s"),
-        _lower_is_better("partitions-1k-memory-started", "RSS after it", "MB"),
+        _lower_is_better("partitions-1k-metadata", "1,000 partitions: full Metadata request", "ms"),
+        _lower_is_better("partitions-1k-memory", "1,000 partitions: RSS", "MB"),
+        _lower_is_better("partitions-1k-stop", "1,000 partitions: clean shutdown", "s"),
+        _lower_is_better("partitions-1k-start", "1,000 partitions: clean restart", "s"),
+        _lower_is_better("partitions-1k-memory-started", "1,000 partitions: RSS after restart", "MB"),
         _lower_is_better("partitions-5k-create", "5,000 partitions: create 4,000 more", "s"),
-        _lower_is_better("partitions-5k-metadata", "metadata of all", "ms"),
-        _lower_is_better("partitions-5k-memory", "RSS", "MB"),
-        _lower_is_better("partitions-5k-stop", "clean stop", "s"),
+        _lower_is_better("partitions-5k-metadata", "5,000 partitions: full Metadata request", "ms"),
+        _lower_is_better("partitions-5k-memory", "5,000 partitions: RSS", "MB"),
+        _lower_is_better("partitions-5k-stop", "5,000 partitions: clean shutdown", "s"),
     ),
 )
 
 DISK = Section(
-    "Stop, start, recovery, compaction",
+    "Shutdown, recovery and compaction",
     (
-        _lower_is_better(
-            "recovery", "exec to first acknowledged record after SIGKILL under the records of these loads", "s"
-        ),
-        _lower_is_better("clean-stop", "clean stop, same records", "s"),
-        _lower_is_better("clean-start", "exec to first acknowledged record after it", "s"),
-        _higher_is_better("compaction", "compaction of 256 MiB, an eighth stays", "MB/s"),
+        _lower_is_better("recovery", "restart after SIGKILL, with produced data", "s"),
+        _lower_is_better("clean-stop", "clean shutdown, with produced data", "s"),
+        _lower_is_better("clean-start", "clean restart, with produced data", "s"),
+        _higher_is_better("compaction", "compaction of 256 MiB, 1/8 retained", "MB/s"),
     ),
 )
 
 TUNED = Section(
-    "Both tuned",
+    "Tuned configuration",
     (
         _higher_is_better("tuned-produce-1k", "produce 1 KiB, 64 KiB batches, acks=all, 12 partitions"),
-        _higher_is_better("tuned-produce-100b", "produce 100 B, same"),
-        _higher_is_better("tuned-consume-1k", "consume 1 KiB, warm"),
-        _lower_is_better("tuned-rate-raw-p50", "p50 at 5,000 records/s, one a request, raw sockets", "ms"),
-        _lower_is_better("tuned-rate-raw-p99", "p99, same", "ms"),
-        _higher_is_better("tuned-one-in-flight-1", "one record a request, one in flight, 1 connection", "requests/s"),
-        _higher_is_better("tuned-one-in-flight-64", "same, 64 connections", "requests/s"),
+        _higher_is_better("tuned-produce-100b", "produce 100 B, 64 KiB batches, acks=all, 12 partitions"),
+        _higher_is_better("tuned-consume-1k", "consume 1 KiB from the page cache"),
+        _lower_is_better("tuned-rate-raw-p50", "p50 latency, 5,000 single-record requests/s, raw socket", "ms"),
+        _lower_is_better("tuned-rate-raw-p99", "p99 latency, 5,000 single-record requests/s, raw socket", "ms"),
+        _higher_is_better("tuned-one-in-flight-1", "sequential single-record requests, 1 connection", "requests/s"),
+        _higher_is_better("tuned-one-in-flight-64", "sequential single-record requests, 64 connections", "requests/s"),
     ),
 )
 

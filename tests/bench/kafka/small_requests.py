@@ -74,7 +74,7 @@ def run_single_connection(
         while missing:
             received_count = len(connection.recv(missing))
             if not received_count:
-                raise ConnectionError("closed under load")
+                raise ConnectionError("connection closed under load")
             missing -= received_count
         done += 1
     return done, time.perf_counter() - start_time
@@ -99,7 +99,7 @@ def run_multiple_connections(
             connection = by_descriptor[descriptor]
             received_count = len(connection.recv(_RECEIVE_BYTES))
             if not received_count:
-                raise ConnectionError("closed under load")
+                raise ConnectionError("connection closed under load")
             missing[descriptor] -= received_count
             if not missing[descriptor]:
                 done += 1
@@ -162,7 +162,7 @@ def send_at_fixed_rate(
         for descriptor, _ in poll.poll(0):
             received_count = len(by_descriptor[descriptor].recv(_RECEIVE_BYTES))
             if not received_count:
-                raise ConnectionError("closed under load")
+                raise ConnectionError("connection closed under load")
             now = time.perf_counter()
             received[descriptor] += received_count
             while received[descriptor] >= response_size:

@@ -137,5 +137,7 @@ class PerfTools:
 
 def _output(completed: CommandResult, name: str, arguments: list[str]) -> str:
     if completed.code != 0:
-        raise PerfToolError(f"{name} {' '.join(arguments)} ended with {completed.code}:\n{completed.text[-2000:]}")
+        raise PerfToolError(
+            f"{name} {' '.join(arguments)} exited with status {completed.code}:\n{completed.text[-2000:]}"
+        )
     return completed.out

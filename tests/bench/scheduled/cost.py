@@ -23,7 +23,7 @@ SCENARIOS = {
         False,
     ),
     "scheduled, behind a pending batch": ({"delivery_mode": "scheduled"}, DUE_DELAY_MS, True),
-    "scheduled, each pending": ({"delivery_mode": "scheduled"}, PENDING_DELAY_MS, True),
+    "scheduled, all pending": ({"delivery_mode": "scheduled"}, PENDING_DELAY_MS, True),
 }
 """(topic config, delay of the appended batches, whether a pending batch precedes them)"""
 

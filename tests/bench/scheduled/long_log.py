@@ -56,14 +56,14 @@ def _measure(directory: Path, name: str, segment_bytes: int) -> Iterator[Result]
         caught_up_ms = time.time() * 1000 - due_ms - UNCERTAINTY_MS
         cpu_us = usage.cpu_us()
         latencies = probe.stop()
-        yield Result(f"1 GiB after a pending batch, {name}: first", "ms", [first_ms])
-        yield Result("... watermark caught up, after due", "ms", [caught_up_ms])
-        yield Result("... longest wait of another client", "ms", latencies[-1:])
-        yield Result("... p99 of its waits", "ms", [latencies[len(latencies) * 99 // 100]])
-        yield Result("... processor time", "ms", [cpu_us / 1000])
+        yield Result(f"1 GiB after a pending batch, {name}: first fetch", "ms", [first_ms])
+        yield Result("... watermark catch-up time", "ms", [caught_up_ms])
+        yield Result("... max latency of another client", "ms", latencies[-1:])
+        yield Result("... p99 latency of another client", "ms", [latencies[len(latencies) * 99 // 100]])
+        yield Result("... CPU time", "ms", [cpu_us / 1000])
         ready, caught_up = restart(broker, lambda again: again.end_offset(TOPIC) == end)
         yield Result("... restart after SIGKILL: ready", "s", [ready], "<= 2")
-        yield Result("... exec to watermark caught up", "s", [caught_up])
+        yield Result("... startup including watermark catch-up", "s", [caught_up])
 
 
 def _fill(client: RawClient) -> None:

@@ -61,14 +61,14 @@ def _measure_pending(directory: Path, partitions: int) -> Iterator[Result]:
                     f"{BATCHES:,} pending, {partitions:,} partitions: memory", "MB", [growth_bytes[mode] / 1e6]
                 )
                 bytes_per_batch = (growth_bytes["scheduled"] - growth_bytes["immediate"]) / BATCHES
-                yield Result("... each, beyond an immediate topic's", "bytes", [bytes_per_batch], "~ 0")
+                yield Result("... overhead per pending batch", "bytes", [bytes_per_batch], "~ 0")
                 yield from _measure_idle(broker)
             is_caught_up = partial(_ends_at, partitions=partitions, end=end)
             restart_times = [restart(broker, is_caught_up) for _ in range(RESTARTS)]
             ready[mode], caught_up[mode] = ([seconds[part] for seconds in restart_times] for part in (0, 1))
-    for what, seconds in (("restart after SIGKILL: ready", ready), ("exec to all watermarks caught up", caught_up)):
+    for what, seconds in (("restart after SIGKILL: ready", ready), ("startup including watermark catch-up", caught_up)):
         yield Result(f"... {what}", "s", seconds["scheduled"], "<= 2")
-        yield Result("...... of an immediate topic", "s", seconds["immediate"])
+        yield Result("...... immediate topic, for comparison", "s", seconds["immediate"])
 
 
 def _ends_at(client: RawClient, *, partitions: int, end: int) -> bool:
@@ -93,9 +93,9 @@ def _measure_idle(broker: PinnedBroker) -> Iterator[Result]:
     time.sleep(IDLE_S)
     percent, samples = usage.cpu_percent(), usage.wakeups_per_s()
     passes = _total(scrape(broker), WAKE_UPS) - _total(before, WAKE_UPS)
-    yield Result("... at rest: passes of the scheduler", "/s", [passes / IDLE_S], "<= 1")
-    yield Result("... at rest: wake-ups of the event loop", "/s", [samples])
-    yield Result("... at rest: of a core", "%", [percent])
+    yield Result("... idle: scheduler passes", "/s", [passes / IDLE_S], "<= 1")
+    yield Result("... idle: event loop wakeups", "/s", [samples])
+    yield Result("... idle: CPU usage", "%", [percent])
 
 
 def _total(page: dict[str, dict[frozenset[tuple[str, str]], float]], name: str) -> float:
@@ -117,9 +117,9 @@ def _measure_release(directory: Path, partitions: int) -> Iterator[Result]:
             wait_until_visible(client, TOPIC, partitions, BATCHES // partitions)
             caught_up = now_ms() - due_ms - UNCERTAINTY_MS
             samples = probe.stop()
-        yield from summarize_lateness(f"{BATCHES:,} due at once, {partitions:,} partitions", lateness_ms)
-        yield Result("... all watermarks caught up, after due", "ms", [caught_up])
-        yield Result("... longest wait of another client", "ms", samples[-1:])
+        yield from summarize_lateness(f"{BATCHES:,} due simultaneously, {partitions:,} partitions", lateness_ms)
+        yield Result("... watermark catch-up time", "ms", [caught_up])
+        yield Result("... max latency of another client", "ms", samples[-1:])
 
 
 def lateness(load: ConnectionPool, at_ms: int) -> list[float]:
@@ -129,7 +129,7 @@ def lateness(load: ConnectionPool, at_ms: int) -> list[float]:
     while len(lateness_ms) < len(load):
         for _, response in load.poll_responses():
             lateness_ms.append(time.time() * 1000 - due_ms)
-            assert len(response) > 100, "answered without a record"
+            assert len(response) > 100, "empty fetch response"
     assert min(lateness_ms) >= 0, f"early by {-min(lateness_ms)} ms"
     return lateness_ms
 
@@ -137,6 +137,6 @@ def lateness(load: ConnectionPool, at_ms: int) -> list[float]:
 def summarize_lateness(name: str, lateness_ms: list[float]) -> Iterator[Result]:
     """Yield p50, p99 and maximum lateness."""
     percentiles = statistics.quantiles(lateness_ms, n=100)
-    yield Result(f"{name}: first seen, p50", "ms", [percentiles[49]])
+    yield Result(f"{name}: delivery lateness, p50", "ms", [percentiles[49]])
     yield Result("... p99", "ms", [percentiles[98]])
     yield Result("... max", "ms", [max(lateness_ms)])

@@ -36,15 +36,15 @@ def run(directory: Path) -> Iterator[Result]:
             time.sleep(1)
             polling_bytes = broker.resident_bytes()
             yield Result(
-                f"{POLLS:,} long polls, {PARTITIONS} partitions: a poll",
+                f"{POLLS:,} long polls, {PARTITIONS} partitions: memory per poll",
                 "KB",
                 [(polling_bytes - connected) / POLLS / 1e3],
             )
-            yield Result("... with its connection", "KB", [(polling_bytes - before) / POLLS / 1e3])
+            yield Result("... including the connection", "KB", [(polling_bytes - before) / POLLS / 1e3])
             usage = Usage(broker)
             time.sleep(IDLE_S)
-            yield Result("... at rest: wake-ups of the event loop", "/s", [usage.wakeups_per_s()])
-            yield Result("... at rest: of a core", "%", [usage.cpu_percent()])
+            yield Result("... idle: event loop wakeups", "/s", [usage.wakeups_per_s()])
+            yield Result("... idle: CPU usage", "%", [usage.cpu_percent()])
             with_polls_us = _measure_append_cpu_us(broker, client, due_ms)
             yield Result("append after a pending batch, no long polls", "us", [without_polls_us])
             yield Result("... 50 long polls waiting", "us", [with_polls_us])
@@ -53,9 +53,9 @@ def run(directory: Path) -> Iterator[Result]:
             lateness_ms = lateness(load, due_ms)
             cpu_us = usage.cpu_us()
             latencies = probe.stop()
-        yield from summarize_lateness(f"{POLLS:,} long polls released at once", lateness_ms)
-        yield Result("... longest wait of another client", "ms", latencies[-1:])
-        yield Result("... processor time for each", "us", [cpu_us / POLLS])
+        yield from summarize_lateness(f"{POLLS:,} long polls released simultaneously", lateness_ms)
+        yield Result("... max latency of another client", "ms", latencies[-1:])
+        yield Result("... CPU time per fetch", "us", [cpu_us / POLLS])
 
 
 def _start_long_polls(load: ConnectionPool) -> None:

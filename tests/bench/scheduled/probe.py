@@ -58,4 +58,4 @@ def _exchange(connection: socket.socket, request: bytes) -> None:
     """Send the request and read the complete response."""
     connection.sendall(request)
     size = int.from_bytes(connection.recv(4, socket.MSG_WAITALL), "big")
-    assert len(connection.recv(size, socket.MSG_WAITALL)) == size, "closed under load"
+    assert len(connection.recv(size, socket.MSG_WAITALL)) == size, "connection closed under load"

@@ -82,7 +82,9 @@ def wait_until_visible(client: RawClient, topic: str, partitions: int, end: int)
     """Poll until every partition is visible up to the offset `end`."""
     requested = [end] * partitions
     eventually(
-        lambda: visible_ends(client, topic, partitions) == requested, interval_s=0.002, what=f"visible ends {end}"
+        lambda: visible_ends(client, topic, partitions) == requested,
+        interval_s=0.002,
+        what=f"visible end offsets {end}",
     )
 
 

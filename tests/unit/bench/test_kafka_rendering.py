@@ -24,12 +24,12 @@ def _build_complete_results(commit: str = "abc") -> Results:
 @pytest.mark.parametrize(
     ("row", "ratio", "expected"),
     [
-        (MORE, 1.3, "aim"),
-        (MORE, 1.29, "reached"),
-        (MORE, 0.99, "**short**"),
-        (LESS, 0.1, "aim"),
-        (LESS, 0.12, "reached"),
-        (LESS, 0.2, "**short**"),
+        (MORE, 1.3, "stretch met"),
+        (MORE, 1.29, "met"),
+        (MORE, 0.99, "**missed**"),
+        (LESS, 0.1, "stretch met"),
+        (LESS, 0.12, "met"),
+        (LESS, 0.2, "**missed**"),
         (Row("plain", "", ""), 1.04, "even"),
         (Row("plain", "", ""), 1.2, "ahead"),
         (Row("plain", "", ""), 0.8, "behind"),

@@ -36,7 +36,7 @@ def test_spread_reports_min_median_and_max() -> None:
 )
 def test_regression_requires_drop_larger_than_spread(now: Spread, then: Spread, fell: bool) -> None:
     assert has_regressed(now, then) is fell
-    assert format_comparison("name", now, then).endswith("FELL") is fell
+    assert format_comparison("name", now, then).endswith("REGRESSED") is fell
 
 
 def test_unstored_ratio_is_reported_as_new() -> None:
