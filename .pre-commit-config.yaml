@@ -1,4 +1,4 @@
-# The checks of `make lint`, before each commit. The tools come from the project's own environment (`make dev`).
+# Runs the `make lint` checks before each commit. Install the tools with `make dev`.
 repos:
   - repo: local
     hooks:

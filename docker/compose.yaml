@@ -1,8 +1,8 @@
-# One broker at localhost:9092 with its metrics: Prometheus at localhost:9090, Grafana at localhost:3000.
+# A broker on localhost:9092, with Prometheus on localhost:9090 and Grafana on localhost:3000.
 #
 #   docker compose --file docker/compose.yaml up --detach --wait
 #
-# Other containers of this project reach the broker at broker:19092.
+# Other containers in this Compose project connect to broker:19092.
 name: odradek
 
 services:
@@ -21,13 +21,13 @@ services:
       KAFKA_INTER_BROKER_LISTENER_NAME: PLAINTEXT
     volumes:
       - data:/var/lib/kafka/data
-    # The image has this check with longer pauses; here others wait for it.
+    # Shorter interval than the image's health check, so that dependent services start sooner.
     healthcheck:
       test: ["CMD", "/etc/kafka/docker/healthcheck"]
       interval: 2s
       timeout: 3s
       retries: 15
-    # odradek.shutdown.timeout.ms, 20 s, and some more.
+    # Must exceed odradek.shutdown.timeout.ms (20 s).
     stop_grace_period: 30s
     restart: unless-stopped
 
@@ -47,7 +47,7 @@ services:
     ports:
       - "127.0.0.1:3000:3000"
     environment:
-      # Everyone on this machine may look; to change something, log in as admin.
+      # Anonymous access is read-only. Log in as admin to make changes.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/grafana/dashboards/odradek-overview.json

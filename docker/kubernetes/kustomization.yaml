@@ -1,6 +1,6 @@
 # kubectl apply --kustomize docker/kubernetes
 #
-# The PodMonitor needs the Prometheus operator; without it, leave the line out.
+# Remove podmonitor.yaml if the Prometheus Operator is not installed.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,4 +1,4 @@
-# For the Prometheus operator. The alert rules and dashboards look for the job `odradek`, which the label gives.
+# Requires the Prometheus Operator. jobLabel sets job="odradek", which the alert rules and dashboards expect.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

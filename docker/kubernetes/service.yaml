@@ -1,4 +1,4 @@
-# Headless: it gives the pod its name, odradek-0.odradek, and is what clients bootstrap from.
+# Headless service that provides the bootstrap address and the pod's DNS name, odradek-0.odradek.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   clusterIP: None
   selector:
     app.kubernetes.io/name: odradek
-  # Clients that know the pod's name may connect as soon as the port is open.
+  # Let clients connect as soon as the port is open, without waiting for the readiness probe.
   publishNotReadyAddresses: true
   ports:
     - name: kafka

@@ -1,4 +1,4 @@
-# One broker with its volume. More replicas would be more clusters: there is no replication yet.
+# Keep replicas at 1. Replication is not supported, so each additional pod would be a separate cluster.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -16,9 +16,9 @@ spec:
       labels:
         app.kubernetes.io/name: odradek
     spec:
-      # Draining, flushing and the checkpoints: odradek.shutdown.timeout.ms and some more.
+      # Must exceed odradek.shutdown.timeout.ms, to allow for draining, flushing and checkpointing.
       terminationGracePeriodSeconds: 30
-      # Else variables such as KAFKA_PORT appear beside a service of that name, and would be taken for settings.
+      # A service named kafka would inject variables such as KAFKA_PORT, which the broker would read as config.
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
@@ -44,7 +44,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: ["ALL"]
-          # A start after an unclean stop reads the logs: the process is alive meanwhile, and not ready.
+          # During log recovery the broker is live but not ready.
           livenessProbe:
             httpGet:
               path: /healthz
@@ -62,7 +62,7 @@ spec:
             requests:
               cpu: 250m
               memory: 256Mi
-            # The page cache counts, too; half of the limit is what the broker keeps of written data.
+            # The limit includes the page cache. The broker uses up to half of it to cache written data.
             limits:
               memory: 2Gi
           volumeMounts:

@@ -69,10 +69,10 @@ class ClientHost:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             kind, *fields = line.rstrip("\n").split("\t")
-            if kind == "seen":
+            if kind == "record":
                 name, partition, offset, at_us, value = fields
                 self._record_callbacks[name](int(partition), int(offset), int(at_us) / 1000, value)
-            elif kind == "answer":
+            elif kind == "response":
                 future = self._pending.pop(int(fields[0]))
                 if fields[1] == "ok":
                     future.set_result(fields[2])

@@ -59,7 +59,7 @@ class ToolHost:
         self, name: str, count: int, *arguments: str, timeout_s: float = java.TIMEOUT_S
     ) -> CommandResult:
         """Run `count` instances of a tool concurrently. `#` in an argument becomes the instance number."""
-        return self._run("ToolHost$Together", (str(count), MAIN_CLASSES[name], *arguments), "", timeout_s)
+        return self._run("ToolHost$ConcurrentRunner", (str(count), MAIN_CLASSES[name], *arguments), "", timeout_s)
 
     def _run(self, main_class: str, arguments: Sequence[str], stdin: str, timeout_s: float) -> CommandResult:
         if self._process.poll() is not None:  # the previous tool terminated the JVM

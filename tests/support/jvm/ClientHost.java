@@ -29,20 +29,20 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * Runs consumers and producers of the Java client side by side in one JVM, each in a thread of its own.
+ * Runs Java consumers and producers in one JVM, each on its own thread.
  *
- * A line on standard input is a command, its words divided by tabs: a number, a verb, the name of a client, arguments.
- * It is answered by "answer NUMBER ok|failed TEXT" once it is done. A record that a consumer gets is told at once:
- * "seen NAME PARTITION OFFSET MICROSECONDS VALUE", with the time at which poll returned it.
+ * Each line on standard input is a tab-separated command: request id, operation, client name, arguments.
+ * On completion, prints "response ID ok|failed TEXT". For each consumed record, immediately prints
+ * "record NAME PARTITION OFFSET MICROSECONDS VALUE", with the time at which poll returned it.
  */
 public class ClientHost {
     private static final Map<String, Client> CLIENTS = new HashMap<>();
 
-    /** A client and the thread that alone touches it. */
+    /** A thread with exclusive access to one client. */
     private abstract static class Client extends Thread {
         final BlockingQueue<Runnable> tasks = new LinkedBlockingQueue<>();
-        /** Cleared from outside, so that a member that waits for its group gives up; closing itself comes in its turn. */
-        volatile boolean isWanted = true;
+        /** Cleared by the main thread to stop waiting for an assignment, so that the queued close can run. */
+        volatile boolean isActive = true;
         boolean isClosed;
 
         Client(String name) {
@@ -50,7 +50,7 @@ public class ClientHost {
             setDaemon(true);
         }
 
-        abstract String does(String[] words) throws Exception;
+        abstract String execute(String[] fields) throws Exception;
     }
 
     private static class Consumer extends Client {
@@ -68,7 +68,7 @@ public class ClientHost {
                 Runnable task;
                 try {
                     task = isPolling ? tasks.poll() : tasks.poll(10, TimeUnit.MILLISECONDS);
-                } catch (InterruptedException unwanted) {
+                } catch (InterruptedException interrupted) {
                     return;
                 }
                 if (task != null) {
@@ -83,41 +83,41 @@ public class ClientHost {
             Iterable<ConsumerRecord<String, String>> records = consumer.poll(Duration.ofMillis(waitMs));
             long now = micros();
             for (ConsumerRecord<String, String> record : records) {
-                say("seen", getName(), record.partition(), record.offset(), now, record.value());
+                printFields("record", getName(), record.partition(), record.offset(), now, record.value());
             }
         }
 
         @Override
-        String does(String[] words) throws Exception {
-            switch (words[1]) {
-                case "start": return start(words[3], words[4]);
+        String execute(String[] fields) throws Exception {
+            switch (fields[1]) {
+                case "start": return start(fields[3], fields[4]);
                 case "state": return state();
-                case "find": return find(words[3], Integer.parseInt(words[4]), Long.parseLong(words[5]));
-                default: throw new IllegalArgumentException(words[1]);
+                case "find": return find(fields[3], Integer.parseInt(fields[4]), Long.parseLong(fields[5]));
+                default: throw new IllegalArgumentException(fields[1]);
             }
         }
 
-        /** Begins to read: as a member of its group, or at the BEGINNING, the END or the first record due at a time. */
-        private String start(String topic, String where) {
-            long began = micros();
+        /** Starts consuming. The position is GROUP (subscribe), BEGINNING, END or a timestamp. */
+        private String start(String topic, String position) {
+            long startMicros = micros();
             isPolling = true;
-            if (where.equals("GROUP")) {
+            if (position.equals("GROUP")) {
                 consumer.subscribe(List.of(topic));
-                while (consumer.assignment().isEmpty() && isWanted) {
+                while (consumer.assignment().isEmpty() && isActive) {
                     poll(50);
                 }
             } else {
                 List<TopicPartition> all = consumer.partitionsFor(topic).stream()
-                    .map(one -> new TopicPartition(topic, one.partition())).collect(Collectors.toList());
+                    .map(info -> new TopicPartition(topic, info.partition())).collect(Collectors.toList());
                 consumer.assign(all);
-                if (where.equals("BEGINNING")) {
+                if (position.equals("BEGINNING")) {
                     consumer.seekToBeginning(all);
-                } else if (where.equals("END")) {
+                } else if (position.equals("END")) {
                     consumer.seekToEnd(all);
                 } else {
-                    long time = Long.parseLong(where);
-                    Map<TopicPartition, Long> asked = all.stream().collect(Collectors.toMap(one -> one, one -> time));
-                    for (Map.Entry<TopicPartition, OffsetAndTimestamp> found : consumer.offsetsForTimes(asked).entrySet()) {
+                    long time = Long.parseLong(position);
+                    Map<TopicPartition, Long> timestamps = all.stream().collect(Collectors.toMap(tp -> tp, tp -> time));
+                    for (Map.Entry<TopicPartition, OffsetAndTimestamp> found : consumer.offsetsForTimes(timestamps).entrySet()) {
                         if (found.getValue() == null) {
                             consumer.seekToEnd(Set.of(found.getKey()));
                         } else {
@@ -127,25 +127,25 @@ public class ClientHost {
                 }
             }
             String positions = consumer.assignment().stream()
-                .map(one -> one.partition() + "=" + consumer.position(one)).collect(Collectors.joining(","));
-            return began + " " + micros() + " " + positions;
+                .map(tp -> tp.partition() + "=" + consumer.position(tp)).collect(Collectors.joining(","));
+            return startMicros + " " + micros() + " " + positions;
         }
 
-        /** Tells of each partition the position, the end as the broker gives it, and the lag as the client sees it. */
+        /** Returns each partition's position, end offset and client-side lag. */
         private String state() {
-            List<String> shown = new ArrayList<>();
-            for (TopicPartition one : consumer.assignment()) {
-                // Before the end is asked for, which the client takes for the high watermark from then on.
-                long lag = consumer.currentLag(one).orElse(-1);
-                long end = consumer.endOffsets(Set.of(one)).get(one);
-                shown.add(one.partition() + "=" + consumer.position(one) + "/" + end + "/" + lag);
+            List<String> states = new ArrayList<>();
+            for (TopicPartition tp : consumer.assignment()) {
+                // Read the lag first: endOffsets overwrites the client's cached high watermark.
+                long lag = consumer.currentLag(tp).orElse(-1);
+                long end = consumer.endOffsets(Set.of(tp)).get(tp);
+                states.add(tp.partition() + "=" + consumer.position(tp) + "/" + end + "/" + lag);
             }
-            return String.join(",", shown);
+            return String.join(",", states);
         }
 
         private String find(String topic, int partition, long time) {
-            TopicPartition one = new TopicPartition(topic, partition);
-            return Long.toString(consumer.offsetsForTimes(Map.of(one, time)).get(one).offset());
+            TopicPartition tp = new TopicPartition(topic, partition);
+            return Long.toString(consumer.offsetsForTimes(Map.of(tp, time)).get(tp).offset());
         }
     }
 
@@ -163,22 +163,22 @@ public class ClientHost {
                 while (!isClosed) {
                     tasks.take().run();
                 }
-            } catch (InterruptedException unwanted) {
+            } catch (InterruptedException interrupted) {
                 producer.close(Duration.ZERO);
             }
         }
 
         @Override
-        String does(String[] words) throws Exception {
-            switch (words[1]) {
+        String execute(String[] fields) throws Exception {
+            switch (fields[1]) {
                 case "init": producer.initTransactions(); return "";
                 case "begin": producer.beginTransaction(); return "";
                 case "commit": producer.commitTransaction(); return "";
                 case "abort": producer.abortTransaction(); return "";
-                case "send": return send(words[3], Integer.parseInt(words[4]), Long.parseLong(words[5]), words[6]);
-                case "sendAll": return sendAll(words[3], Integer.parseInt(words[4]), words[5].split(","));
+                case "send": return send(fields[3], Integer.parseInt(fields[4]), Long.parseLong(fields[5]), fields[6]);
+                case "sendAll": return sendAll(fields[3], Integer.parseInt(fields[4]), fields[5].split(","));
                 case "retries": return Long.toString(retries());
-                default: throw new IllegalArgumentException(words[1]);
+                default: throw new IllegalArgumentException(fields[1]);
             }
         }
 
@@ -186,22 +186,22 @@ public class ClientHost {
             return Long.toString(producer.send(new ProducerRecord<>(topic, partition, time, null, value)).get().offset());
         }
 
-        /** Sends one record after the other without waiting for any, then waits for all. */
+        /** Sends all records asynchronously, then waits for the acknowledgements. */
         private String sendAll(String topic, int partition, String[] times) throws Exception {
             List<Future<RecordMetadata>> sent = new ArrayList<>();
             for (String time : times) {
                 sent.add(producer.send(new ProducerRecord<>(topic, partition, Long.parseLong(time), null, time)));
             }
-            for (Future<RecordMetadata> one : sent) {
-                one.get();
+            for (Future<RecordMetadata> future : sent) {
+                future.get();
             }
             return "";
         }
 
         private long retries() {
             return producer.metrics().values().stream()
-                .filter(one -> one.metricName().name().equals("record-retry-total"))
-                .filter(one -> one.metricName().group().equals("producer-metrics"))
+                .filter(metric -> metric.metricName().name().equals("record-retry-total"))
+                .filter(metric -> metric.metricName().group().equals("producer-metrics"))
                 .map(Metric::metricValue).mapToLong(value -> ((Double) value).longValue()).sum();
         }
     }
@@ -209,35 +209,35 @@ public class ClientHost {
     public static void main(String[] unused) throws Exception {
         BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = commands.readLine(); line != null; line = commands.readLine()) {
-            String[] words = line.split("\t", -1);
+            String[] fields = line.split("\t", -1);
             try {
-                take(words);
+                dispatch(fields);
             } catch (Exception failure) {
-                fail(words[0], failure);
+                fail(fields[0], failure);
             }
         }
         Runtime.getRuntime().halt(0);
     }
 
-    private static void take(String[] words) {
-        String name = words[2];
-        switch (words[1]) {
+    private static void dispatch(String[] fields) {
+        String name = fields[2];
+        switch (fields[1]) {
             case "consumer":
             case "producer":
-                Properties settings = settings(words);
-                Client client = words[1].equals("consumer") ? new Consumer(name, settings) : new Producer(name, settings);
+                Properties settings = settings(fields);
+                Client client = fields[1].equals("consumer") ? new Consumer(name, settings) : new Producer(name, settings);
                 CLIENTS.put(name, client);
                 client.start();
-                say("answer", words[0], "ok", "");
+                printFields("response", fields[0], "ok", "");
                 break;
             case "close":
                 Client closed = CLIENTS.remove(name);
-                closed.isWanted = false;
-                closed.tasks.add(() -> run(words[0], () -> close(closed)));
+                closed.isActive = false;
+                closed.tasks.add(() -> run(fields[0], () -> close(closed)));
                 break;
             default:
-                Client asked = CLIENTS.get(name);
-                asked.tasks.add(() -> run(words[0], () -> asked.does(words)));
+                Client target = CLIENTS.get(name);
+                target.tasks.add(() -> run(fields[0], () -> target.execute(fields)));
         }
     }
 
@@ -251,23 +251,23 @@ public class ClientHost {
         return "";
     }
 
-    private static void run(String number, Callable<String> task) {
+    private static void run(String requestId, Callable<String> task) {
         try {
-            say("answer", number, "ok", task.call());
+            printFields("response", requestId, "ok", task.call());
         } catch (ExecutionException failure) {
-            fail(number, failure.getCause());
+            fail(requestId, failure.getCause());
         } catch (Exception failure) {
-            fail(number, failure);
+            fail(requestId, failure);
         }
     }
 
-    private static void fail(String number, Throwable failure) {
-        say("answer", number, "failed", failure.getClass().getSimpleName() + ": " + failure.getMessage());
+    private static void fail(String requestId, Throwable failure) {
+        printFields("response", requestId, "failed", failure.getClass().getSimpleName() + ": " + failure.getMessage());
     }
 
-    private static Properties settings(String[] words) {
+    private static Properties settings(String[] fields) {
         Properties settings = new Properties();
-        Arrays.stream(words).skip(3).map(word -> word.split("=", 2)).forEach(pair -> settings.put(pair[0], pair[1]));
+        Arrays.stream(fields).skip(3).map(field -> field.split("=", 2)).forEach(pair -> settings.put(pair[0], pair[1]));
         return settings;
     }
 
@@ -276,8 +276,8 @@ public class ClientHost {
         return now.getEpochSecond() * 1_000_000 + now.getNano() / 1_000;
     }
 
-    private static synchronized void say(Object... words) {
-        System.out.println(Arrays.stream(words).map(word -> String.valueOf(word).replaceAll("[\t\r\n]", " "))
+    private static synchronized void printFields(Object... fields) {
+        System.out.println(Arrays.stream(fields).map(field -> String.valueOf(field).replaceAll("[\t\r\n]", " "))
             .collect(Collectors.joining("\t")));
     }
 }

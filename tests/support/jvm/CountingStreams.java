@@ -14,9 +14,9 @@ import org.apache.kafka.streams.kstream.Produced;
 import org.apache.kafka.streams.state.KeyValueStore;
 
 /**
- * Counts numbers by their last digit, exactly once: BOOTSTRAP APPLICATION SOURCE TARGET STATE-DIRECTORY.
+ * Counts and sums numbers by last digit, exactly once. Arguments: BOOTSTRAP APPLICATION SOURCE TARGET STATE-DIRECTORY.
  *
- * The new key takes a repartition topic, the counts a store with its changelog. Prints each change of its state.
+ * Exercises a repartition topic and a state store changelog. Prints each KafkaStreams state transition.
  */
 public class CountingStreams {
     public static void main(String[] arguments) {
@@ -27,12 +27,12 @@ public class CountingStreams {
         settings.put(StreamsConfig.PROCESSING_GUARANTEE_CONFIG, StreamsConfig.EXACTLY_ONCE_V2);
         settings.put(StreamsConfig.COMMIT_INTERVAL_MS_CONFIG, 100);
         settings.put(StreamsConfig.REPLICATION_FACTOR_CONFIG, 1);
-        // Without a cache each record changes its sum visibly.
+        // Disable caching so that every input record emits an update.
         settings.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 0);
         settings.put(StreamsConfig.consumerPrefix("auto.offset.reset"), "earliest");
         settings.put(StreamsConfig.consumerPrefix("session.timeout.ms"), 6000);
         settings.put(StreamsConfig.consumerPrefix("heartbeat.interval.ms"), 500);
-        // Small polls, so that the work takes many transactions.
+        // Small polls spread the input over many transactions.
         settings.put(StreamsConfig.consumerPrefix("max.poll.records"), 50);
 
         StreamsBuilder builder = new StreamsBuilder();

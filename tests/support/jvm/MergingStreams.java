@@ -7,7 +7,7 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.StreamsConfig;
 import org.apache.kafka.streams.kstream.Consumed;
 
-/** Prints the values of several topics that one task reads: BOOTSTRAP APPLICATION STATE-DIRECTORY IDLE-MS TOPIC,TOPIC. */
+/** Merges topics in one task and prints the values. Arguments: BOOTSTRAP APPLICATION STATE-DIRECTORY IDLE-MS TOPICS. */
 public class MergingStreams {
     public static void main(String[] arguments) {
         Properties settings = new Properties();

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The Java tools the tests drive. Nothing is compiled here: Maven only resolves one class path (see `make jvm`). -->
+<!-- Java dependencies of the tests. `make jvm` uses Maven only to resolve the classpath. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>odradek</groupId>

@@ -4,5 +4,5 @@ providers:
     folder: Odradek
     type: file
     options:
-      # Where docker/compose.yaml mounts docker/grafana/dashboards.
+      # docker/compose.yaml mounts docker/grafana/dashboards here.
       path: /var/lib/grafana/dashboards

@@ -7,5 +7,5 @@ datasources:
     url: http://prometheus:9090
     isDefault: true
     jsonData:
-      # As scrape_interval in docker/prometheus/prometheus.yml: $__rate_interval follows from it.
+      # Must match scrape_interval in docker/prometheus/prometheus.yml. Grafana derives $__rate_interval from it.
       timeInterval: 15s
