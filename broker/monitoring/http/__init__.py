@@ -1,1 +1,1 @@
-"""A minimal HTTP server and the metrics and health routes."""
+"""The HTTP server and the metrics and health routes."""

@@ -4,6 +4,11 @@ import subprocess
 import sys
 
 LAZY_MODULES = (
+    # Loaded by the first HTTP connection, telemetry push and progress bar.
+    "tornado",
+    "google.protobuf",
+    "opentelemetry",
+    "tqdm",
     # Loaded by the first scrape. prometheus_client imports a web server and a mail parser.
     "prometheus_client",
     "http.server",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import logging
 import select
 import socket
 from collections.abc import AsyncIterator
@@ -14,8 +15,8 @@ from prometheus_client import CollectorRegistry, Gauge
 from odradek.broker.monitoring.http import server
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, health_routes
 from odradek.broker.monitoring.http.server import (
-    MAX_HEAD_BYTES,
-    MAX_REQUESTS,
+    MAX_CONNECTIONS,
+    MAX_HEADER_BYTES,
     MAX_TARGET_LENGTH,
     HttpRequest,
     HttpResponse,
@@ -33,7 +34,7 @@ TIMEOUT_S = 30.0
 @pytest.fixture(autouse=True)
 def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the server's timeouts so that they cannot cause disconnects on a slow machine."""
-    for timeout in ("HEAD_TIMEOUT_SECONDS", "READING_TIMEOUT_SECONDS"):
+    for timeout in ("HEADER_TIMEOUT_S", "SEND_TIMEOUT_S"):
         monkeypatch.setattr(server, timeout, 2 * TIMEOUT_S)
 
 
@@ -46,7 +47,7 @@ def connect_stalled_client(port: int) -> socket.socket:
 
 
 async def wait_for_reset(connection: socket.socket) -> None:
-    """Wait until the other side has dropped a connection."""
+    """Wait until the server resets a connection."""
     poller = select.epoll()
     poller.register(connection, select.EPOLLHUP)
     assert await asyncio.to_thread(poller.poll, TIMEOUT_S)
@@ -82,12 +83,12 @@ class HttpHarness:
         return text_response(f"{request.path} {request.query}")
 
     async def fail(self, request: HttpRequest) -> HttpResponse:
-        raise ValueError("of ours")
+        raise ValueError("internal detail")
 
     async def hold(self, request: HttpRequest) -> HttpResponse:
         self.arrived.put_nowait(request.path)
         await self.may_respond.wait()
-        return text_response("at last")
+        return text_response("released")
 
     async def respond_large(self, request: HttpRequest) -> HttpResponse:
         self.arrived.put_nowait(request.path)
@@ -172,7 +173,7 @@ async def test_head_returns_length_without_body(harness: HttpHarness) -> None:
     ("request_line", "status"),
     [
         (b"GET /elsewhere HTTP/1.1", b"404"),
-        (b"GET  HTTP/1.1", b"404"),
+        (b"GET  HTTP/1.1", b"400"),
         (b"GET * HTTP/1.1", b"404"),
         (b"GET http://x/elsewhere HTTP/1.1", b"404"),
         (b"GET ftp://x/metrics HTTP/1.1", b"404"),
@@ -207,8 +208,8 @@ async def test_handler_exception_returns_500_and_is_logged(
 ) -> None:
     status, _, body = await harness.get("/broken")
     assert status == b"HTTP/1.1 500 Internal Server Error"
-    assert b"of ours" not in body
-    assert "http page failed request='GET /broken HTTP/1.1'" in caplog.text
+    assert b"internal detail" not in body
+    assert "http request failed method=GET target='/broken'" in caplog.text
 
 
 @pytest.mark.parametrize("target", ["http://x/healthz", "HTTP://x:1/healthz?a=http://b/"])
@@ -223,13 +224,13 @@ async def test_unsupported_method_returns_allow_header(harness: HttpHarness) -> 
 
 
 async def test_oversized_headers_return_431(harness: HttpHarness) -> None:
-    status, _, _ = await harness.send(b"GET / HTTP/1.1\r\nX: " + b"x" * (2 * MAX_HEAD_BYTES))
+    status, _, _ = await harness.send(b"GET / HTTP/1.1\r\nX: " + b"x" * (2 * MAX_HEADER_BYTES))
     assert status == b"HTTP/1.1 431 Request Header Fields Too Large"
     assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
 
 
 async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) -> None:
-    idle_clients = [await asyncio.open_connection("127.0.0.1", harness.port) for _ in range(MAX_REQUESTS)]
+    idle_clients = [await asyncio.open_connection("127.0.0.1", harness.port) for _ in range(MAX_CONNECTIONS)]
     assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
     assert await asyncio.wait_for(idle_clients[0][0].read(), TIMEOUT_S) == b""
     idle_clients[1][1].write(b"GET /healthz HTTP/1.1\r\n\r\n")
@@ -240,7 +241,7 @@ async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) 
 
 async def test_connection_limit_rejects_new_client_when_all_are_busy(harness: HttpHarness) -> None:
     harness.may_respond.clear()
-    requests = [asyncio.ensure_future(harness.get("/held")) for _ in range(MAX_REQUESTS)]
+    requests = [asyncio.ensure_future(harness.get("/held")) for _ in range(MAX_CONNECTIONS)]
     for _ in requests:
         await harness.arrived.get()
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
@@ -251,7 +252,7 @@ async def test_connection_limit_rejects_new_client_when_all_are_busy(harness: Ht
 
 
 async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "READING_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(server, "SEND_TIMEOUT_S", 0.05)
     with connect_stalled_client(harness.port) as connection:
         connection.sendall(b"GET /large HTTP/1.1\r\n\r\n")
         await wait_for_reset(connection)
@@ -294,3 +295,49 @@ async def test_close_drops_incomplete_request_without_logging(
     writer.close()
     await asyncio.sleep(0)
     assert not caplog.records
+
+
+async def test_close_cancels_running_handler_without_logging(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    request = asyncio.ensure_future(harness.get("/held"))
+    await harness.arrived.get()
+    await harness.server.close()
+    assert await request == (b"", {}, b"")
+    assert not caplog.records
+
+
+async def test_silent_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "HEADER_TIMEOUT_S", 0.05)
+    assert await harness.send(b"") == (b"", {}, b"")
+
+
+async def test_large_response_is_sent_completely(harness: HttpHarness) -> None:
+    assert (await harness.get("/large"))[2] == LARGE
+
+
+async def test_probe_succeeds_after_client_half_closes(harness: HttpHarness) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    await harness.get("/healthz")  # ensures that the server is reading from the earlier connection
+    writer.write(b"GET /readyz HTTP/1.0\r\n\r\n")
+    writer.write_eof()
+    assert (await asyncio.wait_for(reader.read(), TIMEOUT_S)).endswith(b"\r\n\r\nready\n")
+    writer.close()
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        pytest.param(b"\x16\x03\x01\xff", id="binary"),
+        pytest.param(b"GET / HTTP/1.1\r\nno colon", id="invalid header"),
+        pytest.param(b"POST / HTTP/1.1\r\nContent-Length: x", id="invalid length"),
+        pytest.param(b"GET / HTTP/1.1\r\nX: " + b"x" * MAX_HEADER_BYTES, id="oversized header"),
+    ],
+)
+async def test_malformed_request_is_not_logged(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture, request_bytes: bytes
+) -> None:
+    caplog.set_level(logging.INFO)
+    assert (await harness.send(request_bytes + b"\r\n\r\n"))[0].startswith(b"HTTP/1.1 4")
+    logging.getLogger("tornado.general").info("from the embedding application")
+    assert caplog.messages == ["from the embedding application"]
