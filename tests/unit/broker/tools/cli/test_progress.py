@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import io
+import threading
+from unittest.mock import Mock
+
+import pytest
 
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 
@@ -12,30 +16,48 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_bar_is_drawn_after_delay_and_erased_on_close():
-    terminal, times = Terminal(), iter([0.0, 0.2, 2.0, 2.0, 2.05])
-    with ProgressBar("checking", 4000, stream=terminal, now_s=lambda: next(times)) as progress:
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr("tqdm.std.time", clock)
+    return clock
+
+
+def test_bar_is_drawn_after_delay_and_erased_on_close(clock):
+    terminal = Terminal()
+    with ProgressBar("checking", 4000, stream=terminal) as progress:
+        clock.return_value = 0.2
         progress.advance(500)
         assert terminal.getvalue() == ""
+        clock.return_value = 2.0
         progress.advance(500)
         drawn = terminal.getvalue()
-        assert drawn == "\r\x1b[Kchecking [#######.......................]  25% 1k of 4k 500/s"
+        assert all(part in drawn for part in ("checking", "25%", "1.00k/4.00k", "500/s"))
+        clock.return_value = 2.05
         progress.advance(1)
         assert terminal.getvalue() == drawn
-    assert terminal.getvalue() == drawn + "\r\x1b[K"
+    assert terminal.getvalue() == drawn + "\r" + " " * len(drawn.lstrip("\r")) + "\r"
 
 
-def test_bar_is_disabled_without_terminal():
-    stream, times = io.StringIO(), iter([0.0])
-    with ProgressBar("checking", 10, stream=stream, now_s=lambda: next(times)) as progress:
+def test_bar_is_disabled_without_terminal(clock):
+    stream = io.StringIO()
+    with ProgressBar("checking", 10, stream=stream) as progress:
+        clock.return_value = 2.0
         progress.advance(7)
-    assert stream.getvalue() == "" and progress.completed == 7
+    assert stream.getvalue() == ""
 
 
-def test_unknown_total_shows_count():
-    terminal, times = Terminal(), iter([0.0, 1.0, 1.0])
-    ProgressBar("sending", stream=terminal, now_s=lambda: next(times)).advance(1234567)
-    assert terminal.getvalue() == "\r\x1b[Ksending 1.23M 1.23M/s"
+def test_unknown_total_shows_count(clock):
+    terminal = Terminal()
+    with ProgressBar("sending", stream=terminal) as progress:
+        clock.return_value = 1.0
+        progress.advance(1234567)
+        assert terminal.getvalue() == "\rsending: 1.23M [00:01, 1.23M/s]"
+
+
+def test_bar_starts_no_thread():
+    with ProgressBar("checking", stream=Terminal()):
+        assert not [thread for thread in threading.enumerate() if type(thread).__module__.startswith("tqdm")]
 
 
 def test_format_si_abbreviates_numbers():
