@@ -1,4 +1,4 @@
-"""Writes OTLP metrics as clients push them, independent of Odradek's own reader."""
+"""An OTLP metrics encoder that is independent of the protobuf library used by the broker."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 
 def varint(value: int) -> bytes:
-    """Write an unsigned varint."""
+    """Encode an unsigned varint."""
     out = bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)
@@ -16,12 +16,12 @@ def varint(value: int) -> bytes:
 
 
 def message(field_number: int, body: bytes) -> bytes:
-    """Write a length-delimited field."""
+    """Encode a length-delimited field."""
     return varint(field_number << 3 | 2) + varint(len(body)) + body
 
 
 def point(value: float | int, attributes: Mapping[str, str] = {}) -> bytes:
-    """Write a NumberDataPoint with an integer or double value."""
+    """Encode a NumberDataPoint with an integer or double value."""
     body = varint(3 << 3 | 1) + struct.pack("<Q", 1_700_000_000)
     if isinstance(value, int):
         body += varint(6 << 3 | 1) + struct.pack("<q", value)
@@ -33,17 +33,17 @@ def point(value: float | int, attributes: Mapping[str, str] = {}) -> bytes:
 
 
 def gauge(name: str, *points: bytes) -> bytes:
-    """Write a Metric with a gauge."""
+    """Encode a Metric with a gauge."""
     return message(1, name.encode()) + message(5, b"".join(message(1, item) for item in points))
 
 
 def sum_metric(name: str, *points: bytes, delta: bool = True) -> bytes:
-    """Write a Metric with a sum."""
+    """Encode a Metric with a sum."""
     data = b"".join(message(1, item) for item in points) + varint(2 << 3) + varint(1 if delta else 2)
     return message(1, name.encode()) + message(7, data)
 
 
 def metrics_data(*metrics: bytes) -> bytes:
-    """Write MetricsData."""
+    """Encode MetricsData."""
     scope = b"".join(message(2, item) for item in metrics)
     return message(1, message(1, b"") + message(2, scope))

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from odradek.broker.api.telemetry.otlp import DataPoint, MalformedMetricsError, decode_data_points
+from odradek.broker.api.telemetry.otlp import MAX_PAYLOAD_BYTES, DataPoint, MalformedMetricsError, decode_data_points
 from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.api.telemetry.subscriptions import (
     ACCEPTED_CODECS,
@@ -108,7 +108,7 @@ class TelemetryApi:
                 _decode_payload,
                 request.compression_type,
                 bytes(request.metrics),
-                self._max_bytes * MAX_COMPRESSION_RATIO,
+                min(self._max_bytes * MAX_COMPRESSION_RATIO, MAX_PAYLOAD_BYTES),
             )
             try:
                 points = await self._pools.run_cpu(decode_payload)

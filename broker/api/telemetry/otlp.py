@@ -1,24 +1,32 @@
 """Decodes the subset of OTLP protobuf `MetricsData` that Kafka clients send.
 
 Only gauges and sums are decoded. Other metric types are skipped because no standard client sends them. The payload is
-untrusted, so all lengths are checked and the number of data points is limited.
+untrusted, so its size and the numbers of data points and attributes are limited.
 
 See KIP-714 and opentelemetry/proto/metrics/v1.
 """
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Iterator
-from typing import NamedTuple
+import threading
+from typing import TYPE_CHECKING, NamedTuple
 
-VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
+if TYPE_CHECKING:
+    from opentelemetry.proto.common.v1.common_pb2 import AnyValue
 
-DELTA = 1
-"""Aggregation temporality of a sum whose points are increments since the previous push."""
-
+MAX_PAYLOAD_BYTES = 1024 * 1024
+"""Limit after decompression."""
+MAX_EMBEDDED_FIELDS = 100_000
+"""The parser holds the GIL and allocates about 100 bytes per embedded message, even for an empty one."""
 MAX_POINTS = 2_000
-"""Well above the number that a client sends. Decoding takes about 50 µs per point."""
+"""Well above the number that a client sends."""
+MAX_ATTRIBUTES_PER_POINT = 32
+
+_NON_TAG_BYTES = bytes(byte for byte in range(256) if byte & 7 != 2)
+"""Bytes that cannot begin a length-delimited field. Counting the others bounds those fields without parsing."""
+
+_decode_lock = threading.Lock()
+"""Keeps the parser's peak memory independent of the number of executor threads."""
 
 
 class MalformedMetricsError(ValueError):
@@ -34,114 +42,49 @@ class DataPoint(NamedTuple):
     is_delta: bool
 
 
-_Field = tuple[int, int, "int | memoryview"]
-"""(field number, wire type, value). The value is an int for varints and raw bytes otherwise."""
-
-
 def decode_data_points(payload: bytes | bytearray | memoryview) -> list[DataPoint]:
-    """Decode an uncompressed payload into its data points.
+    """Decode an uncompressed payload into its data points. Blocks, so it must run in an executor.
 
     Raises:
-        MalformedMetricsError: The payload is invalid or has more than MAX_POINTS points.
+        MalformedMetricsError: The payload is invalid or exceeds a limit.
     """
+    if len(payload) > MAX_PAYLOAD_BYTES:
+        raise MalformedMetricsError(f"more than {MAX_PAYLOAD_BYTES} bytes")
+    payload = bytes(payload)
+    if len(payload.translate(None, _NON_TAG_BYTES)) > MAX_EMBEDDED_FIELDS:
+        raise MalformedMetricsError("too many embedded fields")
+    with _decode_lock:
+        return _decode(payload)
+
+
+def _decode(payload: bytes) -> list[DataPoint]:
+    from google.protobuf.message import DecodeError
+    from opentelemetry.proto.metrics.v1.metrics_pb2 import AGGREGATION_TEMPORALITY_DELTA, MetricsData
+
+    try:
+        resources = MetricsData.FromString(payload).resource_metrics
+    except (DecodeError, UnicodeDecodeError) as error:
+        raise MalformedMetricsError(str(error)) from error
+    if payload and not resources:
+        raise MalformedMetricsError("only unknown fields")
     points: list[DataPoint] = []
-    for resource in _iter_messages(memoryview(payload), 1):
-        for scope in _iter_messages(resource, 2):
-            for metric in _iter_messages(scope, 2):
-                for point in _decode_metric(metric):
-                    points.append(point)
-                    if len(points) > MAX_POINTS:
-                        raise MalformedMetricsError(f"more than {MAX_POINTS} points")
+    for metric in (metric for resource in resources for scope in resource.scope_metrics for metric in scope.metrics):
+        kind, name = metric.WhichOneof("data"), metric.name
+        if kind not in ("gauge", "sum"):
+            continue
+        is_delta = kind == "sum" and metric.sum.aggregation_temporality == AGGREGATION_TEMPORALITY_DELTA
+        for point in getattr(metric, kind).data_points:
+            if value_field := point.WhichOneof("value"):
+                if len(points) == MAX_POINTS or len(point.attributes) > MAX_ATTRIBUTES_PER_POINT:
+                    raise MalformedMetricsError("too many data points or attributes")
+                attributes = sorted((entry.key, _format_value(entry.value)) for entry in point.attributes)
+                points.append(DataPoint(name, tuple(attributes), float(getattr(point, value_field)), is_delta))
     return points
 
 
-def _decode_metric(metric: memoryview) -> Iterator[DataPoint]:
-    name, data, is_delta = "", [], False
-    for number, _, value in _iter_fields(metric):
-        if number == 1 and isinstance(value, memoryview):
-            name = _decode_string(value)
-        elif number in (5, 7) and isinstance(value, memoryview):  # gauge, sum
-            data = list(_iter_messages(value, 1))
-            is_delta = number == 7 and any(field[0] == 2 and field[2] == DELTA for field in _iter_fields(value))
-    for point in data:
-        point_value: float | None = None
-        attributes = []
-        for number, wire_type, content in _iter_fields(point):
-            if number == 4 and wire_type == FIXED64 and isinstance(content, memoryview):
-                point_value = struct.unpack("<d", content)[0]
-            elif number == 6 and wire_type == FIXED64 and isinstance(content, memoryview):
-                point_value = float(struct.unpack("<q", content)[0])
-            elif number == 7 and isinstance(content, memoryview):
-                attributes.append(_decode_attribute(content))
-        if point_value is not None:
-            yield DataPoint(name, tuple(sorted(attributes)), point_value, is_delta)
-
-
-def _decode_attribute(entry: memoryview) -> tuple[str, str]:
-    key, text = "", ""
-    for number, _, value in _iter_fields(entry):
-        if number == 1 and isinstance(value, memoryview):
-            key = _decode_string(value)
-        elif number == 2 and isinstance(value, memoryview):
-            text = _decode_any_value(value)
-    return key, text
-
-
-def _decode_any_value(value: memoryview) -> str:
-    for number, wire_type, content in _iter_fields(value):
-        if number == 1 and isinstance(content, memoryview):
-            return _decode_string(content)
-        if wire_type == VARINT and isinstance(content, int):
-            if number == 2:
-                return "true" if content else "false"
-            return str(content - (1 << 64) if content >= 1 << 63 else content)
-        if number == 4 and wire_type == FIXED64 and isinstance(content, memoryview):
-            return repr(struct.unpack("<d", content)[0])
-    return ""
-
-
-def _iter_messages(data: memoryview, field_number: int) -> Iterator[memoryview]:
-    """Yield the embedded messages with the given field number."""
-    for number, _, value in _iter_fields(data):
-        if number == field_number:
-            if not isinstance(value, memoryview):
-                raise MalformedMetricsError(f"field {number} is not a message")
-            yield value
-
-
-def _iter_fields(data: memoryview) -> Iterator[_Field]:
-    position, end = 0, len(data)
-    while position < end:
-        tag, position = _read_varint(data, position)
-        number, wire_type = tag >> 3, tag & 7
-        if wire_type == VARINT:
-            value, position = _read_varint(data, position)
-            yield number, wire_type, value
-            continue
-        if wire_type == BYTES:
-            size, position = _read_varint(data, position)
-        elif wire_type in (FIXED64, FIXED32):
-            size = 8 if wire_type == FIXED64 else 4
-        else:
-            raise MalformedMetricsError(f"unsupported wire type {wire_type}")
-        if size > end - position:
-            raise MalformedMetricsError(f"field length {size} exceeds the remaining {end - position} bytes")
-        yield number, wire_type, data[position : position + size]
-        position += size
-
-
-def _read_varint(data: memoryview, position: int) -> tuple[int, int]:
-    value = 0
-    for shift in range(0, 70, 7):
-        if position >= len(data):
-            break
-        byte = data[position]
-        position += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value & 0xFFFF_FFFF_FFFF_FFFF, position
-    raise MalformedMetricsError("unterminated varint")
-
-
-def _decode_string(data: memoryview) -> str:
-    return bytes(data).decode("utf-8", "replace")
+def _format_value(value: AnyValue) -> str:
+    """Format a scalar attribute value. Other types yield an empty string."""
+    kind = value.WhichOneof("value")
+    if kind in ("bool_value", "int_value", "double_value"):
+        return str(getattr(value, kind)).lower()
+    return value.string_value

@@ -50,6 +50,7 @@ def test_unsupported_metric_types_and_unknown_fields_are_skipped() -> None:
         b"\x0a",
         b"\x0a\x05ab",
         b"\x0b",
+        metrics_data(message(1, b"invalid UTF-8 \xff")),
         b"\x08\x01" + b"\xff" * 11,
         varint(1 << 3) + b"\x05",
         varint(3 << 3 | 1) + b"1234",
@@ -65,6 +66,27 @@ def test_points_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(decode_data_points(metrics_data(gauge("m", *[point(1)] * 2)))) == 2
     with pytest.raises(MalformedMetricsError):
         decode_data_points(metrics_data(gauge("m", *[point(1)] * 3)))
+
+
+def test_attributes_are_bounded() -> None:
+    attributes = {str(number): "v" for number in range(otlp.MAX_ATTRIBUTES_PER_POINT)}
+    assert decode_data_points(metrics_data(gauge("m", point(1, attributes))))
+    with pytest.raises(MalformedMetricsError):
+        decode_data_points(metrics_data(gauge("m", point(1, {**attributes, "extra": "v"}))))
+
+
+def test_payload_size_is_bounded() -> None:
+    assert decode_data_points(metrics_data(gauge("m" * (otlp.MAX_PAYLOAD_BYTES - 100), point(1))))
+    with pytest.raises(MalformedMetricsError):
+        decode_data_points(metrics_data(gauge("m" * otlp.MAX_PAYLOAD_BYTES, point(1))))
+
+
+def test_embedded_messages_are_bounded() -> None:
+    attributes = {"topic": "orders-by-region", "partition": "22"}
+    metric = gauge("org.apache.kafka.consumer.fetch.manager.records.lag.max", point(1.5, attributes))
+    assert len(decode_data_points(metrics_data(metric) * otlp.MAX_POINTS)) == otlp.MAX_POINTS
+    with pytest.raises(MalformedMetricsError):
+        decode_data_points(message(1, b"") * (otlp.MAX_EMBEDDED_FIELDS + 1))
 
 
 @settings(max_examples=100, deadline=None)
