@@ -12,7 +12,7 @@ from contextvars import ContextVar
 import tornado.platform.asyncio  # noqa: F401  (otherwise Tornado imports it on the event loop)
 from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
 from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
-from tornado.iostream import IOStream, UnsatisfiableReadError
+from tornado.iostream import IOStream, StreamClosedError, UnsatisfiableReadError
 from tornado.log import gen_log
 
 Responder = Callable[[str, str, Mapping[str, str]], Awaitable[tuple[str, dict[str, str], bytes]]]
@@ -50,7 +50,10 @@ class _RequestDelegate(HTTPMessageDelegate):
 
     async def headers_received(self, start_line: RequestStartLine | ResponseStartLine, headers: HTTPHeaders) -> None:
         assert isinstance(start_line, RequestStartLine)
-        with suppress(asyncio.CancelledError):  # Tornado would log it as an error; the task ends either way
+        stream = self._connection.stream
+        if not stream.closed():  # stop reading, because Tornado treats a half-close as a disconnect
+            stream.io_loop.update_handler(stream.socket, stream.io_loop.ERROR)
+        with suppress(asyncio.CancelledError, StreamClosedError):  # both end the task; Tornado would log them as errors
             status, response_headers, body = await self._respond(start_line.method, start_line.path, headers)
             code, _, reason = status.partition(" ")
             status_line = ResponseStartLine("HTTP/1.1", int(code), reason)

@@ -316,12 +316,20 @@ async def test_large_response_is_sent_completely(harness: HttpHarness) -> None:
     assert (await harness.get("/large"))[2] == LARGE
 
 
-async def test_probe_succeeds_after_client_half_closes(harness: HttpHarness) -> None:
+@pytest.mark.parametrize("is_half_close", [True, False])
+async def test_client_may_close_while_handler_runs(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture, is_half_close: bool
+) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
-    await harness.get("/healthz")  # ensures that the server is reading from the earlier connection
-    writer.write(b"GET /readyz HTTP/1.0\r\n\r\n")
-    writer.write_eof()
-    assert (await asyncio.wait_for(reader.read(), TIMEOUT_S)).endswith(b"\r\n\r\nready\n")
+    await harness.get("/healthz")  # each round trip lets the server process the previous step
+    writer.write(b"GET /held HTTP/1.0\r\n\r\n")
+    (writer.write_eof if is_half_close else writer.close)()
+    await harness.arrived.get()
+    await harness.get("/healthz")
+    harness.may_respond.set()
+    await harness.get("/healthz")
+    assert (await asyncio.wait_for(reader.read(), TIMEOUT_S)).endswith(b"released\n") == is_half_close
+    assert not caplog.records
     writer.close()
 
 
