@@ -310,3 +310,8 @@ def test_multiple_brokers_run_concurrently():
 def _address(broker: EmbeddedBroker) -> tuple[str, int]:
     host, _, port = broker.bootstrap_servers.rpartition(":")
     return host, int(port)
+
+
+def test_startup_response_may_exceed_the_socket_buffer():
+    with pytest.warns(UserWarning) as caught, EmbeddedBroker({f"{n}.{'x' * 5000}": 1 for n in range(100)}):
+        assert len(caught) == 100
