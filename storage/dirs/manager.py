@@ -18,6 +18,7 @@ from functools import partial
 
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata
 from odradek.storage.dirs.errors import InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.future_logs import FutureLogManager, RetiredLog
 from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader, LogFactory, LogToLoad, is_loadable_partition_dir
@@ -35,7 +36,7 @@ from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpoi
 from odradek.storage.dirs.renames import LogRenamer
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptCheckpoint, StorageError, StorageFailure
+from odradek.storage.errors import CorruptCheckpoint, InconsistentTopicId, StorageError, StorageFailure
 from odradek.storage.log.deletion_queue import remove_log_files, unlink_files
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.partition_log import PartitionLog
@@ -376,12 +377,15 @@ class LogManager:
 
         Raises:
             StorageFailure: The log could not be created in any eligible directory.
+            InconsistentTopicId: The partition directory belongs to another topic.
         """
         assert tp not in self.logs, tp
         on_failure = on_failure or self.handle_log_dir_failure
         for log_dir in self._placement.candidates(tp, directory_id):
             path = os.path.join(log_dir.path, partition_dir_name(tp))
             is_new_path = not self._fs.exists(path)
+            if not is_new_path:
+                self._check_topic_id(path, topic_id)
             try:
                 log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
                 log = self._log_factory.create(path, tp, config, topic_id)
@@ -394,6 +398,16 @@ class LogManager:
             self._placement.preferred_dirs.pop(tp, None)
             return log
         raise StorageFailure(f"no log directory available for {tp}")
+
+    def _check_topic_id(self, path: str, topic_id: bytes | None) -> None:
+        """Reject another topic's directory before recovery modifies it.
+
+        On a case-insensitive file system, the default on macOS, it may be the open log of a similarly named topic.
+        """
+        with suppress(OSError, CorruptCheckpoint):  # reported when the log is loaded
+            stored_id = read_partition_metadata(self._fs, path)
+            if topic_id is not None and stored_id is not None and stored_id != topic_id:
+                raise InconsistentTopicId(path, topic_id, stored_id)
 
     def _undo_creation(self, path: str) -> None:
         """Remove a partially created log, ignoring errors."""

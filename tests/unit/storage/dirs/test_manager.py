@@ -8,7 +8,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.uuids import format_uuid
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.errors import DirLocked, StorageFailure
+from odradek.storage.errors import DirLocked, InconsistentTopicId, StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append
 
@@ -366,3 +366,15 @@ def test_longest_topic_name_can_be_deleted_and_recreated(start_manager, tmp_path
     assert manager.logs[tp].log_end_offset == 2
     manager.deleted_logs.purge(1 << 60)
     assert [name for name in os.listdir(tmp_path) if name.startswith("n")] == [f"{tp.topic}-0"]
+
+
+def test_topic_differing_only_in_case_leaves_the_existing_log_untouched(start_manager, tmp_path):
+    manager = start_manager(tmp_path)
+    manager.create(TopicPartition("events", 0), TOPIC_ID, CONFIG)
+    cleaner_output = tmp_path / "events-0" / f"{0:020}.log.cleaned"
+    cleaner_output.touch()
+    if not (tmp_path / "Events-0").exists():
+        (tmp_path / "Events-0").symlink_to("events-0")  # simulates a case-insensitive file system
+    with pytest.raises(InconsistentTopicId):
+        manager.create(TopicPartition("Events", 0), TOPIC_ID[::-1], CONFIG)
+    assert cleaner_output.exists()
