@@ -370,3 +370,19 @@ async def test_listener_limit_and_inter_broker_exemption(rig: ServerHarness) -> 
     open_peers[0].close()
     await rig.wait_until(lambda: rig.server.connection_count == 4)
     assert await rig.is_closed(await rig.connect(outer)), "the broker-wide limit still applies to other listeners"
+
+
+@pytest.mark.parametrize("address", [None, ("127.0.0.1", 1)])
+async def test_connection_reset_before_accept_is_not_an_error(
+    rig: ServerHarness, monkeypatch: pytest.MonkeyPatch, address: tuple[str, int] | None
+) -> None:
+    """On macOS such a connection may have no peer address, and setsockopt fails, as on this Unix socket."""
+    errors: list[object] = []
+    rig.loop.set_exception_handler(lambda loop, context: errors.append(context))
+    reset_socket, peer = socket.socketpair()
+    peer.close()
+    backlog, accept = [(reset_socket, address)], socket.socket.accept
+    monkeypatch.setattr(socket.socket, "accept", lambda sock: backlog.pop() if backlog else accept(sock))
+    (bound,) = rig.open()
+    assert await rig.round_trip(await rig.connect(bound), b"hello")
+    assert (errors, reset_socket.fileno()) == ([], -1)
