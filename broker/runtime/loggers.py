@@ -31,8 +31,6 @@ SUBPACKAGES = ("broker", "config", "protocol", "storage")
 CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
 """Translation table for control characters that terminals or log collectors would interpret."""
 
-
-CAPTURED_LOGGERS = ("broker", "storage", "config", "protocol")
 MAX_RECENT_LINES = 50
 MAX_TEXT_LENGTH = 500
 
@@ -151,11 +149,9 @@ class RecentLogHandler(logging.Handler):
 
     def open(self) -> None:
         """Attach to the broker's loggers only, so that a host application's messages are not captured."""
-        for name in CAPTURED_LOGGERS:
-            logging.getLogger(name).addHandler(self)
+        logging.getLogger(PACKAGE).addHandler(self)
 
     def close(self) -> None:
         """Detach from the loggers."""
-        for name in CAPTURED_LOGGERS:
-            logging.getLogger(name).removeHandler(self)
+        logging.getLogger(PACKAGE).removeHandler(self)
         super().close()

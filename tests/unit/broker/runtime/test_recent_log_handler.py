@@ -19,14 +19,14 @@ def lines() -> Iterator[RecentLogHandler]:
 
 
 def test_broker_warnings_and_errors_are_buffered_newest_first(lines: RecentLogHandler) -> None:
-    logging.getLogger("broker.x").info("all is well")
-    logging.getLogger("broker.x").warning("degraded topic=%s", "t")
-    logging.getLogger("storage.y").error("lost")
+    logging.getLogger("odradek.broker.x").info("all is well")
+    logging.getLogger("odradek.broker.x").warning("degraded topic=%s", "t")
+    logging.getLogger("odradek.storage.y").error("lost")
     logging.getLogger("a.host.program").error("a secret of its own")
     entries = lines.newest_first()
     assert [(entry.level, entry.logger, entry.text, entry.times) for entry in entries] == [
-        ("ERROR", "storage.y", "lost", 1),
-        ("WARNING", "broker.x", "degraded topic=t", 1),
+        ("ERROR", "odradek.storage.y", "lost", 1),
+        ("WARNING", "odradek.broker.x", "degraded topic=t", 1),
     ]
     assert entries[0].time_ms >= entries[1].time_ms > 1_600_000_000_000
 

@@ -95,7 +95,7 @@ async def test_overview_shows_all_sections(harness: StatusHarness) -> None:
     for _ in range(3):
         harness.host.clock.wall_ms += 5000
         await harness.context.sampler.take_sample()
-    logging.getLogger("broker.x").warning("slow disk=%s", "/a")
+    logging.getLogger("odradek.broker.x").warning("slow disk=%s", "/a")
     document = await get_page(harness, "/")
     assert {"/topics/orders", "/groups/billing", "/topics", "/groups", "/metrics", "/status.json"} <= document.links()
     for text in (
@@ -155,7 +155,7 @@ async def test_client_supplied_names_are_escaped(harness: StatusHarness) -> None
     group = ConsumerGroup(HOSTILE)
     group.members["m"] = ConsumerGroupMember(f"m{HOSTILE}", f"i{HOSTILE}", client_id=HOSTILE, client_host=HOSTILE)
     harness.groups.add(group, {HOSTILE: {0: 1}})
-    logging.getLogger("broker.x").error("refused client=%s", HOSTILE)
+    logging.getLogger("odradek.broker.x").error("refused client=%s", HOSTILE)
     harness.moves.append(fake_move(harness.host, failure=HOSTILE))
     overview = await get_page(harness, "/")
     [link] = [link for link in overview.links() if link and link.startswith("/groups/")]
