@@ -31,6 +31,11 @@ MaybeYield = Callable[[], Awaitable[None]]
 """Yields to the event loop if the current time slice is used up."""
 
 
+def visible_end_offset(partition: Partition | None) -> int | None:
+    """Return the end offset that lag is measured against, or None unless this broker leads the partition."""
+    return partition.log.released_end_offset if partition is not None and partition.is_leader else None
+
+
 class _TopicOffsets:
     """A topic's start and end offsets, read once and shared by all groups in a collection."""
 
@@ -39,12 +44,8 @@ class _TopicOffsets:
     def __init__(self, partitions: list[Partition | None]) -> None:
         self.partitions = partitions
         self.partition_labels = [str(index) for index in range(len(partitions))]
-        self.end_offsets: list[int | None] = []  # None if this broker is not the leader
-        self.start_offsets: list[int] = []
-        for partition in partitions:
-            log = partition.log if partition is not None and partition.is_leader else None
-            self.end_offsets.append(None if log is None else log.released_end_offset)
-            self.start_offsets.append(0 if log is None else log.log_start_offset)
+        self.end_offsets = [visible_end_offset(partition) for partition in partitions]
+        self.start_offsets = [0 if partition is None else partition.log.log_start_offset for partition in partitions]
         self.timestamps: list[PartitionTimestamps | None] = [None] * len(partitions)  # set for partitions with a commit
 
 

@@ -13,15 +13,15 @@ class HealthLevel(Enum):
     """The severity of a health issue."""
 
     OK = "ok"
-    WARN = "warn"
-    BAD = "bad"
+    WARNING = "warning"
+    ERROR = "error"
 
 
 class HealthIssue(NamedTuple):
-    """A problem or warning with a human-readable description."""
+    """An error or warning with a human-readable description."""
 
     level: HealthLevel
-    text: str
+    message: str
 
 
 class BrokerInfo(NamedTuple):
@@ -40,7 +40,7 @@ class BrokerHealth(NamedTuple):
     """The broker's health. `phase` is the current startup or shutdown step, or "running"."""
 
     phase: str
-    troubles: tuple[HealthIssue, ...]
+    issues: tuple[HealthIssue, ...]
 
     @property
     def is_ready(self) -> bool:
@@ -50,8 +50,17 @@ class BrokerHealth(NamedTuple):
     @property
     def level(self) -> HealthLevel:
         """The highest severity among the issues."""
-        levels = {issue.level for issue in self.troubles}
-        return next((level for level in (HealthLevel.BAD, HealthLevel.WARN) if level in levels), HealthLevel.OK)
+        levels = {issue.level for issue in self.issues}
+        return next((level for level in (HealthLevel.ERROR, HealthLevel.WARNING) if level in levels), HealthLevel.OK)
+
+    @property
+    def headline(self) -> str:
+        """A short description of the broker's state."""
+        if self.is_ready:
+            return f"Running with {self.level.value}s" if self.issues else "Running"
+        if self.phase == "stopped":
+            return "Stopped"
+        return "Stopping" if self.phase.startswith("stop") else "Starting"
 
 
 class TimeSeries(NamedTuple):
@@ -66,6 +75,11 @@ class TimeSeries(NamedTuple):
     def latest(self) -> float | None:
         """The most recent value, or None if there are no samples."""
         return self.values[-1] if self.values else None
+
+    @property
+    def window_seconds(self) -> float:
+        """The time span that the samples cover."""
+        return len(self.values) * self.interval_seconds
 
 
 class TopicRow(NamedTuple):
@@ -88,7 +102,7 @@ class TopicRow(NamedTuple):
 class PartitionRow(NamedTuple):
     """A partition. Fields read from the log are None if the partition is offline."""
 
-    number: int
+    partition: int
     leader: int | None
     log_dir: str
     log_start_offset: int | None = None
@@ -97,7 +111,7 @@ class PartitionRow(NamedTuple):
     segment_count: int | None = None
     size_bytes: int | None = None
     pending_count: int | None = None
-    next_ms: int | None = None
+    next_due_ms: int | None = None
     """When the first pending record becomes visible, in epoch milliseconds."""
 
 
@@ -105,7 +119,7 @@ class GroupRow(NamedTuple):
     """A group. The lag is summed over all partitions with a committed offset."""
 
     group_id: str
-    kind: str
+    group_type: str
     state: str
     member_count: int
     partition_count: int
@@ -124,13 +138,13 @@ class MemberRow(NamedTuple):
 
 
 class OffsetRow(NamedTuple):
-    """A group's committed offset. The end offset and lag are None if the partition is not hosted here."""
+    """A group's committed offset. The end offset and lag are None unless this broker leads the partition."""
 
     topic: str
     partition: int
     committed_offset: int
-    log_end_offset: int | None
-    """The end offset visible to consumers."""
+    end_offset: int | None
+    """The end offset visible to consumers: the high watermark, or the delivery watermark if that is lower."""
     lag: int | None
 
 
@@ -140,7 +154,7 @@ class LogDirRow(NamedTuple):
     path: str
     is_online: bool
     is_cordoned: bool
-    reason: str
+    offline_reason: str
     log_count: int | None
     size_bytes: int | None
     total_bytes: int | None
@@ -153,11 +167,11 @@ class LogDirMoveRow(NamedTuple):
     partition: str
     source: str
     destination: str
-    done_bytes: int
-    left_bytes: int
+    completed_bytes: int
+    remaining_bytes: int
     bytes_per_second: float
-    left_seconds: float | None
-    failure: str
+    remaining_seconds: float | None
+    last_error: str
 
 
 class BackgroundJobRow(NamedTuple):
@@ -173,11 +187,11 @@ class DeliverySummary(NamedTuple):
     """Totals over all partitions with scheduled delivery."""
 
     partition_count: int
-    holding_count: int
+    pending_partition_count: int
     """The number of partitions with pending records."""
     pending_count: int
-    next_ms: int | None
-    released_count: int
+    next_due_ms: int | None
+    released_batch_count: int
     """The number of pending batches released since startup."""
     mean_lateness_seconds: float | None
 
@@ -187,39 +201,39 @@ class Inventory(NamedTuple):
 
     topics: tuple[TopicRow, ...]
     groups: tuple[GroupRow, ...]
-    groups_reason: str
+    groups_error: str
     """The reason groups cannot be listed, or an empty string if they can."""
     log_dirs: tuple[LogDirRow, ...]
-    schedule: DeliverySummary | None = None
+    scheduled_delivery: DeliverySummary | None = None
     """None if no topic uses scheduled delivery."""
 
 
 class BrokerSummary(NamedTuple):
     """The broker information and health shown on every page."""
 
-    identity: BrokerInfo
+    info: BrokerInfo
     health: BrokerHealth
 
 
 class Overview(NamedTuple):
     """The data for the overview page."""
 
-    frame: BrokerSummary
+    broker: BrokerSummary
     traffic: tuple[TimeSeries, ...]
     inventory: Inventory
     connection_count: int
-    busy_share: float
+    event_loop_utilization: float
     """CPU utilization of the event loop thread over the last minute."""
     moves: tuple[LogDirMoveRow, ...]
     move_count: int
     jobs: tuple[BackgroundJobRow, ...]
-    lines: tuple[RecentLogEntry, ...]
+    recent_logs: tuple[RecentLogEntry, ...]
 
 
 class TopicDetail(NamedTuple):
     """The data for a topic page."""
 
-    frame: BrokerSummary
+    broker: BrokerSummary
     name: str
     partitions: tuple[PartitionRow, ...]
 
@@ -227,7 +241,7 @@ class TopicDetail(NamedTuple):
 class GroupDetail(NamedTuple):
     """The data for a group page: a limited number of members and all committed offsets."""
 
-    frame: BrokerSummary
+    broker: BrokerSummary
     group: GroupRow
     protocol: str
     members: tuple[MemberRow, ...]

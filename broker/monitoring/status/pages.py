@@ -12,10 +12,6 @@ from typing import Any, NamedTuple
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.monitoring.components import MonitoringContext
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
-from odradek.broker.monitoring.status.html.groups import render_group, render_groups
-from odradek.broker.monitoring.status.html.layout import CONTENT_POLICY
-from odradek.broker.monitoring.status.html.overview import render_overview
-from odradek.broker.monitoring.status.html.topics import render_topic, render_topics
 from odradek.broker.monitoring.status.model import GroupRow, OffsetRow, Overview, PartitionRow, TopicDetail, TopicRow
 from odradek.broker.monitoring.status.pagination import (
     GROUP_ORDERS,
@@ -31,6 +27,7 @@ from odradek.broker.monitoring.status.readers.activity import read_jobs, read_mo
 from odradek.broker.monitoring.status.readers.groups import read_group
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
 from odradek.broker.monitoring.status.readers.inventory import read_inventory, read_topic
+from odradek.broker.monitoring.status.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.status.serialization import encode_json, truncate_overview
 from odradek.broker.runtime.executors import RunInExecutor
 
@@ -76,7 +73,7 @@ class StatusPages:
                 "200 OK", JSON, await self._run_in_executor(lambda: encode_json(renderers.json_value()))
             )
         return HttpResponse(
-            "200 OK", HTML, await self._run_in_executor(lambda: renderers.html().encode()), CONTENT_POLICY
+            "200 OK", HTML, await self._run_in_executor(lambda: renderers.html().encode()), CONTENT_SECURITY_POLICY
         )
 
     async def _read_page(self, request: HttpRequest) -> PageRenderers:
@@ -99,17 +96,17 @@ class StatusPages:
         context = self._context
         inventory = await read_inventory(context)
         status = Overview(
-            read_broker_summary(context),
-            read_traffic(context),
-            inventory,
-            context.components.connections.connection_count,
-            context.loop_monitor.busy_ratio,
-            read_moves(context),
-            len(context.components.log_dir_moves.active_moves()),
-            read_jobs(context),
-            context.recent_logs.newest_first(),
+            broker=read_broker_summary(context),
+            traffic=read_traffic(context),
+            inventory=inventory,
+            connection_count=context.components.connections.connection_count,
+            event_loop_utilization=context.loop_monitor.busy_ratio,
+            moves=read_moves(context),
+            move_count=len(context.components.log_dir_moves.active_moves()),
+            jobs=read_jobs(context),
+            recent_logs=context.recent_logs.newest_first(),
         )
-        return PageRenderers(lambda: render_overview(status), lambda: truncate_overview(status))
+        return PageRenderers(lambda: render("overview.html", **status._asdict()), lambda: truncate_overview(status))
 
     async def _read_topics(self, list_query: ListQuery) -> PageRenderers:
         topics = (await read_inventory(self._context)).topics
@@ -118,7 +115,7 @@ class StatusPages:
         def result_page() -> ResultPage[TopicRow]:
             return paginate(topics, list_query, TOPIC_ORDERS, lambda row: row.name)
 
-        return PageRenderers(lambda: render_topics(summary, result_page()), result_page)
+        return PageRenderers(lambda: render("topics.html", broker=summary, page=result_page()), result_page)
 
     async def _read_groups(self, list_query: ListQuery) -> PageRenderers:
         inventory = await read_inventory(self._context)
@@ -127,18 +124,20 @@ class StatusPages:
         def result_page() -> ResultPage[GroupRow]:
             return paginate(inventory.groups, list_query, GROUP_ORDERS, lambda row: row.group_id)
 
-        return PageRenderers(lambda: render_groups(summary, result_page(), inventory.groups_reason), result_page)
+        return PageRenderers(
+            lambda: render("groups.html", broker=summary, page=result_page(), error=inventory.groups_error), result_page
+        )
 
     async def _read_topic(self, name: str, list_query: ListQuery) -> PageRenderers:
         partitions = await read_topic(self._context, name)
         if partitions is None:
             raise HttpError("404 Not Found", "topic not found")
-        detail = TopicDetail(read_broker_summary(self._context), name, partitions)
+        detail = TopicDetail(broker=read_broker_summary(self._context), name=name, partitions=partitions)
 
         def result_page() -> ResultPage[PartitionRow]:
-            return paginate(detail.partitions, list_query, NATURAL_ORDER, lambda row: str(row.number))
+            return paginate(detail.partitions, list_query, NATURAL_ORDER, lambda row: str(row.partition))
 
-        return PageRenderers(lambda: render_topic(detail, result_page()), lambda: detail)
+        return PageRenderers(lambda: render("topic.html", page=result_page(), **detail._asdict()), lambda: detail)
 
     async def _read_group(self, group_id: str, list_query: ListQuery) -> PageRenderers:
         try:
@@ -151,7 +150,7 @@ class StatusPages:
         def result_page() -> ResultPage[OffsetRow]:
             return paginate(detail.offsets, list_query, NATURAL_ORDER, lambda row: row.topic)
 
-        return PageRenderers(lambda: render_group(detail, result_page()), lambda: detail)
+        return PageRenderers(lambda: render("group.html", page=result_page(), **detail._asdict()), lambda: detail)
 
 
 def _read_asset(path: str) -> bytes:

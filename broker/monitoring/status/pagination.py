@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import merge
 from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import parse_qsl, unquote, urlencode
 
 from odradek.broker.monitoring.http.server import HttpError
 from odradek.broker.monitoring.status.model import GroupRow, TopicRow
@@ -53,6 +53,11 @@ class ListQuery(NamedTuple):
     sort: str = ""
     page: int = 1
 
+    def url(self, *, sort: str = "", page: int = 1) -> str:
+        """Return a relative URL for a page of the same search, optionally in another sort order."""
+        params = {SEARCH_PARAM: self.search, SORT_PARAM: sort or self.sort, PAGE_PARAM: page if page > 1 else None}
+        return "?" + urlencode({name: value for name, value in params.items() if value})
+
 
 class ResultPage(NamedTuple, Generic[Row]):
     """One page of rows, with the total and matching row counts."""
@@ -61,7 +66,7 @@ class ResultPage(NamedTuple, Generic[Row]):
     total: int
     matching: int
     page_count: int
-    view: ListQuery
+    query: ListQuery
 
 
 def parse_list_query(query: str, orders: Mapping[str, SortKey]) -> ListQuery:
@@ -85,7 +90,7 @@ def parse_list_query(query: str, orders: Mapping[str, SortKey]) -> ListQuery:
         raise HttpError(BAD_REQUEST, f"{SORT_PARAM} must be one of {', '.join(orders)}")
     if not (page.isascii() and page.isdigit() and 1 <= int(page[:9]) <= MAX_PAGE):
         raise HttpError(BAD_REQUEST, f"{PAGE_PARAM} must be an integer from 1 to {MAX_PAGE}")
-    return ListQuery(search.strip(), sort, int(page))
+    return ListQuery(search=search.strip(), sort=sort, page=int(page))
 
 
 def decode_path_segment(segment: str) -> str:
@@ -101,16 +106,22 @@ def decode_path_segment(segment: str) -> str:
 
 
 def paginate(
-    rows: Iterable[Row], view: ListQuery, orders: Mapping[str, SortKey], get_name: Callable[[Row], str]
+    rows: Iterable[Row], query: ListQuery, orders: Mapping[str, SortKey], get_name: Callable[[Row], str]
 ) -> ResultPage[Row]:
     """Filter and sort the rows and return the requested page, clamped to the last page."""
     all_rows = list(rows)
-    needle = view.search.casefold()
+    needle = query.search.casefold()
     matches = [row for row in all_rows if needle in get_name(row).casefold()] if needle else all_rows
     page_count = max(-(-len(matches) // ROWS_PER_PAGE), 1)
-    page = min(view.page, page_count)
-    page_rows = sorted_slice(matches, orders[view.sort], (page - 1) * ROWS_PER_PAGE, ROWS_PER_PAGE)
-    return ResultPage(page_rows, len(all_rows), len(matches), page_count, view._replace(page=page))
+    page = min(query.page, page_count)
+    page_rows = sorted_slice(matches, orders[query.sort], (page - 1) * ROWS_PER_PAGE, ROWS_PER_PAGE)
+    return ResultPage(
+        rows=page_rows,
+        total=len(all_rows),
+        matching=len(matches),
+        page_count=page_count,
+        query=query._replace(page=page),
+    )
 
 
 def sorted_slice(rows: Sequence[Row], key: SortKey, first: int, count: int) -> tuple[Row, ...]:

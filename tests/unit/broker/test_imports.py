@@ -16,7 +16,7 @@ LAZY_MODULES = (
     "odradek.broker.monitoring.lag.collector",
     # Loaded by the first status page request.
     "odradek.broker.monitoring.status.pages",
-    "odradek.broker.monitoring.status.html.markup",
+    "jinja2",
     "html",
     # Loaded by the first batch or regular expression that needs them.
     "snappy",

@@ -1,61 +1,67 @@
-// Keeps the page up to date where it stands: only what differs is changed, so focus, selection and scrolling stay.
-// Without it everything is there all the same, as of the time in the foot.
+// Refreshes the page by patching the DOM in place, which preserves focus, text selection and scroll position.
+// Without JavaScript the page is a complete snapshot as of the time in its footer.
 "use strict";
 (() => {
-  const PERIOD_MS = 5000;
-  const button = document.getElementById("pause");
-  const trouble = () => document.getElementById("trouble");
+  const REFRESH_INTERVAL_MS = 5000;
+  const pauseButton = document.getElementById("pause");
   let timer = 0;
   let isPaused = false;
 
-  function morph(now, then) {
-    if (now.nodeType !== then.nodeType || now.nodeName !== then.nodeName) {
-      now.replaceWith(then.cloneNode(true));
-    } else if (now.nodeType === Node.TEXT_NODE) {
-      if (now.data !== then.data) now.data = then.data;
-    } else if (now.nodeType === Node.ELEMENT_NODE) {
-      for (const { name } of [...now.attributes]) if (!then.hasAttribute(name)) now.removeAttribute(name);
-      for (const { name, value } of then.attributes) if (now.getAttribute(name) !== value) now.setAttribute(name, value);
-      const before = [...now.childNodes];
-      const after = [...then.childNodes];
-      after.forEach((child, index) => {
-        if (index < before.length) morph(before[index], child);
-        else now.append(child.cloneNode(true));
+  // Updates `node` to match `source`. Children are paired by position.
+  function patch(node, source) {
+    if (node.nodeType !== source.nodeType || node.nodeName !== source.nodeName) {
+      node.replaceWith(source.cloneNode(true));
+    } else if (node.nodeType === Node.TEXT_NODE) {
+      if (node.data !== source.data) node.data = source.data;
+    } else if (node.nodeType === Node.ELEMENT_NODE) {
+      for (const { name } of [...node.attributes]) {
+        if (!source.hasAttribute(name)) node.removeAttribute(name);
+      }
+      for (const { name, value } of source.attributes) {
+        if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+      }
+      const oldChildren = [...node.childNodes];
+      const newChildren = [...source.childNodes];
+      newChildren.forEach((child, index) => {
+        if (index < oldChildren.length) patch(oldChildren[index], child);
+        else node.append(child.cloneNode(true));
       });
-      before.slice(after.length).forEach((child) => child.remove());
+      oldChildren.slice(newChildren.length).forEach((child) => child.remove());
     }
   }
 
   async function refresh() {
     try {
-      const answer = await fetch(location.href, { headers: { Accept: "text/html" } });
-      if (!answer.ok) throw new Error(await answer.text());
-      const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+      const response = await fetch(location.href, { headers: { Accept: "text/html" } });
+      if (!response.ok) throw new Error(await response.text());
+      const page = new DOMParser().parseFromString(await response.text(), "text/html");
       document.title = page.title;
-      for (const part of ["main", "footer"]) morph(document.querySelector(part), page.querySelector(part));
+      for (const tag of ["main", "footer"]) patch(document.querySelector(tag), page.querySelector(tag));
       document.documentElement.classList.remove("stale");
-    } catch (failure) {
+    } catch {
       document.documentElement.classList.add("stale");
-      const text = " · The broker does not answer.";
-      if (trouble().textContent !== text) trouble().textContent = text;
+      const status = document.getElementById("refresh-error");
+      const message = " · Refresh failed.";
+      // Screen readers announce every write to a live region.
+      if (status.textContent !== message) status.textContent = message;
     }
-    plan();
+    scheduleRefresh();
   }
 
-  function plan() {
+  function scheduleRefresh() {
     clearTimeout(timer);
-    if (!isPaused && !document.hidden) timer = setTimeout(refresh, PERIOD_MS);
+    if (!isPaused && !document.hidden) timer = setTimeout(refresh, REFRESH_INTERVAL_MS);
   }
 
-  button.hidden = false;
-  button.addEventListener("click", () => {
+  pauseButton.hidden = false;
+  pauseButton.addEventListener("click", () => {
     isPaused = !isPaused;
-    button.textContent = isPaused ? "Resume" : "Pause";
+    pauseButton.textContent = isPaused ? "Resume" : "Pause";
     if (isPaused) clearTimeout(timer);
     else refresh();
   });
   document.addEventListener("visibilitychange", () => {
     if (!document.hidden && !isPaused) refresh();
   });
-  plan();
+  scheduleRefresh();
 })();

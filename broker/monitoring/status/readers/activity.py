@@ -6,11 +6,18 @@ from collections.abc import Iterator
 
 from odradek.broker.monitoring.components import MonitoringContext
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.status.formatting import format_elapsed
 from odradek.broker.monitoring.status.model import BackgroundJobRow, LogDirMoveRow, TimeSeries
 from odradek.broker.runtime.instruments import Histogram
 
-_SERIES = (("Records in", ""), ("Bytes in", "B"), ("Bytes out", "B"), ("Requests", ""), ("Errors", ""))
-"""Display name and unit of the leading TrafficSample fields, in order."""
+_SERIES = (
+    ("records_in", "Records in", ""),
+    ("bytes_in", "Bytes in", "B"),
+    ("bytes_out", "Bytes out", "B"),
+    ("requests", "Requests", ""),
+    ("errors", "Errors", ""),
+)
+"""The TrafficSample field, display name and unit of each chart."""
 
 MAX_MOVES = 20
 MAX_PASSES = 5
@@ -20,8 +27,13 @@ def read_traffic(context: MonitoringContext) -> tuple[TimeSeries, ...]:
     """Return the recent traffic history as one time series per measurement."""
     samples = tuple(context.sampler.history)
     return tuple(
-        TimeSeries(name, unit, tuple(sample[index] for sample in samples), SAMPLE_INTERVAL_MS / 1000)
-        for index, (name, unit) in enumerate(_SERIES)
+        TimeSeries(
+            name=name,
+            unit=unit,
+            values=tuple(getattr(sample, field) for sample in samples),
+            interval_seconds=SAMPLE_INTERVAL_MS / 1000,
+        )
+        for field, name, unit in _SERIES
     )
 
 
@@ -31,14 +43,14 @@ def read_moves(context: MonitoringContext) -> tuple[LogDirMoveRow, ...]:
     now_ns = moves.now_ns()
     return tuple(
         LogDirMoveRow(
-            str(move.tp),
-            move.source.path,
-            move.destination.path,
-            move.completed_bytes,
-            move.remaining_bytes,
-            move.rate(now_ns),
-            move.remaining_seconds(now_ns),
-            move.last_error,
+            partition=str(move.tp),
+            source=move.source.path,
+            destination=move.destination.path,
+            completed_bytes=move.completed_bytes,
+            remaining_bytes=move.remaining_bytes,
+            bytes_per_second=move.rate(now_ns),
+            remaining_seconds=move.remaining_seconds(now_ns),
+            last_error=move.last_error,
         )
         for move in sorted(moves.active_moves(), key=lambda move: move.started_ns)[:MAX_MOVES]
     )
@@ -69,7 +81,7 @@ def _log_loading_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
                 else done / directory.log_count
             )
             detail = f"{directory.log_dir.path}: {done:,} of {directory.log_count:,} logs"
-            yield BackgroundJobRow("Loading logs", "running", detail, min(fraction, 1.0))
+            yield BackgroundJobRow(name="Loading logs", state="running", detail=detail, progress=min(fraction, 1.0))
     if directories and not any(directory.remaining_log_count for directory in directories):
         scanned, truncated = (
             sum(directory.scanned_bytes for directory in directories),
@@ -77,11 +89,11 @@ def _log_loading_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
         )
         detail = (
             f"{sum(directory.log_count for directory in directories):,} logs in "
-            f"{_format_duration(recovery.elapsed_seconds)}"
+            f"{format_elapsed(recovery.elapsed_seconds)}"
         )
         detail += f", {scanned:,} bytes checked" if scanned else ""
         yield BackgroundJobRow(
-            "Loading logs", "done", detail + (f", {truncated:,} bytes truncated" if truncated else "")
+            name="Loading logs", state="done", detail=detail + (f", {truncated:,} bytes truncated" if truncated else "")
         )
 
 
@@ -91,17 +103,23 @@ def _cleaner_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
     for cleaner_pass in passes[:MAX_PASSES]:
         progress = cleaner_pass.progress
         fraction = progress.bytes_read / max(progress.bytes_to_read, 1) if progress is not None else 0.0
-        yield BackgroundJobRow("Compaction", "running", str(cleaner_pass.tp), min(fraction, 1.0))
+        yield BackgroundJobRow(
+            name="Compaction", state="running", detail=str(cleaner_pass.tp), progress=min(fraction, 1.0)
+        )
     stats = cleaner.stats
     waiting = f"{cleaner.waiting_count:,} logs queued, " if cleaner.waiting_count else ""
     failures = f", {stats.failures:,} failed" if stats.failures else ""
     detail = f"{waiting}{stats.passes:,} passes{failures}, {stats.removed_records:,} records removed"
-    yield BackgroundJobRow("Compaction", _format_state(len(passes)), detail)
+    yield BackgroundJobRow(name="Compaction", state=_format_state(len(passes)), detail=detail)
 
 
 def _log_dir_move_job(context: MonitoringContext) -> BackgroundJobRow:
     moves = context.components.log_dir_moves
-    return BackgroundJobRow("Moves", _format_state(len(moves.active_moves())), f"{moves.completed_count:,} completed")
+    return BackgroundJobRow(
+        name="Log directory moves",
+        state=_format_state(len(moves.active_moves())),
+        detail=f"{moves.completed_count:,} completed",
+    )
 
 
 def _retention_job(context: MonitoringContext) -> BackgroundJobRow:
@@ -109,22 +127,28 @@ def _retention_job(context: MonitoringContext) -> BackgroundJobRow:
     detail = f"{sum(context.components.storage_stats.deleted_segments.values()):,} segments deleted"
     checked, total = retention.checked_count, retention.total_count
     if checked < total:
-        return BackgroundJobRow("Retention", "running", detail, checked / total)
+        return BackgroundJobRow(name="Retention", state="running", detail=detail, progress=checked / total)
     return BackgroundJobRow(
-        "Retention", "idle", detail + (f", last run {_format_duration(retention.last_run_seconds)}" if total else "")
+        name="Retention",
+        state="idle",
+        detail=detail + (f", last run {format_elapsed(retention.last_run_seconds)}" if total else ""),
     )
 
 
 def _flush_job(context: MonitoringContext) -> BackgroundJobRow:
     flushes = context.components.disk_io.flusher
-    return BackgroundJobRow("Flushes", _format_state(flushes.running_count), _format_latency(flushes.latency_seconds))
+    return BackgroundJobRow(
+        name="Flushes", state=_format_state(flushes.running_count), detail=_format_latency(flushes.latency_seconds)
+    )
 
 
 def _writeback_job(context: MonitoringContext) -> BackgroundJobRow:
     writeback = context.components.disk_io.writeback
     waits = f", producers waited {writeback.wait_count:,} times" if writeback.wait_count else ""
     return BackgroundJobRow(
-        "Write-back", _format_state(writeback.running_count), _format_latency(writeback.latency_seconds) + waits
+        name="Writeback",
+        state=_format_state(writeback.running_count),
+        detail=_format_latency(writeback.latency_seconds) + waits,
     )
 
 
@@ -132,10 +156,6 @@ def _format_state(count: int) -> str:
     return f"{count:,} running" if count else "idle"
 
 
-def _format_duration(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
-
-
 def _format_latency(histogram: Histogram) -> str:
     count = histogram.count
-    return f"{count:,} done, {1000 * histogram.total / count:.1f} ms each" if count else "none yet"
+    return f"{count:,} completed, {1000 * histogram.total / count:.1f} ms on average" if count else "none yet"

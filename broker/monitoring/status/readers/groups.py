@@ -15,6 +15,7 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.lag.collector import visible_end_offset
 from odradek.broker.monitoring.status.model import GroupDetail, GroupRow, MemberRow, OffsetRow
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
 from odradek.broker.partition.manager import PartitionManager
@@ -32,7 +33,7 @@ MAX_SHOWN_PARTITIONS = 20
 """Partitions shown per topic in an assignment."""
 MAX_ASSIGNMENT_BYTES = 16_384
 """Largest classic assignment to parse. The group leader controls its size; parsing blocks for about 0.1 ms per KiB."""
-LOADING_REASON = "they are still loading"
+LOADING_REASON = "the group coordinator is loading"
 
 
 async def read_groups(context: MonitoringContext) -> tuple[list[GroupRow], str]:
@@ -66,14 +67,20 @@ async def _build_group_row(
         for index, commit in list(offsets.items()):
             lag += compute_lag(partitions.find((topic, index)), commit) or 0
             await time_slice.tick()
-    return GroupRow(group.group_id, group.group_type, group.state.value, len(group.members), count, lag)
+    return GroupRow(
+        group_id=group.group_id,
+        group_type=group.group_type,
+        state=group.state.value,
+        member_count=len(group.members),
+        partition_count=count,
+        lag=lag,
+    )
 
 
 def compute_lag(partition: Partition | None, committed: CommittedOffset) -> int | None:
-    """Return the offset lag (negative for a commit beyond the end), or None if the partition is not hosted here."""
-    if partition is None:
-        return None
-    return partition.log.released_end_offset - committed.offset
+    """Return the offset lag (negative for a commit beyond the end), or None unless this broker is the leader."""
+    end_offset = visible_end_offset(partition)
+    return None if end_offset is None else end_offset - committed.offset
 
 
 async def read_group(context: MonitoringContext, group_id: str) -> GroupDetail | None:
@@ -109,12 +116,19 @@ async def read_group(context: MonitoringContext, group_id: str) -> GroupDetail |
             offsets.append(_build_offset_row(topic, index, commit, partitions.find((topic, index))))
             await time_slice.tick()
     row = await _build_group_row(group, committed, partitions, time_slice)
-    return GroupDetail(read_broker_summary(context), row, protocol, members, tuple(offsets))
+    return GroupDetail(
+        broker=read_broker_summary(context), group=row, protocol=protocol, members=members, offsets=tuple(offsets)
+    )
 
 
 def _build_offset_row(topic: str, index: int, committed: CommittedOffset, partition: Partition | None) -> OffsetRow:
-    end_offset = None if partition is None else partition.log.released_end_offset
-    return OffsetRow(topic, index, committed.offset, end_offset, compute_lag(partition, committed))
+    return OffsetRow(
+        topic=topic,
+        partition=index,
+        committed_offset=committed.offset,
+        end_offset=visible_end_offset(partition),
+        lag=compute_lag(partition, committed),
+    )
 
 
 async def _read_members(group: AnyGroup, image: MetadataImage, time_slice: TimeSlice) -> tuple[MemberRow, ...]:
@@ -127,14 +141,22 @@ async def _read_members(group: AnyGroup, image: MetadataImage, time_slice: TimeS
             instance_id = member.group_instance_id
             is_consumer = member.protocol_type == CONSUMER_PROTOCOL_TYPE
             assigned = _format_classic_assignment(member.assignment) if is_consumer else ()
-        rows.append(MemberRow(member.member_id, instance_id, member.client_id, member.client_host, assigned))
+        rows.append(
+            MemberRow(
+                member_id=member.member_id,
+                instance_id=instance_id,
+                client_id=member.client_id,
+                client_host=member.client_host,
+                assignment=assigned,
+            )
+        )
         await time_slice.maybe_yield()
     return tuple(rows)
 
 
 def _format_classic_assignment(data: bytes) -> tuple[str, ...]:
     if len(data) > MAX_ASSIGNMENT_BYTES:
-        return ("too long to be shown",)
+        return ("too large to display",)
     try:
         assigned = parse_assignment(data).assigned_partitions if data else []
     except ProtocolError:

@@ -8,6 +8,7 @@ from odradek import _compiled
 from odradek._version import VERSION
 from odradek.broker.monitoring.components import MonitoringContext
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
+from odradek.broker.monitoring.status.formatting import pluralize
 from odradek.broker.monitoring.status.model import BrokerHealth, BrokerInfo, BrokerSummary, HealthIssue, HealthLevel
 from odradek.broker.server.coordinators import Coordinators
 
@@ -22,19 +23,21 @@ def read_broker_summary(context: MonitoringContext) -> BrokerSummary:
     """Return the broker information and health shown on every page, with the most severe issues first."""
     logs = context.components.log_manager
     meta_properties = (log_dir.properties for log_dir in logs.dirs)
-    identity = BrokerInfo(
-        context.config.node_id,
-        next((entry.cluster_id for entry in meta_properties if entry is not None), ""),
-        VERSION,
-        _compiled.form(),
-        tuple(
+    info = BrokerInfo(
+        node_id=context.config.node_id,
+        cluster_id=next((entry.cluster_id for entry in meta_properties if entry is not None), ""),
+        version=VERSION,
+        form=_compiled.form(),
+        listeners=tuple(
             f"{entry.name}://{entry.host}:{entry.port}" for entry in context.components.connections.bound_listeners()
         ),
-        context.uptime_seconds,
-        context.clock.now_ms(),
+        uptime_seconds=context.uptime_seconds,
+        now_ms=context.clock.now_ms(),
     )
-    issues = sorted(_find_issues(context), key=lambda issue: issue.level is not HealthLevel.BAD)
-    return BrokerSummary(identity, BrokerHealth(context.components.lifecycle.current, tuple(issues)))
+    issues = sorted(_find_issues(context), key=lambda issue: issue.level is not HealthLevel.ERROR)
+    return BrokerSummary(
+        info=info, health=BrokerHealth(phase=context.components.lifecycle.current, issues=tuple(issues))
+    )
 
 
 def _find_issues(context: MonitoringContext) -> Iterator[HealthIssue]:
@@ -53,34 +56,34 @@ def _check_log_dirs(context: MonitoringContext) -> Iterator[HealthIssue]:
     spaces = context.components.log_dir_monitor.disk_space
     for log_dir in context.components.log_manager.dirs:
         if log_dir.failure is not None:
-            yield HealthIssue(HealthLevel.BAD, f"Log directory {log_dir.path} is offline: {log_dir.failure}")
+            yield HealthIssue(HealthLevel.ERROR, f"Log directory {log_dir.path} is offline: {log_dir.failure}")
         elif log_dir in spaces:
             space = spaces[log_dir]
             free_ratio = space.usable_bytes / max(space.total_bytes, 1)
             if free_ratio < LOW_DISK_SPACE_RATIO:
-                yield HealthIssue(HealthLevel.WARN, f"Log directory {log_dir.path} has {free_ratio:.0%} free space.")
+                yield HealthIssue(HealthLevel.WARNING, f"Log directory {log_dir.path} has {free_ratio:.0%} free space.")
 
 
 def _check_partitions(context: MonitoringContext) -> Iterator[HealthIssue]:
     count = context.components.partitions.offline_count
     if count:
         subject = "its log is" if count == 1 else "their logs are"
-        yield HealthIssue(HealthLevel.BAD, f"{_pluralize(count, 'partition')} cannot be served: {subject} offline.")
+        yield HealthIssue(HealthLevel.ERROR, f"{pluralize(count, 'partition')} cannot be served: {subject} offline.")
 
 
 def _check_coordinators(coordinators: Coordinators) -> Iterator[HealthIssue]:
     for coordinator, description in ((coordinators.groups, "groups"), (coordinators.transactions, "transactional ids")):
         counts = coordinator.count_partitions()
         if counts["failed"]:
-            partitions_text = _pluralize(counts["failed"], "partition")
+            partitions_text = pluralize(counts["failed"], "partition")
             yield HealthIssue(
-                HealthLevel.BAD,
+                HealthLevel.ERROR,
                 f"{partitions_text} of {coordinator.TOPIC} failed to load; affected {description} are unavailable.",
             )
         if counts["loading"]:
-            partitions_text = _pluralize(counts["loading"], "partition")
+            partitions_text = pluralize(counts["loading"], "partition")
             yield HealthIssue(
-                HealthLevel.WARN,
+                HealthLevel.WARNING,
                 f"{partitions_text} of {coordinator.TOPIC} still loading; affected {description} must wait.",
             )
 
@@ -89,7 +92,7 @@ def _check_log_dir_moves(context: MonitoringContext) -> Iterator[HealthIssue]:
     failing = [move for move in context.components.log_dir_moves.active_moves() if move.last_error]
     for move in failing[:MAX_LISTED_ISSUES]:
         yield HealthIssue(
-            HealthLevel.WARN, f"The move of {move.tp} to {move.destination.path} is stalled: {move.last_error}"
+            HealthLevel.WARNING, f"The move of {move.tp} to {move.destination.path} is stalled: {move.last_error}"
         )
     yield from _summarize_unlisted(len(failing), "moves are stalled")
 
@@ -97,17 +100,19 @@ def _check_log_dir_moves(context: MonitoringContext) -> Iterator[HealthIssue]:
 def _check_cleaner(context: MonitoringContext) -> Iterator[HealthIssue]:
     cleaner = context.components.cleaner
     if cleaner.is_failing:
-        yield HealthIssue(HealthLevel.BAD, "The log cleaner cannot scan for logs to compact; see the broker log.")
+        yield HealthIssue(HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log.")
     uncleanable = list(cleaner.failure_tracker.uncleanable)
     for entry in uncleanable[:MAX_LISTED_ISSUES]:
-        yield HealthIssue(HealthLevel.WARN, f"{entry.log.tp} cannot be compacted: {entry.reason}")
+        yield HealthIssue(HealthLevel.WARNING, f"{entry.log.tp} cannot be compacted: {entry.reason}")
     yield from _summarize_unlisted(len(uncleanable), "logs cannot be compacted")
 
 
 def _check_scheduled_delivery(context: MonitoringContext) -> Iterator[HealthIssue]:
     stalled = context.components.delivery_scheduler.stalled_partitions
     for partition in stalled[:MAX_LISTED_ISSUES]:
-        yield HealthIssue(HealthLevel.BAD, f"Scheduled delivery is stalled on {partition.tp}: its log cannot be read.")
+        yield HealthIssue(
+            HealthLevel.ERROR, f"Scheduled delivery is stalled on {partition.tp}: its log cannot be read."
+        )
     yield from _summarize_unlisted(len(stalled), "partitions have stalled scheduled delivery")
 
 
@@ -115,24 +120,20 @@ def _check_performance(context: MonitoringContext) -> Iterator[HealthIssue]:
     stalled_count = context.components.disk_io.writeback.paused_count
     if stalled_count:
         yield HealthIssue(
-            HealthLevel.WARN, f"Slow disk writes are delaying producers on {_pluralize(stalled_count, 'partition')}."
+            HealthLevel.WARNING, f"Slow disk writes are delaying producers on {pluralize(stalled_count, 'partition')}."
         )
     recent = list(context.sampler.history)[-RECENT_SAMPLES:]
     if any(sample.failures for sample in recent):
-        yield HealthIssue(HealthLevel.WARN, "Requests failed in the last minute; see the broker log.")
+        yield HealthIssue(HealthLevel.WARNING, "Requests failed in the last minute; see the broker log.")
     stall_count = sum(sample.stall_count for sample in recent)
     if stall_count:
         limit = f"more than {STALL_THRESHOLD_SECONDS:g} seconds"
         yield HealthIssue(
-            HealthLevel.WARN,
-            f"The event loop stalled for {limit} {_pluralize(stall_count, 'time')} in the last minute.",
+            HealthLevel.WARNING,
+            f"The event loop stalled for {limit} {pluralize(stall_count, 'time')} in the last minute.",
         )
 
 
 def _summarize_unlisted(count: int, description: str) -> Iterator[HealthIssue]:
     if count > MAX_LISTED_ISSUES:
-        yield HealthIssue(HealthLevel.WARN, f"{count - MAX_LISTED_ISSUES:,} more {description}.")
-
-
-def _pluralize(count: int, noun: str) -> str:
-    return f"{count:,} {noun}" + ("" if count == 1 else "s")
+        yield HealthIssue(HealthLevel.WARNING, f"{count - MAX_LISTED_ISSUES:,} more {description}.")

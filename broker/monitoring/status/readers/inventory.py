@@ -13,49 +13,40 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.scheduler import TimeSlice
 
-_NOT_MEASURED = (None, None, None)
-_NOT_SCHEDULED = (None, None)
-
-
-def read_pending_delivery(partition: Partition) -> tuple[int, int | None] | None:
-    """Return the pending offset count and next due time (if known), or None without scheduled delivery."""
-    delivery = partition.delivery
-    return None if delivery is None else (delivery.pending_count, delivery.due_ms)
-
 
 class DeliverySummaryBuilder:
     """Accumulates scheduled delivery totals over partitions."""
 
     def __init__(self) -> None:
         self._partition_count = self._pending_partition_count = self._pending_count = 0
-        self._next_ms: int | None = None
+        self._next_due_ms: int | None = None
 
     def add(self, partition: Partition) -> int | None:
         """Add a partition and return its pending offset count, or None without scheduled delivery."""
-        delivery = read_pending_delivery(partition)
+        delivery = partition.delivery
         if delivery is None:
             return None
-        pending, due_ms = delivery
+        pending, due_ms = delivery.pending_count, delivery.due_ms
         self._partition_count += 1
         self._pending_partition_count += pending > 0
         self._pending_count += pending
-        if due_ms is not None and (self._next_ms is None or due_ms < self._next_ms):
-            self._next_ms = due_ms
+        if due_ms is not None and (self._next_due_ms is None or due_ms < self._next_due_ms):
+            self._next_due_ms = due_ms
         return pending
 
     def build(self, stats: DeliveryStats) -> DeliverySummary | None:
         """Return the totals, or None if no partition uses scheduled delivery."""
         if not self._partition_count:
             return None
-        released_count = stats.lateness.count
-        mean_lateness_seconds = stats.lateness.total / released_count if released_count else None
+        released_batch_count = stats.lateness.count
+        mean_lateness_seconds = stats.lateness.total / released_batch_count if released_batch_count else None
         return DeliverySummary(
-            self._partition_count,
-            self._pending_partition_count,
-            self._pending_count,
-            self._next_ms,
-            released_count,
-            mean_lateness_seconds,
+            partition_count=self._partition_count,
+            pending_partition_count=self._pending_partition_count,
+            pending_count=self._pending_count,
+            next_due_ms=self._next_due_ms,
+            released_batch_count=released_batch_count,
+            mean_lateness_seconds=mean_lateness_seconds,
         )
 
 
@@ -63,7 +54,7 @@ async def read_inventory(context: MonitoringContext) -> Inventory:
     """List all topics, groups and log directories. During startup, only log directories are listed."""
     coordinators = context.coordinators()
     if coordinators is None:
-        return Inventory((), (), "", _read_log_dirs(context, None, None))
+        return Inventory(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(context, None, None))
     log_counts: Counter[str] = Counter()
     log_bytes: Counter[str] = Counter()
     delivery_summary = DeliverySummaryBuilder()
@@ -74,7 +65,11 @@ async def read_inventory(context: MonitoringContext) -> Inventory:
     groups, reason = await read_groups(context)
     dirs = _read_log_dirs(context, log_counts, log_bytes)
     return Inventory(
-        tuple(topics), tuple(groups), reason, dirs, delivery_summary.build(context.components.stats.deliveries)
+        topics=tuple(topics),
+        groups=tuple(groups),
+        groups_error=reason,
+        log_dirs=dirs,
+        scheduled_delivery=delivery_summary.build(context.components.stats.deliveries),
     )
 
 
@@ -107,16 +102,20 @@ async def _read_topics(
             records += log.high_watermark - log.log_start_offset
             if (partition_pending := delivery_summary.add(partition)) is not None:
                 pending = (pending or 0) + partition_pending
+        rates = context.sampler.topic_rates(topic.name)
         rows.append(
             TopicRow(
-                topic.name,
-                len(topic.partitions),
-                offline,
-                segments,
-                size,
-                records,
-                *(context.sampler.topic_rates(topic.name) or _NOT_MEASURED),
-            )._replace(pending_count=pending)
+                name=topic.name,
+                partition_count=len(topic.partitions),
+                offline_count=offline,
+                segment_count=segments,
+                size_bytes=size,
+                record_count=records,
+                records_in=rates.records_in if rates else None,
+                bytes_in=rates.bytes_in if rates else None,
+                bytes_out=rates.bytes_out if rates else None,
+                pending_count=pending,
+            )
         )
     return rows
 
@@ -127,14 +126,14 @@ def _read_log_dirs(
     logs, spaces = context.components.log_manager, context.components.log_dir_monitor.disk_space
     return tuple(
         LogDirRow(
-            log_dir.path,
-            log_dir.is_online,
-            log_dir.path in logs.cordoned,
-            str(log_dir.failure or ""),
-            log_counts[log_dir.path] if log_counts is not None and log_dir.is_online else None,
-            log_bytes[log_dir.path] if log_bytes is not None and log_dir.is_online else None,
-            space.total_bytes if (space := spaces.get(log_dir)) is not None else None,
-            space.usable_bytes if space is not None else None,
+            path=log_dir.path,
+            is_online=log_dir.is_online,
+            is_cordoned=log_dir.path in logs.cordoned,
+            offline_reason=str(log_dir.failure or ""),
+            log_count=log_counts[log_dir.path] if log_counts is not None and log_dir.is_online else None,
+            size_bytes=log_bytes[log_dir.path] if log_bytes is not None and log_dir.is_online else None,
+            total_bytes=space.total_bytes if (space := spaces.get(log_dir)) is not None else None,
+            usable_bytes=space.usable_bytes if space is not None else None,
         )
         for log_dir in logs.dirs
     )
@@ -168,16 +167,17 @@ def _build_partition_row(
     leader = None if partition_image.leader == NO_LEADER else partition_image.leader
     partition = context.components.partitions.find((topic, index))
     if partition is None:
-        return PartitionRow(index, leader, "")
-    log = partition.log
+        return PartitionRow(partition=index, leader=leader, log_dir="")
+    log, delivery = partition.log, partition.delivery
     return PartitionRow(
-        index,
-        leader,
-        os.path.dirname(log.path),
-        log.log_start_offset,
-        log.high_watermark,
-        log.log_end_offset,
-        log.segment_count,
-        log.size_bytes,
-        *(read_pending_delivery(partition) or _NOT_SCHEDULED),
+        partition=index,
+        leader=leader,
+        log_dir=os.path.dirname(log.path),
+        log_start_offset=log.log_start_offset,
+        high_watermark=log.high_watermark,
+        log_end_offset=log.log_end_offset,
+        segment_count=log.segment_count,
+        size_bytes=log.size_bytes,
+        pending_count=None if delivery is None else delivery.pending_count,
+        next_due_ms=None if delivery is None else delivery.due_ms,
     )

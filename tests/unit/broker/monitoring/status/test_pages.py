@@ -16,6 +16,8 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.monitoring.status.pagination import ROWS_PER_PAGE
+from odradek.broker.monitoring.status.readers.activity import MAX_MOVES
+from odradek.broker.monitoring.status.readers.groups import MAX_MEMBERS
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
@@ -51,7 +53,7 @@ class ParsedPage(HTMLParser):
 
     @property
     def text(self) -> str:
-        return " ".join(self.texts).replace("\u00a0", " ")
+        return " ".join(" ".join(self.texts).split())
 
     def all(self, tag: str) -> list[dict[str, str | None]]:
         return [attributes for name, attributes in self.elements if name == tag]
@@ -80,10 +82,10 @@ async def get_page(harness: StatusHarness, path: str, query: str = "") -> Parsed
 
 async def test_empty_broker_shows_placeholders(harness: StatusHarness) -> None:
     document = await get_page(harness, "/")
-    for text in ("Running", "Everything is in order.", "There are no topics yet.", "There are no groups yet."):
+    for text in ("Running", "No issues detected.", "no samples yet", "No topics yet.", "No groups yet."):
         assert text in document.text
-    assert "Nothing since the start." in document.text
-    assert "Moves between directories" not in document.text
+    assert "None since startup." in document.text
+    assert "Active log directory moves" not in document.text
     assert "Running · node 1 · Odradek" in document.text
 
 
@@ -101,8 +103,8 @@ async def test_overview_shows_all_sections(harness: StatusHarness) -> None:
     for text in (
         "1 topic, 2 partitions",
         "slow disk=/a",
-        "Moves between directories",
-        "3 connections open, broker 0 % busy",
+        "Active log directory moves",
+        "3 open connections, event loop utilization 0 %",
     ):
         assert text in document.text
     labels = [attributes["aria-label"] for attributes in document.all("progress")]
@@ -156,7 +158,7 @@ async def test_client_supplied_names_are_escaped(harness: StatusHarness) -> None
     group.members["m"] = ConsumerGroupMember(f"m{HOSTILE}", f"i{HOSTILE}", client_id=HOSTILE, client_host=HOSTILE)
     harness.groups.add(group, {HOSTILE: {0: 1}})
     logging.getLogger("odradek.broker.x").error("refused client=%s", HOSTILE)
-    harness.moves.append(fake_move(harness.host, failure=HOSTILE))
+    harness.moves.append(fake_move(harness.host, last_error=HOSTILE))
     overview = await get_page(harness, "/")
     [link] = [link for link in overview.links() if link and link.startswith("/groups/")]
     pages = [
@@ -184,9 +186,9 @@ async def test_health_issues_appear_on_every_page(harness: StatusHarness) -> Non
     log_dir = harness.host.logs.dirs[0]
     harness.host.manager.handle_log_dir_failure(log_dir, StorageFailure("no such device", log_dir.path))
     overview = await get_page(harness, "/")
-    assert f"Problem:  Log directory {log_dir.path} is offline: no such device" in overview.text
-    assert "Running, with problems · node 1 · Odradek" in overview.text
-    assert "1 thing to look at" in (await get_page(harness, "/topics")).text
+    assert f"Error: Log directory {log_dir.path} is offline: no such device" in overview.text
+    assert "Running with errors · node 1 · Odradek" in overview.text
+    assert "1 issue." in (await get_page(harness, "/topics")).text
 
 
 @pytest.mark.parametrize(
@@ -203,18 +205,18 @@ async def test_pages_show_phase_when_not_ready(harness: StatusHarness, phase: st
     harness.coordinators = None
     document = await get_page(harness, "/")
     assert f"{headline} · node 1 · Odradek" in document.text
-    assert f"Clients are not served now. Step: {phase}." in document.text
+    assert f"Not serving clients. Current phase: {phase}." in document.text
     assert "Traffic" not in document.text
     for path in ("/topics", "/groups"):
         document = await get_page(harness, path)
         assert phase in document.text
-        assert "Known when the broker has started." in document.text
+        assert "Available once the broker is running." in document.text
 
 
 async def test_loading_coordinator_is_reported(harness: StatusHarness) -> None:
     harness.groups.partitions["loading"] = 1
     for path in ("/", "/groups"):
-        assert "Groups cannot be listed now: they are still loading" in (await get_page(harness, path)).text
+        assert "Groups are unavailable: the group coordinator is loading" in (await get_page(harness, path)).text
     harness.groups.error = CoordinatorLoadInProgress("still loading")
     with pytest.raises(HttpError, match="still loading") as raised:
         await get(harness, "/groups/g")
@@ -223,7 +225,7 @@ async def test_loading_coordinator_is_reported(harness: StatusHarness) -> None:
 
 @pytest.mark.parametrize(
     ("path", "status"),
-    [("/topics/nix", "404 Not Found"), ("/groups/nix", "404 Not Found"), ("/topics/%ff", "400 Bad Request")],
+    [("/topics/unknown", "404 Not Found"), ("/groups/unknown", "404 Not Found"), ("/topics/%ff", "400 Bad Request")],
 )
 async def test_unknown_or_malformed_name_is_rejected(harness: StatusHarness, path: str, status: str) -> None:
     with pytest.raises(HttpError) as raised:
@@ -243,7 +245,7 @@ async def test_long_lists_are_paginated(harness: StatusHarness) -> None:
     assert f"10 of {ROWS_PER_PAGE + 2} groups" in document.text
     assert "?q=G01&sort=lag" in document.links()
     assert {"aria-sort": "ascending", "scope": "col"} in document.all("th")
-    assert "There is no such group." in (await get_page(harness, "/groups", "q=nix")).text
+    assert "No groups found." in (await get_page(harness, "/groups", "q=unknown")).text
 
 
 async def test_topic_without_local_logs_is_shown_offline(harness: StatusHarness) -> None:
@@ -256,24 +258,46 @@ async def test_pending_records_appear_in_html_and_json(harness: StatusHarness) -
     config = LogConfig(delivery_mode="scheduled", delivery_max_delay_ms=-1)
     harness.host.create("t")
     assert "Scheduled delivery" not in (await get_page(harness, "/")).text
-    assert "Held back" not in (await get_page(harness, "/topics/t")).text
+    assert "Pending" not in (await get_page(harness, "/topics/t")).text
     later = harness.host.create("later", partitions=2, config=config)
     for timestamp_ms in (NOW_MS + 1_000, NOW_MS + 90_000):
         later.append(build_batch([(None, b"x")] * 600, timestamp=timestamp_ms))
     harness.host.timers.advance_ms(2_000)
     document = await get_page(harness, "/")
     expected = (
-        "Scheduled delivery: 600 records held back in 1 of 2 partitions, the next due in 1 min 28 s; 1 batch released, "
+        "Scheduled delivery: 600 records pending in 1 of 2 partitions. Next due in 1 min 28 s. 1 batch released, "
     )
     assert expected in document.text
-    assert "600 held back" in document.text and "600 held back" in (await get_page(harness, "/topics")).text
-    assert "Log end Held back Next in Segments" in " ".join((await get_page(harness, "/topics/later")).text.split())
+    assert "600 pending" in document.text and "600 pending" in (await get_page(harness, "/topics")).text
+    assert "Log end Pending Next due in Segments" in " ".join((await get_page(harness, "/topics/later")).text.split())
     inventory = json.loads((await get(harness, "/status.json")).body)["inventory"]
-    schedule = inventory["schedule"]
-    assert (schedule["pending_count"], schedule["holding_count"], schedule["partition_count"]) == (600, 1, 2)
+    scheduled_delivery = inventory["scheduled_delivery"]
+    assert (
+        scheduled_delivery["pending_count"],
+        scheduled_delivery["pending_partition_count"],
+        scheduled_delivery["partition_count"],
+    ) == (600, 1, 2)
     assert {row["name"]: row["pending_count"] for row in inventory["topics"]} == {"t": None, "later": 600}
     harness.host.manager.get("later", 1).append(build_batch([(None, b"x")], timestamp=2**63 - 1))
-    assert "ages" in (await get_page(harness, "/topics/later")).text
+    assert "over 1,000 years" in (await get_page(harness, "/topics/later")).text
+
+
+async def test_group_end_offset_excludes_pending_records(harness: StatusHarness) -> None:
+    partition = harness.host.create("later", config=LogConfig(delivery_mode="scheduled"))
+    for timestamp_ms in (NOW_MS - 1_000, NOW_MS + 5_000):
+        partition.append(build_batch([(None, b"x")] * 4, timestamp=timestamp_ms))
+    harness.groups.add(ConsumerGroup("g"), {"later": {0: 1}})
+    assert partition.log.high_watermark == 8
+    assert "Committed offset End offset Lag later 0 1 4 3" in (await get_page(harness, "/groups/g")).text
+
+
+async def test_truncated_lists_report_omitted_rows(harness: StatusHarness) -> None:
+    group = ConsumerGroup("g")
+    group.members.update({f"m{index}": ConsumerGroupMember(f"m{index}") for index in range(MAX_MEMBERS + 3)})
+    harness.groups.add(group)
+    harness.moves += [fake_move(harness.host)] * (MAX_MOVES + 2)
+    assert "and 3 more" in (await get_page(harness, "/groups/g")).text
+    assert "and 2 more" in (await get_page(harness, "/")).text
 
 
 async def test_pages_are_available_as_json(harness: StatusHarness) -> None:
@@ -282,11 +306,11 @@ async def test_pages_are_available_as_json(harness: StatusHarness) -> None:
     for response in (await get(harness, "/status.json"), await get(harness, "/", accept="application/json")):
         assert response.content_type == "application/json"
         value = json.loads(response.body)
-        assert value["frame"]["health"] == {"is_ready": True, "level": "ok", "phase": "running", "troubles": []}
+        assert value["broker"]["health"] == {"is_ready": True, "level": "ok", "phase": "running", "issues": []}
         assert value["inventory"]["topics"][0]["record_count"] == 5
         assert value["inventory"]["groups"][0] == {
             "group_id": HOSTILE,
-            "kind": "consumer",
+            "group_type": "consumer",
             "state": "Empty",
             "member_count": 0,
             "partition_count": 1,

@@ -94,9 +94,9 @@ def test_page_number_is_clamped_to_last_page() -> None:
     assert [second.rows[0].name, second.rows[-1].name] == ["t0050", "t0099"]
     assert second.page_count == 3
     last = paginate(rows, ListQuery("", "name", 99), TOPIC_ORDERS, lambda row: row.name)
-    assert (len(last.rows), last.view.page) == (1, 3)
+    assert (len(last.rows), last.query.page) == (1, 3)
     empty = paginate([], ListQuery("", "name", 7), TOPIC_ORDERS, lambda row: "")
-    assert (empty.rows, empty.page_count, empty.view.page) == ((), 1, 1)
+    assert (empty.rows, empty.page_count, empty.query.page) == ((), 1, 1)
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_top_groups_are_sorted_by_lag() -> None:
 def test_sorted_slice_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pagination, "SORT_RUN_LENGTH", 8)
     random = Random(7)
-    rows = [topic(str(number), size=random.Random(number).randrange(5)) for number in range(100)]
+    rows = [topic(str(number), size=random.randrange(5)) for number in range(100)]
 
     def key(row: TopicRow) -> int:
         return row.size_bytes

@@ -35,10 +35,10 @@ def test_moves_are_oldest_first_and_limited(harness: StatusHarness) -> None:
 def test_idle_broker_has_idle_jobs(harness: StatusHarness) -> None:
     rows = jobs(harness)
     assert rows["Compaction"] == BackgroundJobRow("Compaction", "idle", "0 passes, 0 records removed")
-    assert rows["Moves"] == BackgroundJobRow("Moves", "idle", "2 completed")
+    assert rows["Log directory moves"] == BackgroundJobRow("Log directory moves", "idle", "2 completed")
     assert rows["Retention"] == BackgroundJobRow("Retention", "idle", "0 segments deleted")
     assert rows["Flushes"] == BackgroundJobRow("Flushes", "idle", "none yet")
-    assert rows["Write-back"] == BackgroundJobRow("Write-back", "idle", "none yet")
+    assert rows["Writeback"] == BackgroundJobRow("Writeback", "idle", "none yet")
 
 
 def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,9 +53,9 @@ def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytes
     assert BackgroundJobRow("Compaction", "running", "t-0", 0.75) in rows
     assert BackgroundJobRow("Compaction", "running", "t-1", 0.0) in rows
     assert BackgroundJobRow("Compaction", "2 running", "0 passes, 0 records removed") in rows
-    assert BackgroundJobRow("Moves", "1 running", "2 completed") in rows
+    assert BackgroundJobRow("Log directory moves", "1 running", "2 completed") in rows
     assert BackgroundJobRow("Retention", "running", "0 segments deleted", 0.25) in rows
-    assert BackgroundJobRow("Flushes", "idle", "1 done, 4.0 ms each") in rows
+    assert BackgroundJobRow("Flushes", "idle", "1 completed, 4.0 ms on average") in rows
 
 
 def test_finished_retention_run_reports_duration(harness: StatusHarness) -> None:

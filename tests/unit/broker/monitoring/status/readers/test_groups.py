@@ -26,7 +26,7 @@ from odradek.broker.monitoring.status.readers.groups import (
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from tests.support.groups import subscription
-from tests.support.partition_host import NOW_MS, topic_id_for
+from tests.support.partition_host import NOW_MS, OTHER_ID, topic_id_for
 from tests.support.status import StatusHarness
 
 
@@ -62,7 +62,7 @@ async def test_group_lag_is_summed_over_partitions(harness: StatusHarness) -> No
 async def test_loading_coordinator_returns_reason(harness: StatusHarness) -> None:
     harness.groups.add(classic_group("g"))
     harness.groups.partitions["loading"] = 1
-    assert await read_groups(harness.context) == ([], "they are still loading")
+    assert await read_groups(harness.context) == ([], "the group coordinator is loading")
 
 
 def test_lag_counts_to_the_high_watermark_and_is_negative_beyond_it(harness: StatusHarness) -> None:
@@ -71,6 +71,12 @@ def test_lag_counts_to_the_high_watermark_and_is_negative_beyond_it(harness: Sta
     assert compute_lag(partition, committed) == 7
     assert compute_lag(partition, committed._replace(offset=11)) == -1
     assert compute_lag(None, committed) is None
+
+
+def test_lag_is_unknown_on_a_follower(harness: StatusHarness) -> None:
+    partition = harness.host.manager.get("t", 0)
+    harness.host.set_leader("t", OTHER_ID, 1)
+    assert compute_lag(partition, CommittedOffset(3, -1, "", 0)) is None
 
 
 def test_lag_excludes_pending_records(harness: StatusHarness) -> None:
@@ -112,7 +118,7 @@ async def test_unparsable_assignment_is_omitted(harness: StatusHarness, protocol
 async def test_oversized_assignment_is_not_parsed(harness: StatusHarness) -> None:
     assigned = serialize_assignment({"t": range(MAX_ASSIGNMENT_BYTES)}, subscription=subscription("t"))
     harness.groups.add(classic_group("g", assignment=assigned))
-    assert (await read_members(harness, "g"))[0].assignment == ("too long to be shown",)
+    assert (await read_members(harness, "g"))[0].assignment == ("too large to display",)
 
 
 async def test_consumer_assignment_uses_topic_names_and_is_truncated(harness: StatusHarness) -> None:
@@ -140,6 +146,6 @@ async def test_members_and_topics_are_limited(harness: StatusHarness) -> None:
 
 
 async def test_unknown_group_returns_none(harness: StatusHarness) -> None:
-    assert await read_group(harness.context, "nix") is None
+    assert await read_group(harness.context, "unknown") is None
     harness.coordinators = None
-    assert await read_group(harness.context, "nix") is None
+    assert await read_group(harness.context, "unknown") is None

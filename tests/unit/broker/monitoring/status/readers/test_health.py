@@ -28,14 +28,14 @@ def harness(tmp_path: Path) -> StatusHarness:
 
 
 def read_issues(harness: StatusHarness) -> list[tuple[HealthLevel, str]]:
-    return [(issue.level, issue.text) for issue in read_broker_summary(harness.context).health.troubles]
+    return [(issue.level, issue.message) for issue in read_broker_summary(harness.context).health.issues]
 
 
 def test_healthy_broker_has_no_issues(harness: StatusHarness) -> None:
-    identity, health = read_broker_summary(harness.context)
-    assert (identity.node_id, identity.uptime_seconds, identity.listeners) == (1, 90, ("PLAINTEXT://127.0.0.1:9092",))
-    assert len(identity.cluster_id) == 22
-    assert (health.is_ready, health.level, health.troubles) == (True, HealthLevel.OK, ())
+    info, health = read_broker_summary(harness.context)
+    assert (info.node_id, info.uptime_seconds, info.listeners) == (1, 90, ("PLAINTEXT://127.0.0.1:9092",))
+    assert len(info.cluster_id) == 22
+    assert (health.is_ready, health.level, health.issues) == (True, HealthLevel.OK, ())
 
 
 def test_starting_broker_is_not_ready(harness: StatusHarness) -> None:
@@ -52,19 +52,22 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
     harness.spaces[first_dir] = DiskSpace(1000, 30)
     harness.host.manager.handle_log_dir_failure(second_dir, StorageFailure("no such device", second_dir.path))
     assert read_issues(harness) == [
-        (HealthLevel.BAD, f"Log directory {second_dir.path} is offline: no such device"),
-        (HealthLevel.BAD, "1 partition cannot be served: its log is offline."),
-        (HealthLevel.WARN, f"Log directory {first_dir.path} has 3% free space."),
+        (HealthLevel.ERROR, f"Log directory {second_dir.path} is offline: no such device"),
+        (HealthLevel.ERROR, "1 partition cannot be served: its log is offline."),
+        (HealthLevel.WARNING, f"Log directory {first_dir.path} has 3% free space."),
     ]
-    assert read_broker_summary(harness.context).health.level is HealthLevel.BAD
+    assert read_broker_summary(harness.context).health.level is HealthLevel.ERROR
 
 
 def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusHarness) -> None:
     harness.groups.partitions = Counter(active=47, failed=3)
     harness.transaction_partitions = Counter(loading=1)
     assert read_issues(harness) == [
-        (HealthLevel.BAD, "3 partitions of __consumer_offsets failed to load; affected groups are unavailable."),
-        (HealthLevel.WARN, "1 partition of __transaction_state still loading; affected transactional ids must wait."),
+        (HealthLevel.ERROR, "3 partitions of __consumer_offsets failed to load; affected groups are unavailable."),
+        (
+            HealthLevel.WARNING,
+            "1 partition of __transaction_state still loading; affected transactional ids must wait.",
+        ),
     ]
 
 
@@ -75,8 +78,8 @@ def test_stalled_moves_are_listed_up_to_limit(harness: StatusHarness) -> None:
     ]
     issues = read_issues(harness)
     destination = harness.host.logs.dirs[1].path
-    assert issues[0] == (HealthLevel.WARN, f"The move of t-0 to {destination} is stalled: no space left")
-    assert issues[-1] == (HealthLevel.WARN, "2 more moves are stalled.")
+    assert issues[0] == (HealthLevel.WARNING, f"The move of t-0 to {destination} is stalled: no space left")
+    assert issues[-1] == (HealthLevel.WARNING, "2 more moves are stalled.")
     assert len(issues) == MAX_LISTED_ISSUES + 1
 
 
@@ -85,8 +88,8 @@ def test_cleaner_failures_are_reported(harness: StatusHarness) -> None:
     harness.cleaner.is_failing = True
     harness.cleaner.failure_tracker.mark_uncleanable(log, "a batch without keys")
     assert read_issues(harness) == [
-        (HealthLevel.BAD, "The log cleaner cannot scan for logs to compact; see the broker log."),
-        (HealthLevel.WARN, "t-0 cannot be compacted: a batch without keys"),
+        (HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log."),
+        (HealthLevel.WARNING, "t-0 cannot be compacted: a batch without keys"),
     ]
 
 
@@ -100,9 +103,9 @@ async def test_slow_disk_loop_stalls_and_failed_requests_are_reported(
     harness.context.loop_monitor.lag.observe(0.4)
     await harness.context.sampler.take_sample()
     assert read_issues(harness) == [
-        (HealthLevel.WARN, "Slow disk writes are delaying producers on 2 partitions."),
-        (HealthLevel.WARN, "Requests failed in the last minute; see the broker log."),
-        (HealthLevel.WARN, "The event loop stalled for more than 0.25 seconds 1 time in the last minute."),
+        (HealthLevel.WARNING, "Slow disk writes are delaying producers on 2 partitions."),
+        (HealthLevel.WARNING, "Requests failed in the last minute; see the broker log."),
+        (HealthLevel.WARNING, "The event loop stalled for more than 0.25 seconds 1 time in the last minute."),
     ]
     for _ in range(12):
         await harness.context.sampler.take_sample()
@@ -117,11 +120,11 @@ async def test_error_responses_are_not_health_issues(harness: StatusHarness) -> 
 
 
 def test_health_level_is_highest_severity() -> None:
-    warn, bad = HealthIssue(HealthLevel.WARN, ""), HealthIssue(HealthLevel.BAD, "")
+    warn, bad = HealthIssue(HealthLevel.WARNING, ""), HealthIssue(HealthLevel.ERROR, "")
     assert [BrokerHealth("running", issues).level for issues in ((), (warn,), (warn, bad))] == [
         HealthLevel.OK,
-        HealthLevel.WARN,
-        HealthLevel.BAD,
+        HealthLevel.WARNING,
+        HealthLevel.ERROR,
     ]
 
 
@@ -138,7 +141,7 @@ async def test_unreadable_scheduled_log_is_reported_until_repaired(harness: Stat
     harness.host.timers.advance_ms(1_000 + CLOCK_UNCERTAINTY_MS)
     await partition.wait_for_delivery_watermark()
     message = "Scheduled delivery is stalled on later-0: its log cannot be read."
-    assert read_issues(harness) == [(HealthLevel.BAD, message)]
+    assert read_issues(harness) == [(HealthLevel.ERROR, message)]
     with path.open("r+b") as file:
         file.write(original)
     harness.host.timers.advance_ms(1_000)

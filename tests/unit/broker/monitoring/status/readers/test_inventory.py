@@ -45,14 +45,14 @@ async def test_topic_row_aggregates_partitions(harness: StatusHarness) -> None:
 
 async def test_pending_records_by_topic_partition_and_total(harness: StatusHarness) -> None:
     harness.host.create("t").append(batch(3))
-    assert (await read_inventory(harness.context)).schedule is None
+    assert (await read_inventory(harness.context)).scheduled_delivery is None
     harness.host.create("later", partitions=2, config=SCHEDULED)
     for number, delay_ms in ((0, 7_000), (0, 8_000), (1, 5_000)):
         due = build_batch([(None, b"x")] * 2, timestamp=NOW_MS + delay_ms)
         harness.host.manager.get("later", number).append(bytes(due))
     inventory = await read_inventory(harness.context)
     assert {row.name: row.pending_count for row in inventory.topics} == {"t": None, "later": 6}
-    assert inventory.schedule == DeliverySummary(2, 2, 6, NOW_MS + 5_000 + CLOCK_UNCERTAINTY_MS, 0, None)
+    assert inventory.scheduled_delivery == DeliverySummary(2, 2, 6, NOW_MS + 5_000 + CLOCK_UNCERTAINTY_MS, 0, None)
     rows = await read_topic(harness.context, "later")
     assert [row[-2:] for row in rows or ()] == [
         (4, NOW_MS + 7_000 + CLOCK_UNCERTAINTY_MS),
@@ -60,9 +60,9 @@ async def test_pending_records_by_topic_partition_and_total(harness: StatusHarne
     ]
     harness.host.timers.advance_ms(5_000 + CLOCK_UNCERTAINTY_MS)
     inventory = await read_inventory(harness.context)
-    assert inventory.schedule == DeliverySummary(2, 1, 4, NOW_MS + 7_000 + CLOCK_UNCERTAINTY_MS, 1, 0.0)
+    assert inventory.scheduled_delivery == DeliverySummary(2, 1, 4, NOW_MS + 7_000 + CLOCK_UNCERTAINTY_MS, 1, 0.0)
     harness.host.set_leader("later", OTHER_ID, 1)
-    assert (await read_inventory(harness.context)).schedule is None
+    assert (await read_inventory(harness.context)).scheduled_delivery is None
 
 
 async def test_rates_available_after_first_sample(harness: StatusHarness) -> None:
@@ -100,7 +100,10 @@ async def test_offline_log_dir_includes_reason(harness: StatusHarness) -> None:
         second_dir, StorageFailure("cannot sync: no such device", second_dir.path)
     )
     rows = {row.path: row for row in (await read_inventory(harness.context)).log_dirs}
-    assert (rows[second_dir.path].is_online, rows[second_dir.path].reason) == (False, "cannot sync: no such device")
+    assert (rows[second_dir.path].is_online, rows[second_dir.path].offline_reason) == (
+        False,
+        "cannot sync: no such device",
+    )
     assert rows[first_dir.path].is_online
 
 
@@ -108,7 +111,7 @@ async def test_only_log_dirs_are_listed_during_startup(harness: StatusHarness) -
     harness.host.create("t")
     harness.coordinators = None
     inventory = await read_inventory(harness.context)
-    assert (inventory.topics, inventory.groups, inventory.groups_reason) == ((), (), "")
+    assert (inventory.topics, inventory.groups, inventory.groups_error) == ((), (), "")
     assert [row.log_count for row in inventory.log_dirs] == [None, None]
     assert await read_topic(harness.context, "t") is None
 
@@ -122,8 +125,8 @@ async def test_partition_rows_include_offsets_and_log_dir(harness: StatusHarness
     log = partition.log
     log_dir = str(Path(log.path).parent)
     assert rows[0] == (0, 1, log_dir, 2, 7, 7, 1, log.size_bytes, None, None)
-    assert rows[1].number == 1
-    assert await read_topic(harness.context, "nix") is None
+    assert rows[1].partition == 1
+    assert await read_topic(harness.context, "unknown") is None
 
 
 async def test_partition_without_local_log_has_row(harness: StatusHarness) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.monitoring.status.html.formatting import (
+from odradek.broker.monitoring.status.formatting import (
     format_bytes,
     format_count,
     format_duration,
@@ -79,7 +79,7 @@ def test_format_counts_timestamps_and_percentages() -> None:
 
 @pytest.mark.parametrize(
     ("until_ms", "text"),
-    [(None, "\u2013"), (999, "0 s"), (61_000, "1 min 0 s"), (2**63 - 1, "ages")],
+    [(None, "\u2013"), (999, "0 s"), (61_000, "1 min 0 s"), (2**63 - 1, "over 1,000 years")],
 )
 def test_time_until_handles_past_and_far_future(until_ms: int | None, text: str) -> None:
     assert format_time_until(until_ms, 1000).replace("\u00a0", " ") == text

@@ -21,21 +21,21 @@ TEXT = [
     ("muted", "card"),
     ("link", "page"),
     ("link", "card"),
-    *((level, f"{level}-soft") for level in ("ok", "warn", "bad")),
-    ("bad", "page"),
+    *((level, f"{level}-soft") for level in ("ok", "warning", "error")),
+    ("error", "page"),
 ]
 GRAPHICS = [
     ("fill", "card"),
     ("fill", "track"),
-    ("warn", "track"),
+    ("warning", "track"),
     ("focus", "page"),
     ("focus", "card"),
     ("muted", "card"),
-    *((level, "card") for level in ("ok", "warn", "bad")),
+    *((level, "card") for level in ("ok", "warning", "error")),
 ]
 
 
-def colours() -> dict[str, dict[str, str]]:
+def colors() -> dict[str, dict[str, str]]:
     """Return the color variables of the light and dark themes."""
     blocks = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)
     light, dark = (dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", block)) for block in blocks)
@@ -43,8 +43,8 @@ def colours() -> dict[str, dict[str, str]]:
     return {"light": light, "dark": dark}
 
 
-def luminance(colour: str) -> float:
-    parts = (int(colour[start : start + 2], 16) / 255 for start in (1, 3, 5))
+def luminance(color: str) -> float:
+    parts = (int(color[start : start + 2], 16) / 255 for start in (1, 3, 5))
     red, green, blue = (part / 12.92 if part <= 0.04045 else ((part + 0.055) / 1.055) ** 2.4 for part in parts)
     return 0.2126 * red + 0.7152 * green + 0.0722 * blue
 
@@ -55,17 +55,17 @@ def contrast(one: str, other: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize(("front", "back"), TEXT)
-def test_text_contrast(scheme: str, front: str, back: str) -> None:
-    named = colours()[scheme]
-    assert contrast(named[front], named[back]) >= TEXT_CONTRAST
+@pytest.mark.parametrize(("foreground", "background"), TEXT)
+def test_text_contrast(scheme: str, foreground: str, background: str) -> None:
+    named = colors()[scheme]
+    assert contrast(named[foreground], named[background]) >= TEXT_CONTRAST
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize(("front", "back"), GRAPHICS)
-def test_graphics_and_focus_contrast(scheme: str, front: str, back: str) -> None:
-    named = colours()[scheme]
-    assert contrast(named[front], named[back]) >= GRAPHICS_CONTRAST
+@pytest.mark.parametrize(("foreground", "background"), GRAPHICS)
+def test_graphics_and_focus_contrast(scheme: str, foreground: str, background: str) -> None:
+    named = colors()[scheme]
+    assert contrast(named[foreground], named[background]) >= GRAPHICS_CONTRAST
 
 
 def test_all_colors_use_variables() -> None:

@@ -1,0 +1,91 @@
+"""Human-readable numbers, sizes and times. Unknown values (None) are shown as a dash."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+NO_VALUE = "\u2013"
+_BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
+_NBSP = "\u00a0"
+_MAX_DISPLAYED_SECONDS = 1000 * 365 * 86_400
+_TIME_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
+
+
+def format_count(value: int | None) -> str:
+    """Format an integer with thousands separators."""
+    return NO_VALUE if value is None else f"{value:,}"
+
+
+def pluralize(number: int, noun: str, suffix: str = "s") -> str:
+    """Format a count and its noun, such as "1 topic" or "2 topics"."""
+    return f"{number:,} {noun}{'' if number == 1 else suffix}"
+
+
+def format_bytes(value: float | None) -> str:
+    """Format a size in binary units with three significant digits."""
+    if value is None:
+        return NO_VALUE
+    for unit in _BYTE_UNITS:
+        if value < 1000 or unit == _BYTE_UNITS[-1]:  # 1,000 KiB would have four digits
+            break
+        value /= 1024
+    return f"{_three_digits(value, is_whole=unit == 'B')}{_NBSP}{unit}"
+
+
+def format_rate(value: float | None, unit: str = "") -> str:
+    """Format a per-second rate. `unit` is "B" for bytes and empty for counts."""
+    if value is None:
+        return NO_VALUE
+    if unit == "B":
+        return f"{format_bytes(value)}/s"
+    return f"{_three_digits(value, is_whole=value == 0)}/s"
+
+
+def _three_digits(value: float, *, is_whole: bool) -> str:
+    digits = 0 if is_whole or value >= 99.95 else 1 if value >= 9.995 else 2
+    return f"{value:,.{digits}f}"
+
+
+def format_duration(seconds: float | None) -> str:
+    """Format a duration using its two largest units, rounded down to whole seconds."""
+    if seconds is None:
+        return NO_VALUE
+    remaining = int(seconds)
+    terms: list[str] = []
+    for length, unit in _TIME_UNITS:
+        if remaining >= length or terms or length == 1:
+            terms.append(f"{remaining // length}{_NBSP}{unit}")
+            remaining %= length
+    return " ".join(terms[:2])
+
+
+def format_elapsed(seconds: float) -> str:
+    """Format a job's run time with subsecond precision."""
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+
+
+def format_time_until(until_ms: int | None, now_ms: int) -> str:
+    """Format the time remaining until a client-supplied timestamp, which may be any 64-bit value."""
+    if until_ms is None:
+        return NO_VALUE
+    seconds = max(until_ms - now_ms, 0) / 1000
+    return "over 1,000 years" if seconds > _MAX_DISPLAYED_SECONDS else format_duration(seconds)
+
+
+def format_timestamp(time_ms: int) -> str:
+    """Format epoch milliseconds as a UTC date and time."""
+    return _utc(time_ms).strftime("%Y-%m-%d %H:%M:%S")
+
+
+def format_iso_timestamp(time_ms: int) -> str:
+    """Format epoch milliseconds as ISO 8601."""
+    return _utc(time_ms).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _utc(time_ms: int) -> datetime:
+    return datetime.fromtimestamp(time_ms / 1000, UTC)
+
+
+def format_percent(fraction: float) -> str:
+    """Format a fraction as a percentage, rounding down so that 100 % means complete."""
+    return f"{min(int(fraction * 100), 100)}{_NBSP}%"

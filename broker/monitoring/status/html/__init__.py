@@ -1,1 +1,0 @@
-"""Pure functions that render the status model as HTML."""
