@@ -144,14 +144,15 @@ bench-kafka: setup dev jvm
 
 # --- docs and images ------------------------------------------------------------------------------------------------
 
-# What is generated from a table: one page a module that prints it.
-# That the committed ones are current is a test (tests/unit/project).
+# Regenerate the reference pages and dashboards, then build the site in site/ and check its links.
 docs: export ODRADEK_PURE := 1
-docs: $(PROJECT_STAMP)
-	$(BIN)/python -m odradek.config.docs > docs/config.md
-	$(BIN)/python -m odradek.broker.api.docs > docs/apis.md
-	$(BIN)/python -m odradek.broker.monitoring.metrics.docs > docs/metrics.md
+docs: dev
+	$(BIN)/python -m odradek.config.docs > docs/reference/config.md
+	$(BIN)/python -m odradek.config.docs --no-effect > docs/reference/config-no-effect.md
+	$(BIN)/python -m odradek.broker.api.docs > docs/reference/apis.md
+	$(BIN)/python -m odradek.broker.monitoring.metrics.docs > docs/reference/metrics.md
 	$(BIN)/python docker/grafana/generator
+	$(BIN)/mkdocs build --strict
 
 # `make image BUILDER=buildah` needs no container engine; its own format would lose the health check.
 image:
@@ -161,4 +162,4 @@ image:
 ci: lint test
 
 clean:
-	rm -rf $(VENV) build src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache *.egg-info
+	rm -rf $(VENV) build site src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache *.egg-info

@@ -1,12 +1,13 @@
 """Rendering of the config reference and of a broker's effective config.
 
-Run this module to print the reference. A key counts as implemented if a config view reads it and it is not listed in
-UNIMPLEMENTED_KEYS. A test keeps that list in sync with the code.
+Run this module to print the reference, or with --no-effect to list the unimplemented keys. A key is implemented if a
+config view reads it and it is not in UNIMPLEMENTED_KEYS. A test keeps that list in sync with the code.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import Mapping
 
 from odradek.config.builders import (
     PER_GROUP_CONFIG_KEYS,
@@ -31,15 +32,24 @@ from odradek.config.views import build_log_config
 _INTRODUCTION = """\
 # Configuration
 
-Generated from the table in `config/keys/` by `make docs`; do not edit.
+<!-- Generated from config/keys/ by `make docs`; do not edit. -->
 
-Values come from `--override key=value`, the environment (`KAFKA_LOG_DIRS` is `log.dirs`), the properties file, and the
-defaults below, in this order of precedence. Names and defaults are those of Apache Kafka 4.3; keys that begin with
-`odradek.` are specific to Odradek. By default the broker listens on `127.0.0.1:9092` and stores its data in
-`./data`.
+These keys affect the broker's behaviour. Kafka's other keys are accepted but [have no effect](config-no-effect.md).
+See [Configure the broker](../how-to/configure.md) for how to set them.
 
-A key marked *accepted* is validated and reported by DescribeConfigs, but has no effect in this version.
-A key marked *dynamic* can be changed without a restart, either per broker or cluster-wide.
+Names and defaults follow Apache Kafka 4.3, except that an unconfigured broker listens on `127.0.0.1:9092` and stores
+data in `./data`. The `odradek.*` and `delivery.*` keys are specific to Odradek. A broker key marked *dynamic* can be
+changed without a restart.
+"""
+
+_NO_EFFECT_INTRODUCTION = """\
+# Configs without effect
+
+<!-- Generated from config/keys/ by `make docs`; do not edit. -->
+
+Odradek accepts these keys so that existing Kafka configurations load. They are validated and reported by
+DescribeConfigs, but **have no effect**. In particular, the TLS and SASL keys do not secure the broker.
+See [Configuration](config.md) for the keys that work.
 """
 
 
@@ -118,21 +128,22 @@ def find_implemented_keys() -> set[tuple[str, str]]:
     return (recorder.accessed_keys | group_keys) - unimplemented
 
 
-def render_reference() -> str:
-    """Render the config reference as Markdown."""
-    implemented = find_implemented_keys()
-    extension_keys = [config_key for config_key in BROKER_KEYS.values() if config_key.name.startswith("odradek.")]
-    kafka_keys = [config_key for config_key in BROKER_KEYS.values() if config_key not in extension_keys]
-    return "\n".join(
-        [
-            _INTRODUCTION,
-            *_render_section("Broker keys", kafka_keys, implemented),
-            *_render_section("Odradek-specific keys", extension_keys, implemented),
-            *_render_section("Topic keys", TOPIC_KEYS.values(), implemented),
-            *_render_section("Group keys", GROUP_KEYS.values(), implemented),
-            *_render_section("Client metrics subscription keys", CLIENT_METRICS_KEYS.values(), implemented),
-        ]
-    )
+def render_reference(*, implemented: bool = True) -> str:
+    """Render the Markdown reference of either the implemented keys or the keys without effect."""
+    implemented_keys = find_implemented_keys()
+    sections = {
+        "Broker keys": {name: key for name, key in BROKER_KEYS.items() if not name.startswith("odradek.")},
+        "Odradek-specific keys": {name: key for name, key in BROKER_KEYS.items() if name.startswith("odradek.")},
+        "Topic keys": TOPIC_KEYS,
+        "Group keys": GROUP_KEYS,
+        "Client metrics subscription keys": CLIENT_METRICS_KEYS,
+    }
+    blocks = [_INTRODUCTION if implemented else _NO_EFFECT_INTRODUCTION]
+    for title, keys in sections.items():
+        selected = [key for name, key in sorted(keys.items()) if ((key.scope, name) in implemented_keys) == implemented]
+        if selected:
+            blocks += [f"## {title}\n", *map(_render_entry, selected)]
+    return "\n".join(blocks)
 
 
 def render_effective(resolver: ConfigResolver) -> str:
@@ -162,14 +173,7 @@ def _render_effective_line(resolver: ConfigResolver, name: str) -> str:
     return f"{name}={text}  # {origin}{'' if config_key is not None else ', unknown key'}\n"
 
 
-def _render_section(title: str, config_keys: Iterable[ConfigKey], implemented: set[tuple[str, str]]) -> list[str]:
-    lines = [f"## {title}", ""]
-    for config_key in sorted(config_keys, key=lambda config_key: config_key.name):
-        lines += [*_render_entry(config_key, (config_key.scope, config_key.name) in implemented), ""]
-    return lines
-
-
-def _render_entry(config_key: ConfigKey, is_implemented: bool) -> list[str]:
+def _render_entry(config_key: ConfigKey) -> str:
     details = [config_key.valid_values.replace("*", r"\*"), f"default {_format_code(config_key.default_text)}"]
     if config_key.scope == "broker" and not config_key.is_read_only:
         details.append(f"dynamic, {config_key.update_mode}")
@@ -178,9 +182,7 @@ def _render_entry(config_key: ConfigKey, is_implemented: bool) -> list[str]:
         details.append(label + ", ".join(_format_code(synonym.name) for synonym in config_key.synonyms))
     if config_key.internal:
         details.append("internal")
-    if not is_implemented:
-        details.append("*accepted*")
-    return [f"**`{config_key.name}`** — {config_key.doc}  ", "; ".join(details)]
+    return f"**`{config_key.name}`** — {config_key.doc}  \n{'; '.join(details)}\n"
 
 
 def _format_code(text: str | None) -> str:
@@ -190,4 +192,4 @@ def _format_code(text: str | None) -> str:
 
 
 if __name__ == "__main__":
-    print(render_reference(), end="")
+    print(render_reference(implemented="--no-effect" not in sys.argv), end="")

@@ -1,4 +1,4 @@
-"""Generates docs/apis.md from the handler table. Run this module to print it.
+"""Generates docs/reference/apis.md from the handler table. Run this module to print it.
 
 Handlers are created without calling `__init__`, because listing their routes needs no dependencies.
 """
@@ -67,19 +67,19 @@ HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
 _INTRODUCTION = """\
 # APIs
 
-Generated from the handler table by `make docs`; do not edit.
+<!-- Generated from the handler table by `make docs`; do not edit. -->
 
-Every advertised version behaves as it does in Apache Kafka 4.3. A request outside these ranges closes the
-connection, except for ApiVersions, which returns a version 0 response.
+These APIs behave as in Apache Kafka 4.3, apart from the [documented differences](compatibility.md). A request with an
+unsupported version closes the connection, except for ApiVersions, which returns a version 0 response.
 
 | Key | API | Versions | Handler |
 |---:|---|---|---|
 """
 
 _UNSUPPORTED_SECTION = """
-## Not supported yet
+## Unsupported APIs
 
-Declared in `protocol/messages/`, without a handler: {}.
+The broker does not advertise {}.
 """
 
 
@@ -89,7 +89,7 @@ def documented_routes() -> dict[ApiKey, Route]:
 
 
 def render_apis() -> str:
-    """Render docs/apis.md."""
+    """Render docs/reference/apis.md."""
     routes = documented_routes()
     rows = "".join(_render_row(route) for route in routes.values())
     missing = [format_api_name(key) for key in ApiKey if key not in routes and key not in CONTROLLER_ONLY]

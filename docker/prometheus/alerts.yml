@@ -1,5 +1,5 @@
-# Alert rules for a broker that is scraped as job "odradek". What to do on each: docs/operations.md, at the anchor.
-# critical: data or service is in danger, wake somebody; warning: look at it today.
+# Alert rules for the Prometheus job "odradek". Runbook: docs/how-to/alerts.md.
+# critical: data or availability is at risk, so page an operator. warning: investigate within a day.
 groups:
   - name: odradek-availability
     rules:
@@ -8,40 +8,40 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer scrapes"
-          description: The process is gone, hangs, or its HTTP listener cannot be reached.
-          runbook: docs/operations.md#odradekdown
+          summary: "{{ $labels.instance }} is not responding to scrapes"
+          description: "The broker is down or unresponsive, or its HTTP listener is unreachable."
+          runbook: docs/how-to/alerts.md#odradekdown
       - alert: OdradekAbsent
         expr: absent(up{job="odradek"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: No broker is scraped
-          description: Prometheus has no target of the job "odradek".
-          runbook: docs/operations.md#odradekabsent
+          summary: "No Odradek broker is being scraped"
+          description: "Prometheus has no target in the odradek job."
+          runbook: docs/how-to/alerts.md#odradekabsent
       - alert: OdradekNotServing
         expr: kafka_server_kafkaserver_brokerstate{job="odradek"} != 3
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} starts or stops for more than 5 minutes"
-          description: "Clients are not served. State {{ $value }}: 1 starting, 2 recovering its logs, 6 stopping."
-          runbook: docs/operations.md#odradeknotserving
+          summary: "{{ $labels.instance }} has been starting or stopping for over 5 minutes"
+          description: "The broker is not serving clients. Its state is {{ $value }} (1 starting, 2 recovering, 6 shutting down)."
+          runbook: docs/how-to/alerts.md#odradeknotserving
       - alert: OdradekRestarting
         expr: changes(process_start_time_seconds{job="odradek"}[15m]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has started {{ $value }} times in 15 minutes"
-          description: Something ends the process again and again.
-          runbook: docs/operations.md#odradekrestarting
+          summary: "{{ $labels.instance }} restarted {{ $value }} times in 15 minutes"
+          description: "The broker is restarting repeatedly."
+          runbook: docs/how-to/alerts.md#odradekrestarting
       - alert: OdradekScrapeSlow
         expr: scrape_duration_seconds{job="odradek"} > 2
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A scrape of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
-          description: There are very many series, or the event loop is busy.
-          runbook: docs/operations.md#odradekscrapeslow
+          summary: "Scraping {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          description: "There are too many series, or the event loop is busy."
+          runbook: docs/how-to/alerts.md#odradekscrapeslow
 
   - name: odradek-storage
     rules:
@@ -49,25 +49,25 @@ groups:
         expr: kafka_log_logmanager_logdirectoryoffline{job="odradek"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.logDirectory }} of {{ $labels.instance }} is offline"
-          description: Its disk failed; the partitions on it are not served until the broker starts with it again.
-          runbook: docs/operations.md#odradeklogdiroffline
+          summary: "Log directory {{ $labels.logDirectory }} on {{ $labels.instance }} is offline"
+          description: "The directory's partitions are unavailable until it is repaired and the broker restarts."
+          runbook: docs/how-to/alerts.md#odradeklogdiroffline
       - alert: OdradekPartitionsOffline
         expr: kafka_server_replicamanager_offlinereplicacount{job="odradek"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} partitions of {{ $labels.instance }} are offline"
-          description: Clients can neither write nor read them.
-          runbook: docs/operations.md#odradekpartitionsoffline
+          summary: "{{ $value }} partitions on {{ $labels.instance }} are offline"
+          description: "Clients cannot produce to or consume from the offline partitions."
+          runbook: docs/how-to/alerts.md#odradekpartitionsoffline
       - alert: OdradekDiskAlmostFull
         expr: odradek_log_dir_usable_bytes{job="odradek"} / odradek_log_dir_total_bytes{job="odradek"} < 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} left for {{ $labels.dir }} of {{ $labels.instance }}"
-          description: When the file system is full, appends there are refused and the directory may go offline.
-          runbook: docs/operations.md#odradekdiskalmostfull
+          summary: "{{ $labels.dir }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} free space"
+          description: "Less than 5% of the disk is free. A full disk takes the log directory offline."
+          runbook: docs/how-to/alerts.md#odradekdiskalmostfull
       - alert: OdradekDiskFillsSoon
         expr: |
           predict_linear(odradek_log_dir_usable_bytes{job="odradek"}[1h], 4 * 3600) < 0
@@ -75,9 +75,9 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.dir }} of {{ $labels.instance }} will be full within 4 hours"
-          description: As it went over the last hour. Retention may yet free space; check that it will.
-          runbook: docs/operations.md#odradekdiskfillssoon
+          summary: "{{ $labels.dir }} on {{ $labels.instance }} may be full within 4 hours"
+          description: "At the last hour's growth rate, the disk will fill within 4 hours."
+          runbook: docs/how-to/alerts.md#odradekdiskfillssoon
       - alert: OdradekSlowSync
         expr: |
           histogram_quantile(0.99, sum by (instance, dir, le) (
@@ -85,25 +85,25 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Syncs of {{ $labels.dir }} of {{ $labels.instance }} take {{ $value | humanizeDuration }} (99 %)"
-          description: The disk is slow or overloaded; what waits for syncs waits as long.
-          runbook: docs/operations.md#odradekslowsync
+          summary: "p99 sync latency of {{ $labels.dir }} on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "The disk is slow or overloaded."
+          runbook: docs/how-to/alerts.md#odradekslowsync
       - alert: OdradekProducersWaitForDisk
         expr: rate(odradek_log_writeback_wait_seconds_total{job="odradek"}[5m]) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Appends of {{ $labels.instance }} wait for the disk"
-          description: "In each second appends wait {{ $value | humanizeDuration }}, summed over partitions, until earlier data is written back."
-          runbook: docs/operations.md#odradekproducerswaitfordisk
+          summary: "Appends on {{ $labels.instance }} are waiting for the disk"
+          description: "Appends wait {{ $value | humanizeDuration }} per second for writeback, summed over all partitions."
+          runbook: docs/how-to/alerts.md#odradekproducerswaitfordisk
       - alert: OdradekMoveFails
         expr: kafka_server_replicaalterlogdirsmanager_failedpartitionscount{job="odradek"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} moves between directories of {{ $labels.instance }} fail"
-          description: They are tried again and again; the log says why they fail.
-          runbook: docs/operations.md#odradekmovefails
+          summary: "{{ $value }} log directory moves on {{ $labels.instance }} are failing"
+          description: "The broker keeps retrying a failed partition move."
+          runbook: docs/how-to/alerts.md#odradekmovefails
 
   - name: odradek-compaction
     rules:
@@ -111,9 +111,9 @@ groups:
         expr: kafka_log_logcleanermanager_uncleanable_partitions_count{job="odradek"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} partitions in {{ $labels.logDirectory }} of {{ $labels.instance }} cannot be compacted"
-          description: Their data made a cleaning fail. They are left alone, and grow.
-          runbook: docs/operations.md#odradekuncleanablepartitions
+          summary: "{{ $value }} partitions in {{ $labels.logDirectory }} on {{ $labels.instance }} cannot be compacted"
+          description: "The log cleaner skips partitions that it cannot read, so they keep growing."
+          runbook: docs/how-to/alerts.md#odradekuncleanablepartitions
       - alert: OdradekCleanerBehind
         expr: |
           odradek_log_cleaner_oldest_waiting_seconds{job="odradek"} > 3600
@@ -121,17 +121,17 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Compaction of {{ $labels.instance }} is behind"
-          description: A log has waited for its cleaning for longer than an hour, or 10 minutes past max.compaction.lag.ms.
-          runbook: docs/operations.md#odradekcleanerbehind
+          summary: "Compaction on {{ $labels.instance }} is falling behind"
+          description: "A log has waited over an hour for compaction, or 10 minutes beyond max.compaction.lag.ms."
+          runbook: docs/how-to/alerts.md#odradekcleanerbehind
       - alert: OdradekCleanerStopped
         expr: kafka_log_logcleaner_deadthreadcount{job="odradek"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The cleaner of {{ $labels.instance }} finds nothing any more"
-          description: The search for logs to compact fails.
-          runbook: docs/operations.md#odradekcleanerstopped
+          summary: "The log cleaner on {{ $labels.instance }} has stopped"
+          description: "The scan for logs to compact is failing."
+          runbook: docs/how-to/alerts.md#odradekcleanerstopped
 
   - name: odradek-coordinators
     rules:
@@ -142,9 +142,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumergroup }} is {{ $value | humanizeDuration }} behind"
-          description: The first record that it has not committed has been waiting that long.
-          runbook: docs/operations.md#odradekgrouplags
+          summary: "Group {{ $labels.consumergroup }} is {{ $value | humanizeDuration }} behind"
+          description: "The group's lag exceeds 5 minutes."
+          runbook: docs/how-to/alerts.md#odradekgrouplags
       - alert: OdradekGroupStuck
         expr: |
           kafka_consumergroup_lag_sum{job="odradek"} > 0
@@ -153,9 +153,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumergroup }} commits nothing of {{ $labels.topic }}"
-          description: "It has members and {{ $value }} records to read, and has not moved on for 15 minutes."
-          runbook: docs/operations.md#odradekgroupstuck
+          summary: "Group {{ $labels.consumergroup }} is making no progress on {{ $labels.topic }}"
+          description: "The group has members and a lag of {{ $value }}, but its offsets have not changed for 15 minutes."
+          runbook: docs/how-to/alerts.md#odradekgroupstuck
       - alert: OdradekGroupLost
         expr: |
           kafka_consumergroup_members{job="odradek"} == 0
@@ -165,9 +165,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumergroup }} has no members any more"
-          description: It committed within the last day, and records are waiting for it.
-          runbook: docs/operations.md#odradekgrouplost
+          summary: "Group {{ $labels.consumergroup }} has no members"
+          description: "The group committed within the last day and has unread records, but no members."
+          runbook: docs/how-to/alerts.md#odradekgrouplost
       - alert: OdradekGroupLosesRecords
         expr: |
           count by (instance, consumergroup, topic) (
@@ -178,33 +178,33 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Records of {{ $labels.topic }} were deleted before {{ $labels.consumergroup }} has read them"
-          description: "In {{ $value }} partitions retention has overtaken the group."
-          runbook: docs/operations.md#odradekgrouplosesrecords
+          summary: "Records in {{ $labels.topic }} were deleted before group {{ $labels.consumergroup }} read them"
+          description: "The committed offset is below the log start offset in {{ $value }} partitions."
+          runbook: docs/how-to/alerts.md#odradekgrouplosesrecords
       - alert: OdradekGroupRebalances
         expr: changes(odradek_consumer_group_epoch{job="odradek"}[10m]) >= 10
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumergroup }} rebalances again and again"
-          description: "{{ $value }} times in 10 minutes; its members read little meanwhile."
-          runbook: docs/operations.md#odradekgrouprebalances
+          summary: "Group {{ $labels.consumergroup }} is rebalancing frequently"
+          description: "The group rebalanced {{ $value }} times in 10 minutes."
+          runbook: docs/how-to/alerts.md#odradekgrouprebalances
       - alert: OdradekCoordinatorFailed
         expr: odradek_coordinator_partitions{job="odradek", state="failed"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The {{ $labels.coordinator }} coordinator of {{ $labels.instance }} could not load {{ $value }} partitions"
-          description: Groups or transactional ids that lie there are not served.
-          runbook: docs/operations.md#odradekcoordinatorfailed
+          summary: "The {{ $labels.coordinator }} coordinator on {{ $labels.instance }} failed to load {{ $value }} partitions"
+          description: "Groups or transactional IDs in the failed partitions are unavailable."
+          runbook: docs/how-to/alerts.md#odradekcoordinatorfailed
       - alert: OdradekMarkersWait
         expr: odradek_transaction_markers_waiting{job="odradek"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} transaction markers of {{ $labels.instance }} cannot be written"
-          description: Readers of committed data stop at these transactions.
-          runbook: docs/operations.md#odradekmarkerswait
+          summary: "{{ $value }} transaction markers on {{ $labels.instance }} cannot be written"
+          description: "Incomplete transactions are blocking read_committed consumers."
+          runbook: docs/how-to/alerts.md#odradekmarkerswait
 
   - name: odradek-delivery
     rules:
@@ -215,9 +215,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Scheduled records of {{ $labels.instance }} become visible {{ $value | humanizeDuration }} late (99 %)"
-          description: The broker is held up, or records wait behind others of their partition that are due later.
-          runbook: docs/operations.md#odradekdeliverylate
+          summary: "p99 lateness of scheduled records on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "The broker is overloaded, or records are blocked by preceding records that are due later."
+          runbook: docs/how-to/alerts.md#odradekdeliverylate
       - alert: OdradekDeliveryStuck
         expr: |
           (odradek_delivery_pending_records{job="odradek"} > 0
@@ -226,9 +226,9 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.topic }}-{{ $labels.partition }} of {{ $labels.instance }} holds back records that are due"
-          description: Their time has passed, or the broker cannot find out what it is.
-          runbook: docs/operations.md#odradekdeliverystuck
+          summary: "Scheduled delivery is stuck for {{ $labels.topic }}-{{ $labels.partition }} on {{ $labels.instance }}"
+          description: "The next batch is overdue, or the broker cannot read its delivery time."
+          runbook: docs/how-to/alerts.md#odradekdeliverystuck
       - alert: OdradekDeliveryBlocked
         expr: |
           odradek_delivery_next_timestamp_seconds{job="odradek"} - time() > 30 * 86400
@@ -236,9 +236,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.topic }}-{{ $labels.partition }} of {{ $labels.instance }} is held back for {{ $value | humanizeDuration }}"
-          description: A record with a time so far away keeps back all that came after it, whatever their times.
-          runbook: docs/operations.md#odradekdeliveryblocked
+          summary: "{{ $labels.topic }}-{{ $labels.partition }} on {{ $labels.instance }} is blocked for the next {{ $value | humanizeDuration }}"
+          description: "A record that is due in over 30 days is holding back later records."
+          runbook: docs/how-to/alerts.md#odradekdeliveryblocked
 
   - name: odradek-requests
     rules:
@@ -248,9 +248,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.request }} requests to {{ $labels.instance }} end with a closed connection"
-          description: That is a fault of the broker; its log has the traceback.
-          runbook: docs/operations.md#odradekrequestsfail
+          summary: "{{ $labels.request }} requests to {{ $labels.instance }} are failing"
+          description: "An internal error is causing the broker to close connections."
+          runbook: docs/how-to/alerts.md#odradekrequestsfail
       - alert: OdradekServerErrors
         expr: |
           sum by (instance, request, error) (rate(odradek_network_errors_total{
@@ -258,9 +258,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} answers {{ $labels.request }} with {{ $labels.error }}"
-          description: That is an error that clients cannot help.
-          runbook: docs/operations.md#odradekservererrors
+          summary: "{{ $labels.instance }} is returning {{ $labels.error }} for {{ $labels.request }} requests"
+          description: "Responses report storage errors, internal errors or corrupt batches."
+          runbook: docs/how-to/alerts.md#odradekservererrors
       - alert: OdradekManyErrors
         expr: |
           sum by (instance, request) (rate(odradek_network_errors_total{job="odradek", request=~"produce|fetch"}[5m]))
@@ -268,9 +268,9 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} errors a {{ $labels.request }} request to {{ $labels.instance }}"
-          description: Clients ask for what is not there, or are refused; the codes tell what it is.
-          runbook: docs/operations.md#odradekmanyerrors
+          summary: "{{ $labels.instance }} is returning {{ $value | humanize }} errors per {{ $labels.request }} request"
+          description: "The produce or fetch error rate is high."
+          runbook: docs/how-to/alerts.md#odradekmanyerrors
       - alert: OdradekSlowProduce
         expr: |
           histogram_quantile(0.99, sum by (instance, le) (
@@ -278,17 +278,17 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Produce to {{ $labels.instance }} takes {{ $value | humanizeDuration }} (99 %)"
-          description: Waiting for the disk, for quotas and for a busy event loop are all in it.
-          runbook: docs/operations.md#odradekslowproduce
+          summary: "p99 produce latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "Produce requests are delayed by the disk, quotas or a busy event loop."
+          runbook: docs/how-to/alerts.md#odradekslowproduce
       - alert: OdradekThrottling
         expr: sum by (instance, kind) (rate(odradek_quota_throttle_seconds_total{job="odradek"}[5m])) > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Quotas ({{ $labels.kind }}) of {{ $labels.instance }} hold clients back"
-          description: "In each second clients wait {{ $value | humanizeDuration }}, all together."
-          runbook: docs/operations.md#odradekthrottling
+          summary: "{{ $labels.kind }} quotas on {{ $labels.instance }} are throttling clients"
+          description: "Clients are throttled for a total of {{ $value | humanizeDuration }} per second."
+          runbook: docs/how-to/alerts.md#odradekthrottling
 
   - name: odradek-process
     rules:
@@ -299,22 +299,22 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The event loop of {{ $labels.instance }} is {{ $value | humanizeDuration }} late (99 %)"
-          description: Every request waits that long besides. The broker has more to compute than one processor can.
-          runbook: docs/operations.md#odradekeventlooplags
+          summary: "p99 event loop lag on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "The event loop is overloaded, which delays every request."
+          runbook: docs/how-to/alerts.md#odradekeventlooplags
       - alert: OdradekMemoryNearLimit
         expr: process_resident_memory_bytes{job="odradek"} / odradek_memory_limit_bytes{job="odradek"} > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the memory it may"
-          description: At the limit the kernel ends the process.
-          runbook: docs/operations.md#odradekmemorynearlimit
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its memory limit"
+          description: "The kernel will kill the broker if it reaches its memory limit."
+          runbook: docs/how-to/alerts.md#odradekmemorynearlimit
       - alert: OdradekFileDescriptors
         expr: process_open_fds{job="odradek"} / process_max_fds{job="odradek"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its file descriptors open"
-          description: At the limit no connection is accepted and no segment opened.
-          runbook: docs/operations.md#odradekfiledescriptors
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its file descriptors"
+          description: "At the file descriptor limit, the broker cannot accept connections or open segments."
+          runbook: docs/how-to/alerts.md#odradekfiledescriptors

@@ -1,5 +1,5 @@
-# Further spellings of Kafka's metrics, for dashboards whose JMX rules make other names of the same beans: Confluent's, those
-# of Grafana's kafka-mixin, and forks of kafka_exporter. Prometheus makes them of what the broker exports, labels and all.
+# Recording rules that alias the broker's metrics to the names used by Confluent's dashboards, Grafana's kafka-mixin
+# and kafka_exporter forks. Labels are preserved.
 groups:
   - name: odradek-kafka-names-topics
     rules:

@@ -1,16 +1,16 @@
-# Prometheus beside the broker, as docker/compose.yaml starts them. The rules evaluate on their own:
-# add `alerting:` with your Alertmanager to be told of them.
+# Prometheus configuration for docker/compose.yaml.
+# To receive notifications, add an `alerting:` section for your Alertmanager.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
 
 rule_files:
   - alerts.yml
-  # Only for dashboards that spell Kafka's names in these ways.
+  # Optional: metric aliases for third-party Kafka dashboards.
   - kafka_names.yml
 
 scrape_configs:
-  # The alert rules and the dashboards look for this job.
+  # The alert rules and the dashboards select this job name.
   - job_name: odradek
     static_configs:
       - targets: ["broker:9404"]

@@ -1,4 +1,4 @@
-"""The examples in README.md work as pasted."""
+"""The examples in the quickstart and the testing guide work as pasted."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.broker import ROOT
 from tests.support.pytest_subprocess import run_pytest
 
-HELLO, FIXTURE, OBJECT = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("tutorial/quickstart.md", "how-to/testing.md"))
+HELLO, FIXTURE, CONFTEST, OBJECT = re.findall(r"```python\n(.*?)```", PAGES, re.DOTALL)
 TIMEOUT_S = 60
 
 
@@ -23,7 +26,9 @@ def test_quickstart_example(bootstrap: str, unique: str):
     assert (result.returncode, result.stdout) == (0, "b'hello'\n"), result.stderr
 
 
-def test_pytest_fixture_example(tmp_path: Path):
+@pytest.mark.parametrize("conftest", ["", CONFTEST], ids=["default", "configured"])
+def test_pytest_fixture_example(tmp_path: Path, conftest: str):
+    (tmp_path / "conftest.py").write_text(conftest)
     (tmp_path / "test_pasted.py").write_text(FIXTURE)
     result = run_pytest(tmp_path)
     assert result.returncode == 0, result.stdout

@@ -1,4 +1,4 @@
-"""The producer configs in docs/scheduled-delivery.md make each client send one record per batch."""
+"""The producer configs in docs/how-to/schedule-records.md make each client send one record per batch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.support.broker import ROOT, BrokerProcess
 from tests.support.raw_client import RawClient
 from tests.support.tool_host import KafkaTools
 
-TABLE = (ROOT / "docs" / "scheduled-delivery.md").read_text().partition("## Sending\n")[2].partition("\n**")[0]
+PAGE = (ROOT / "docs" / "how-to" / "schedule-records.md").read_text()
+TABLE = PAGE.partition("## Set the delivery time\n")[2].partition("\n**")[0]
 BURST = 500
 TIMEOUT_S = 60
 

@@ -28,9 +28,12 @@ from tests.support.raw_client import eventually
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
-PAGE, PROGRAMS = ((ROOT / "docs" / name).read_text() for name in ("scheduled-delivery.md", "scheduled-examples.md"))
-EXAMPLES = dict(re.findall(r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```$", PAGE + PROGRAMS, re.DOTALL | re.MULTILINE))
-TRY_IT = re.findall(r"^    (.+)$", PAGE.partition("## Try it\n")[2].partition("\n## ")[0], re.MULTILINE)
+TUTORIAL = (ROOT / "docs" / "tutorial" / "scheduled-delivery.md").read_text()
+GUIDES = "".join(path.read_text() for path in (ROOT / "docs" / "how-to").glob("*.md"))
+EXAMPLES = dict(re.findall(r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```$", GUIDES, re.DOTALL | re.MULTILINE))
+TUTORIAL_COMMANDS = re.findall(
+    r"^    (.+)$", TUTORIAL.partition("## Send a delayed record\n")[2].partition("\n## ")[0], re.MULTILINE
+)
 TIMEOUT_S = 60
 MARGIN_S = 0.25
 """Clock uncertainty added to a record's timestamp before it becomes visible."""
@@ -161,10 +164,10 @@ def remove_members(broker: BrokerProcess, group: str) -> None:
 def test_quickstart_record_is_delivered_when_due(broker_factory: BrokerFactory) -> None:
     """Run the introductory shell commands from the docs."""
     broker = broker_factory()
-    assert len(TRY_IT) == 3
+    assert len(TUTORIAL_COMMANDS) == 3
     begin_s = time.time()
-    for line in TRY_IT:
-        odradek = f"{shlex.quote(sys.executable)} -m broker"
+    for line in TUTORIAL_COMMANDS:
+        odradek = f"{shlex.quote(sys.executable)} -m odradek"
         command, count = re.subn(
             r"odradek (\w[\w-]*)", rf"{odradek} \1 --bootstrap-server {broker.bootstrap}", line.replace("5000", "900")
         )

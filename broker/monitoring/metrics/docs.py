@@ -1,4 +1,4 @@
-"""Renders the metrics catalog as Markdown. `make docs` runs this module to generate docs/metrics.md."""
+"""Generates docs/reference/metrics.md from the metrics catalog. Run this module to print it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricF
 _INTRODUCTION = """\
 # Metrics
 
-Generated from `broker/monitoring/metrics/catalog/` by `make docs`; do not edit.
+<!-- Generated from broker/monitoring/metrics/catalog/ by `make docs`; do not edit. -->
 
 Metrics are served at `/metrics` on `odradek.http.listener` (default `127.0.0.1:9404`). There are three families;
 `odradek.metrics.families` selects which are exported. Metrics with a `partition` label have one series per partition;
 `odradek.metrics.per.partition=false` disables them. The Prometheus client library's `process_*` metrics are
-also exported.
+also exported. See [Metric semantics](metric-semantics.md) for how the values are computed.
 """
 
 _SECTIONS = {
@@ -31,7 +31,7 @@ _TABLE_HEADER = "| Name | Type | Labels | Description |\n|---|---|---|---|\n"
 
 
 def render_metrics() -> str:
-    """Render docs/metrics.md."""
+    """Render docs/reference/metrics.md."""
     return _INTRODUCTION + "".join(map(_render_section, MetricFamily))
 
 

@@ -16,7 +16,7 @@ from tests.support.prometheus_server import promtool
 ROOT = Path(__file__).resolve().parents[3]
 DIRECTORY = ROOT / "docker" / "prometheus"
 RULES = DIRECTORY / "alerts.yml"
-OPERATIONS = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+RUNBOOK = (ROOT / "docs" / "how-to" / "alerts.md").read_text(encoding="utf-8")
 TEXT = RULES.read_text(encoding="utf-8")
 # One block for each alert, up to the next.
 BLOCKS = {found[1]: found[0] for found in re.finditer(r"- alert: (\w+)\n(?:(?! *- alert: ).*\n)*", TEXT)}
@@ -44,12 +44,12 @@ def test_rule_has_severity_and_runbook(alert: str) -> None:
     block = BLOCKS[alert]
     assert re.search(r"labels: \{severity: (critical|warning)\}", block)
     assert "summary: " in block and "description: " in block
-    assert f"runbook: docs/operations.md#{alert.lower()}\n" in block
-    assert f'<a id="{alert.lower()}"></a>' in OPERATIONS
+    assert f"runbook: docs/how-to/alerts.md#{alert.lower()}\n" in block
+    assert f"\n### {alert}\n" in RUNBOOK
 
 
 def test_runbook_has_no_stale_entries() -> None:
-    assert set(re.findall(r'<a id="(odradek\w+)"></a>', OPERATIONS)) == {alert.lower() for alert in BLOCKS}
+    assert set(re.findall(r"^### (\w+)$", RUNBOOK, re.MULTILINE)) == BLOCKS.keys()
 
 
 def test_rules_fire_only_when_expected(tmp_path: Path) -> None:

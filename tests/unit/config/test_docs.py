@@ -8,20 +8,19 @@ from odradek.config.loader import load_config
 
 
 def test_reference_has_each_key():
-    text = render_reference()
+    text = render_reference() + render_reference(implemented=False)
     for config_key in [*BROKER_KEYS.values(), *TOPIC_KEYS.values(), *GROUP_KEYS.values()]:
         assert f"**`{config_key.name}`** — {config_key.doc}" in text
 
 
-def test_keys_without_effect_are_marked():
+def test_keys_without_effect_are_listed_separately():
     used = find_implemented_keys()
     assert ("broker", "log.roll.hours") in used and ("topic", "segment.ms") in used
     assert ("broker", "log.retention.minutes") in used and ("topic", "remote.storage.enable") not in used
     assert ("broker", "ssl.keystore.location") not in used
-    lines = render_reference().splitlines()
-    details = {line.split("`")[1]: lines[number + 1] for number, line in enumerate(lines) if line.startswith("**`")}
-    assert details["ssl.keystore.location"].endswith("*accepted*")
-    assert "*accepted*" not in details["socket.request.max.bytes"]
+    working, no_effect = render_reference(), render_reference(implemented=False)
+    assert "**`ssl.keystore.location`**" in no_effect and "**`ssl.keystore.location`**" not in working
+    assert "**`socket.request.max.bytes`**" in working and "**`socket.request.max.bytes`**" not in no_effect
 
 
 def test_odradek_keys_are_implemented_or_marked_unimplemented():

@@ -12,7 +12,9 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_config_reference_is_current():
-    assert (ROOT / "docs" / "config.md").read_text() == render_reference(), "run: make docs"
+    reference = ROOT / "docs" / "reference"
+    assert (reference / "config.md").read_text() == render_reference(), "run: make docs"
+    assert (reference / "config-no-effect.md").read_text() == render_reference(implemented=False), "run: make docs"
 
 
 def test_version_matches_pyproject():

@@ -19,11 +19,11 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.mark.pure
 def test_api_reference_is_current():
-    assert (ROOT / "docs" / "apis.md").read_text() == render_apis(), "run: make docs"
+    assert (ROOT / "docs" / "reference" / "apis.md").read_text() == render_apis(), "run: make docs"
 
 
 def test_metrics_reference_is_current():
-    assert (ROOT / "docs" / "metrics.md").read_text() == render_metrics(), "run: make docs"
+    assert (ROOT / "docs" / "reference" / "metrics.md").read_text() == render_metrics(), "run: make docs"
 
 
 @pytest.mark.pure

@@ -1,0 +1,63 @@
+site_name: Odradek
+site_description: A Kafka-compatible broker in Python
+
+markdown_extensions:
+  - toc:
+      permalink: "#"
+
+# `make docs` builds with --strict, which turns these warnings into errors.
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+# Linked from design/adr/index.md.
+not_in_nav: |
+  /design/adr/0*.md
+
+nav:
+  - Home: index.md
+  - Tutorial:
+      - tutorial/quickstart.md
+      - tutorial/scheduled-delivery.md
+  - How-to guides:
+      - Develop:
+          - how-to/testing.md
+          - how-to/schedule-records.md
+          - how-to/retry-with-backoff.md
+          - how-to/deadlines.md
+      - Deploy:
+          - how-to/install.md
+          - how-to/containers.md
+          - how-to/configure.md
+          - how-to/durability.md
+          - how-to/migrate.md
+      - Operate:
+          - how-to/monitor.md
+          - how-to/retention-and-compaction.md
+          - how-to/log-directories.md
+          - how-to/quotas.md
+          - how-to/tune.md
+          - how-to/backup-and-upgrade.md
+      - Fix problems:
+          - how-to/troubleshooting.md
+          - how-to/alerts.md
+          - how-to/disk-failure.md
+          - how-to/inspect-files.md
+          - how-to/unblock-scheduled-partition.md
+  - Reference:
+      - reference/compatibility.md
+      - reference/cli.md
+      - reference/config.md
+      - reference/config-no-effect.md
+      - reference/apis.md
+      - reference/metrics.md
+      - reference/metric-semantics.md
+      - reference/scheduled-delivery.md
+      - reference/lifecycle.md
+      - reference/benchmarks.md
+      - reference/glossary.md
+  - Design:
+      - design/architecture.md
+      - design/adr/index.md
