@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
-from odradek.broker.metadata.controller.features import SUPPORTED_FEATURES, finalized_features
+from odradek.broker.metadata.features import SUPPORTED_FEATURES, finalized_features
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey

@@ -18,9 +18,9 @@ from contextlib import suppress
 from functools import partial
 
 from odradek.broker.metadata.controller.directories import DirectoryAssignments
-from odradek.broker.metadata.controller.features import supports_cordoned_dirs
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.errors import ControllerClosed
+from odradek.broker.metadata.features import supports_cordoned_dirs
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors

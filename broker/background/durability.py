@@ -110,7 +110,7 @@ class DirectWriteScheduler:
                     log.direct_writes.on_write_failed(plan)
                     return
                 log.direct_writes.on_write_completed(plan)
-                partition.on_written()
+                partition.durability.on_written()
         except Exception as failure:  # job boundary: fail the waiters, since the write will never complete
             partition.stop(failure)
             raise
@@ -257,7 +257,7 @@ class LogFlusher:
     async def _flush(self, partition: Partition, target_offset: int) -> None:
         log = partition.log
         with suppress(Exception):  # raised if the partition was stopped, in which case the log is closed
-            await partition.wait_until_written(target_offset)
+            await partition.durability.wait_until_written(target_offset)
         if log.is_closed:
             return
         try:
@@ -266,13 +266,13 @@ class LogFlusher:
             partition.fail(failure)
             return
         if plan is None:
-            partition.on_flushed(log.recovery_point)
+            partition.durability.on_flushed(log.recovery_point)
             return
-        partition.on_flush_started(plan.target_offset)
+        partition.durability.on_flush_started(plan.target_offset)
         if await self._runner.run(partition, log, plan, self.latency_seconds):
             log.durability.on_flush_completed(plan)
             self._has_flushed_sealed |= plan.has_sealed_segments
-            partition.on_flushed(plan.target_offset)
+            partition.durability.on_flushed(plan.target_offset)
             self._on_synced()
         else:
             log.durability.on_flush_failed(plan)
@@ -343,7 +343,7 @@ class WritebackScheduler:
         if self._outstanding.get(partition, 0) >= MAX_OUTSTANDING_WRITEBACKS:
             self._paused_since_ns[partition] = self._monotonic_ns()
             self.wait_count += 1
-            partition.pause_appends()
+            partition.durability.pause_appends()
             return
         log = partition.log
         try:
@@ -375,7 +375,7 @@ class WritebackScheduler:
         self.wait_seconds += (self._monotonic_ns() - since_ns) / 1e9
         if not partition.log.is_closed:
             self.start(partition)
-        partition.resume_appends()
+        partition.durability.resume_appends()
 
     async def drain(self, partition: Partition) -> bool:
         """Wait for the partition's in-flight writebacks and return whether there were any."""

@@ -21,13 +21,13 @@ from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.features import (
+from odradek.broker.metadata.errors import CorruptMetadata, PolicyViolation, UnsupportedVoterSet
+from odradek.broker.metadata.features import (
     KRAFT_VERSION_LEVEL,
     METADATA_VERSION,
     METADATA_VERSION_LEVEL,
     bootstrap_records,
 )
-from odradek.broker.metadata.errors import CorruptMetadata, PolicyViolation, UnsupportedVoterSet
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
 from odradek.broker.metadata.snapshot import (

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from struct import Struct
 
-from odradek.broker.metadata.controller.features import record_version
 from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.features import record_version
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import BatchHeader, has_valid_crc, iter_batches

@@ -16,13 +16,20 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.access import access_records
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.brokers import broker_record
-from odradek.broker.metadata.controller.features import METADATA_VERSION
-from odradek.broker.metadata.controller.partitions import partition_record
 from odradek.broker.metadata.errors import CorruptMetadata
-from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.features import METADATA_VERSION
+from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
 from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
-from odradek.protocol.stored.cluster import ConfigRecord, FeatureLevelRecord, ProducerIdsRecord, TopicRecord
+from odradek.protocol.stored.cluster import (
+    BrokerEndpoint,
+    BrokerFeature,
+    ConfigRecord,
+    FeatureLevelRecord,
+    PartitionRecord,
+    ProducerIdsRecord,
+    RegisterBrokerRecord,
+    TopicRecord,
+)
 from odradek.protocol.stored.raft import KRaftVersionRecord, SnapshotFooterRecord, SnapshotHeaderRecord, VotersRecord
 from odradek.storage.env.fs import FileSystem
 
@@ -205,3 +212,44 @@ def snapshot_deletion_reason(
     if 0 <= retention.max_ms < age_ms:
         return f"age {age_ms} exceeds metadata.max.retention.ms={retention.max_ms}"
     return None
+
+
+def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
+    """Convert a broker image to its registration record."""
+    return RegisterBrokerRecord(
+        broker_id=broker.broker_id,
+        incarnation_id=broker.incarnation_id,
+        broker_epoch=broker.epoch,
+        end_points=[
+            BrokerEndpoint(name=e.name, host=e.host, port=e.port, security_protocol=e.security_protocol)
+            for e in broker.endpoints
+        ],
+        features=[
+            BrokerFeature(name=f.name, min_supported_version=f.min_level, max_supported_version=f.max_level)
+            for f in broker.features
+        ],
+        rack=broker.rack,
+        fenced=broker.fenced,
+        in_controlled_shutdown=broker.in_controlled_shutdown,
+        log_dirs=list(broker.log_dirs),
+        cordoned_log_dirs=None if broker.cordoned_log_dirs is None else list(broker.cordoned_log_dirs),
+    )
+
+
+def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:
+    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka."""
+    return PartitionRecord(
+        partition_id=partition_id,
+        topic_id=topic_id,
+        replicas=list(partition.replicas),
+        isr=list(partition.isr),
+        removing_replicas=list(partition.removing_replicas),
+        adding_replicas=list(partition.adding_replicas),
+        leader=partition.leader,
+        leader_recovery_state=partition.leader_recovery_state,
+        leader_epoch=partition.leader_epoch,
+        partition_epoch=partition.partition_epoch,
+        directories=list(partition.directories),
+        eligible_leader_replicas=list(partition.eligible_leader_replicas) or None,
+        last_known_elr=list(partition.last_known_elr) or None,
+    )

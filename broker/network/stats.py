@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from odradek.broker.monitoring.metrics.sources import ITEMS_PER_YIELD
 from odradek.broker.network.connection import Connection
+from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 
 
 class BufferUsage(NamedTuple):

@@ -15,13 +15,14 @@ import heapq
 import logging
 import os.path
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
-from typing import Any, Protocol
+from typing import Protocol
 
 from odradek.broker.partition.errors import DeliverySearchTimeout
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.scheduler import TIME_SLICE_NS
 from odradek.broker.runtime.tasks import TaskOwner
@@ -33,8 +34,6 @@ MAX_CONCURRENT_SEARCHES = 2
 MAX_SEARCH_ATTEMPTS = 4
 """Maximum number of consecutive searches of one log that make no progress."""
 
-RunInExecutor = Callable[[str, Callable[[], Any]], Awaitable[Any]]
-"""Runs a blocking call in the executor of the given log directory."""
 
 logger = logging.getLogger(__name__)
 
@@ -59,14 +58,14 @@ class DeliverySearcher:
 
     def __init__(
         self,
-        run_in_executor: RunInExecutor,
+        run_io: RunIo,
         clock: Clock,
         tasks: TaskOwner,
         stats: DeliveryStats,
         on_caught_up: Callable[[Partition], None],
         on_stalled: Callable[[Partition], None],
     ) -> None:
-        self._run_in_executor = run_in_executor
+        self._run_io = run_io
         self._clock = clock
         self._tasks = tasks
         self._stats = stats
@@ -157,7 +156,7 @@ class DeliverySearcher:
             if search is None:
                 return True
             try:
-                outcome = await self._run_in_executor(os.path.dirname(log.path), search.run)
+                outcome = await self._run_io(os.path.dirname(log.path), search.run)
             except LogClosed:
                 continue  # a segment file was renamed meanwhile
             if delivery.apply_search_result(search, outcome):
@@ -176,9 +175,7 @@ class DeliverySearcher:
             return
         scan_stats = DeliveryStats()
         try:
-            remainder = await self._run_in_executor(
-                os.path.dirname(log.path), partial(scan.run, scan_stats.observe_many)
-            )
+            remainder = await self._run_io(os.path.dirname(log.path), partial(scan.run, scan_stats.observe_many))
             if remainder is not None:
                 delivery.requeue_range(remainder)
         except StorageError:
@@ -226,7 +223,7 @@ class DeliveryScheduler:
     Args:
         timers: Schedules the wakeups.
         clock: Wall and monotonic time.
-        run_in_executor: Runs log searches in a log directory's executor.
+        run_io: Runs log searches in a log directory's executor.
         uncertainty_ms: Assumed bound on wall clock error. Larger jumps are logged.
         stats: Delivery metrics to update.
     """
@@ -235,7 +232,7 @@ class DeliveryScheduler:
         self,
         timers: TimerService,
         clock: Clock,
-        run_in_executor: RunInExecutor,
+        run_io: RunIo,
         uncertainty_ms: int,
         stats: DeliveryStats,
     ) -> None:
@@ -251,9 +248,7 @@ class DeliveryScheduler:
         self._timer_deadline_ms = 0  # monotonic time
         self._timer_started_ms = (0, 0)  # (wall, monotonic) time at the start of the current sleep
         self._tasks = TaskOwner("delivery")
-        self._searcher = DeliverySearcher(
-            run_in_executor, clock, self._tasks, stats, self.reschedule, self._schedule_retry
-        )
+        self._searcher = DeliverySearcher(run_io, clock, self._tasks, stats, self.reschedule, self._schedule_retry)
         self._stalled: set[Partition] = set()  # partitions whose last search failed
         self._is_closed = False
 

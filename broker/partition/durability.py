@@ -1,4 +1,4 @@
-"""Append backpressure, durability barriers and the interfaces to a partition's background services.
+"""Per-partition durability: appends that await a flush or direct write, and append backpressure.
 
 Barriers and queues are created lazily per partition, since most partitions need neither. Each waiter has its own
 future, so cancelling one does not affect the others.
@@ -9,38 +9,46 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Final, Generic, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from odradek.broker.partition.partition import Partition
+from odradek.config.views import LONG_MAX
+from odradek.storage.log.partition_log import PartitionLog
 
-NO_BOUND = (1 << 63) - 1
+NO_BOUND: Final = LONG_MAX
+_PAUSE_BACKPRESSURE: Final = "backpressure"
+_PAUSE_LOG_REPLACEMENT: Final = "log replacement"
+_NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
+MAX_UNWRITTEN_BYTES = 16 * 1024 * 1024
+"""Appends pause when more than this is buffered in memory for direct writes."""
 
 
-class PartitionIo(Protocol):
-    """Performs a partition's disk I/O in the background and calls back on completion."""
+class DurabilityListener(Protocol):
+    """The Partition methods that are called when its durability state changes."""
 
-    def flush(self, partition: Partition, below: int) -> None:
-        """Flush all records below an offset, then call `Partition.on_flushed`."""
+    def update_fast_path_flags(self) -> None:
+        """Recompute the flags cached for the append fast path."""
 
-    def flush_in_time(self, partition: Partition) -> None:
+    def maybe_increment_high_watermark(self) -> None:
+        """Make the records that no longer await the disk visible."""
+
+
+P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)
+
+
+class PartitionIo(Protocol[P_contra]):
+    """Performs a partition's disk I/O in the background and notifies its PartitionDurability on completion."""
+
+    def flush(self, partition: P_contra, below: int) -> None:
+        """Flush all records below an offset, then call `on_flushed`."""
+
+    def flush_in_time(self, partition: P_contra) -> None:
         """Schedule a flush according to flush.ms, unless one is already scheduled."""
 
-    def write(self, partition: Partition) -> None:
-        """Write all buffered records of a preallocated log, calling `Partition.on_written` after each write."""
+    def write(self, partition: P_contra) -> None:
+        """Write all buffered records of a preallocated log, calling `on_written` after each write."""
 
-    def write_back(self, partition: Partition) -> None:
+    def write_back(self, partition: P_contra) -> None:
         """Sync a full writeback window, pausing appends while too much data is in flight."""
-
-
-class DeliveryService(Protocol):
-    """The part of DeliveryScheduler that partitions use."""
-
-    def reschedule(self, partition: Partition) -> None:
-        """Arrange a `release_due_records` call for the next due time, if the partition is a scheduled leader."""
-
-    async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
-        """Wait until the delivery watermark is up to date, or raise DeliverySearchTimeout."""
 
 
 class DurabilityBarrier:
@@ -150,3 +158,197 @@ class AppendQueue:
 def _complete(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
+
+
+class PartitionDurability(Generic[P_contra]):
+    """Decides when a partition's appends may start, become visible and be acknowledged.
+
+    Args:
+        partition: The owner, which is notified of changes and passed to `background_io`.
+        log: The partition's log. Call `attach` before the first append.
+        background_io: Performs flushes, direct writes and writeback.
+    """
+
+    def __init__(self, partition: P_contra, log: PartitionLog, background_io: PartitionIo[P_contra]) -> None:
+        self._partition = partition
+        self._log = log
+        self._background_io = background_io
+        self._flush_barrier: DurabilityBarrier | None = None  # created when an append first requires a flush
+        self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
+        self._write_barrier: DurabilityBarrier | None = None  # created by the first buffered append
+        self._append_queue: AppendQueue | None = None  # exists only while appends have to wait
+        self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
+
+    def attach(self, log: PartitionLog) -> None:
+        """Route the I/O of the initial or replacement log to the background services."""
+        self._log = log
+        self._write_barrier = self._flush_barrier = None
+        self._planned_flush_offset = 0
+        log.direct_writes.enable_deferred_writes()
+        log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_window_full)
+        self.schedule_timed_flush()
+
+    def schedule_timed_flush(self) -> None:
+        """Apply the log's current flush.ms."""
+        self._background_io.flush_in_time(self._partition)
+
+    @property
+    def appends_await_disk(self) -> bool:
+        """Whether the next append may have to wait for a flush or direct write."""
+        config = self._log.config
+        is_flushed_by_count = config.flush_on_append or config.flush_messages < LONG_MAX
+        has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
+        uses_direct_writes = config.preallocate or self._log.direct_writes.has_unwritten
+        return is_flushed_by_count or has_pending_flush or uses_direct_writes
+
+    def cap_at_pending_flush(self, offset: int) -> int:
+        """Cap a high watermark candidate at the first record that awaits a required flush."""
+        return offset if self._flush_barrier is None else min(offset, self._flush_barrier.bound)
+
+    def on_append(self, base_offset: int, end_offset: int) -> None:
+        """Start any direct write or flush that an append requires."""
+        log = self._log
+        if log.direct_writes.has_unwritten:
+            self._schedule_direct_write(base_offset, end_offset)
+        if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
+            if self._flush_barrier is None:
+                self._flush_barrier = DurabilityBarrier()
+            self._flush_barrier.hold(base_offset, end_offset)
+            self._partition.update_fast_path_flags()
+            self._background_io.flush(self._partition, end_offset)
+        elif log.config.flush_ms < LONG_MAX:
+            self._background_io.flush_in_time(self._partition)
+
+    def _schedule_direct_write(self, base_offset: int, end_offset: int) -> None:
+        if self._write_barrier is None:
+            self._write_barrier = DurabilityBarrier()
+        self._write_barrier.hold(base_offset, end_offset)
+        if self._log.direct_writes.unwritten_bytes > MAX_UNWRITTEN_BYTES:
+            self.pause_appends()
+        self._background_io.write(self._partition)
+
+    def is_awaiting_disk(self, end_offset: int) -> bool:
+        """Return whether the append ending at `end_offset` (exclusive) awaits a direct write or a flush."""
+        write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
+        if write_barrier is not None and end_offset > write_barrier.bound:
+            return True
+        return flush_barrier is not None and end_offset > flush_barrier.bound
+
+    async def wait_until_written(self, end_offset: int) -> None:
+        """Wait until buffered records are written, though not necessarily flushed.
+
+        Args:
+            end_offset: Exclusive end of the records to wait for.
+
+        Raises:
+            PartitionError: The partition went offline or was deleted meanwhile.
+        """
+        if self._write_barrier is not None:
+            await self._write_barrier.wait(end_offset)
+
+    async def wait_until_durable(self, end_offset: int) -> None:
+        """Wait for any direct write or flush that the topic config requires before acknowledging.
+
+        Args:
+            end_offset: Exclusive end of the records to wait for.
+
+        Raises:
+            PartitionOffline: The log directory failed meanwhile.
+            UnknownPartition: The topic was deleted meanwhile.
+        """
+        await self.wait_until_written(end_offset)
+        if self._flush_barrier is not None:
+            await self._flush_barrier.wait(end_offset)
+
+    def on_written(self) -> None:
+        """Make the records of a completed direct write visible."""
+        log = self._log
+        if self._write_barrier is not None:
+            self._write_barrier.release(log.direct_writes.written_end_offset)
+        if log.direct_writes.unwritten_bytes <= MAX_UNWRITTEN_BYTES:
+            self.resume_appends()
+        self._partition.update_fast_path_flags()
+        self._partition.maybe_increment_high_watermark()
+
+    @property
+    def has_append_capacity(self) -> bool:
+        """Whether an append can proceed without queueing."""
+        return self._append_queue is None
+
+    async def wait_for_append_capacity(self) -> None:
+        """Wait in the append queue. The partition may be deleted or offline on return."""
+        if self._append_queue is not None:
+            await self._append_queue.wait()
+
+    def on_flush_started(self, offset: int) -> None:
+        """Record the start of a flush.
+
+        Args:
+            offset: Exclusive end of the flush, from which flush.messages now counts.
+        """
+        self._planned_flush_offset = offset
+
+    def on_flushed(self, offset: int) -> None:
+        """Make the records that were waiting for a flush visible.
+
+        Args:
+            offset: All records below this offset are durable.
+        """
+        barrier = self._flush_barrier
+        if barrier is not None and barrier.is_holding:
+            barrier.release(offset)
+            self._partition.update_fast_path_flags()
+            self._partition.maybe_increment_high_watermark()
+
+    def pause_appends(self) -> None:
+        """Apply backpressure, for example when two writeback windows are in flight and a third is full."""
+        self._pause(_PAUSE_BACKPRESSURE)
+
+    def resume_appends(self) -> None:
+        """Lift the backpressure applied by `pause_appends`."""
+        self._resume(_PAUSE_BACKPRESSURE)
+
+    def begin_log_replacement(self) -> None:
+        """Pause appends until `end_log_replacement`, so that the log can be replaced."""
+        self._pause(_PAUSE_LOG_REPLACEMENT)
+
+    def end_log_replacement(self) -> None:
+        """Resume the appends paused by `begin_log_replacement`."""
+        self._resume(_PAUSE_LOG_REPLACEMENT)
+
+    @property
+    def is_replacing_log(self) -> bool:
+        """Whether appends are paused for a log replacement."""
+        return _PAUSE_LOG_REPLACEMENT in self._pause_reasons
+
+    def _on_rolled(self) -> None:
+        self._background_io.flush(self._partition, self._log.durability.sealed_end_offset)
+
+    def _on_window_full(self) -> None:
+        self._background_io.write_back(self._partition)
+
+    def _pause(self, reason: str) -> None:
+        self._pause_reasons |= {reason}
+        if self._append_queue is None:
+            self._append_queue = AppendQueue(self._on_append_queue_empty)
+            self._partition.update_fast_path_flags()
+        self._append_queue.is_paused = True
+
+    def _resume(self, reason: str) -> None:
+        self._pause_reasons -= {reason}
+        if self._append_queue is not None and not self._pause_reasons:
+            self._append_queue.resume()
+
+    def _on_append_queue_empty(self) -> None:
+        self._append_queue = None
+        self._partition.update_fast_path_flags()
+
+    def stop(self, reason: Exception) -> None:
+        """Fail the appends that await the disk and wake those that are queued."""
+        for barrier in (self._write_barrier, self._flush_barrier):
+            if barrier is not None:
+                barrier.fail(reason)
+        self._pause_reasons = _NO_PAUSE_REASONS
+        if self._append_queue is not None:
+            self._append_queue.release_all()
+            self._append_queue = None

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import append_marker
+from odradek.broker.runtime.executors import RunIo
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches, parse_header
 from odradek.storage.errors import StorageFailure
@@ -32,23 +33,19 @@ def _try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch 
     return ValidatedBatch(parse_header(batch), None)
 
 
-RunInExecutor = Callable[[str, Callable[[], bytes]], Awaitable[bytes]]
-"""Runs a read in the executor of the given log directory."""
-
-
 class InternalTopicLog:
     """Appends to and replays the partitions of a coordinator's state topic.
 
     Args:
         topic: Name of the internal topic.
         partitions: The hosted partitions.
-        run_in_executor: Runs blocking reads.
+        run_io: Runs blocking reads.
     """
 
-    def __init__(self, topic: str, partitions: PartitionManager, run_in_executor: RunInExecutor) -> None:
+    def __init__(self, topic: str, partitions: PartitionManager, run_io: RunIo) -> None:
         self._topic = topic
         self._partitions = partitions
-        self._run_in_executor = run_in_executor
+        self._run_io = run_io
 
     async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
         """Append a batch and wait until the high watermark has passed it.
@@ -69,8 +66,8 @@ class InternalTopicLog:
             StorageError: The batch was rejected or the write failed.
         """
         hosted = self._partitions.get(self._topic, partition)
-        while hosted.is_replacing_log:
-            await hosted.wait_for_append_capacity()
+        while hosted.durability.is_replacing_log:
+            await hosted.durability.wait_for_append_capacity()
             hosted = self._partitions.get(self._topic, partition)
         validated = _try_skip_validation(batch, hosted.log.config)
         if verification is None:
@@ -79,8 +76,8 @@ class InternalTopicLog:
             with hosted.log.transactions.use_guard(verification):
                 result = hosted.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         end_offset = result.last_offset + 1
-        if hosted.is_awaiting_disk(end_offset):
-            await hosted.wait_until_durable(end_offset)
+        if hosted.durability.is_awaiting_disk(end_offset):
+            await hosted.durability.wait_until_durable(end_offset)
         return end_offset
 
     async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
@@ -125,7 +122,7 @@ class InternalTopicLog:
                 return memoryview(b"")
             try:
                 read = partial(result.region.read, log.config.read_buffer_cap_bytes)
-                return memoryview(await self._run_in_executor(os.path.dirname(log.path), read))
+                return memoryview(await self._run_io(os.path.dirname(log.path), read))
             finally:
                 result.region.release()
         except OSError as error:

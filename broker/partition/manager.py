@@ -17,9 +17,9 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
 )
-from odradek.broker.partition.durability import DeliveryService, PartitionIo
+from odradek.broker.partition.durability import PartitionIo
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
-from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.partition import DeliveryService, Partition
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
@@ -58,7 +58,7 @@ class PartitionManager:
         get_log_config: LogConfigProvider,
         now_ms: Callable[[], int],
         on_dir_failure: DirFailureCallback,
-        background_io: PartitionIo,
+        background_io: PartitionIo[Partition],
         delivery_scheduler: DeliveryService,
     ) -> None:
         self._logs = logs
@@ -178,7 +178,7 @@ class PartitionManager:
             if tp not in self._logs.logs:
                 log_dir = self._logs.dir_for_path(partition.log.path)
                 # during a replacement, the directory in the metadata has a complete copy
-                if log_dir is not None and not partition.is_replacing_log:
+                if log_dir is not None and not partition.durability.is_replacing_log:
                     self._failed_dir_by_partition[tp] = log_dir
                 self._offline.add(tp)
                 del self._hosted[tp]

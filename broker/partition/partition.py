@@ -4,8 +4,8 @@ Invariant: log start offset <= last stable offset <= high watermark <= log end o
 member, the high watermark advances with each append. It is held back while an append awaits a flush required by the
 topic config, or is still buffered for a direct write (preallocate=true).
 
-`append` never suspends. Unless `can_append_inline` is set, callers must await `wait_for_append_capacity` before it and
-`wait_until_durable` after it.
+`append` never suspends. Unless `can_append_inline` is set, callers must await `durability.wait_for_append_capacity`
+before it and `durability.wait_until_durable` after it.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
-from odradek.broker.partition.durability import AppendQueue, DeliveryService, DurabilityBarrier, PartitionIo
+from odradek.broker.partition.durability import PartitionDurability, PartitionIo
 from odradek.broker.partition.errors import (
     DeleteRecordsPolicyViolation,
     FencedLeaderEpoch,
@@ -41,11 +41,6 @@ READ_UNCOMMITTED: Final = 0
 READ_COMMITTED: Final = 1
 ACKS_ALL: Final = -1
 HIGH_WATERMARK: Final = -1  # DeleteRecords sentinel: delete up to the high watermark
-_PAUSE_BACKPRESSURE: Final = "backpressure"
-_NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
-_PAUSE_LOG_REPLACEMENT: Final = "log replacement"
-MAX_UNWRITTEN_BYTES = 16 * 1024 * 1024
-"""Appends pause when more than this is buffered in memory for direct writes."""
 
 
 def compute_high_watermark(isr: tuple[int, ...], node_id: int, current: int, log_end_offset: int) -> int:
@@ -77,6 +72,16 @@ class TransactionMarker(NamedTuple):
     transaction_version: int
 
 
+class DeliveryService(Protocol):
+    """The part of DeliveryScheduler that partitions use."""
+
+    def reschedule(self, partition: Partition) -> None:
+        """Arrange a `release_due_records` call for the next due time, if the partition is a scheduled leader."""
+
+    async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
+        """Wait until the delivery watermark is up to date, or raise DeliverySearchTimeout."""
+
+
 class Partition:
     """A partition with a replica on this broker.
 
@@ -92,19 +97,14 @@ class Partition:
     """
 
     __slots__ = (
-        "_append_queue",
-        "_background_io",
         "_commits_on_append",
         "_delivery_scheduler",
-        "_flush_barrier",
         "_is_sole_isr_leader",
         "_node_id",
         "_now_ms",
         "_on_failure",
-        "_pause_reasons",
-        "_planned_flush_offset",
-        "_write_barrier",
         "can_append_inline",
+        "durability",
         "is_deleted",
         "isr",
         "leader_epoch",
@@ -124,7 +124,7 @@ class Partition:
         node_id: int,
         now_ms: Callable[[], int],
         on_failure: Callable[[StorageFailure], None],
-        background_io: PartitionIo,
+        background_io: PartitionIo[Partition],
         delivery_scheduler: DeliveryService,
         stats: TopicStats,
     ) -> None:
@@ -134,7 +134,6 @@ class Partition:
         self._node_id = node_id
         self._now_ms = now_ms
         self._on_failure = on_failure
-        self._background_io = background_io
         self._delivery_scheduler = delivery_scheduler
         self.leader_id = -1
         self.leader_epoch = -1
@@ -145,11 +144,7 @@ class Partition:
         self.can_append_inline = True  # no waiting is needed before or after an append
         self.may_compress = False  # an append may have to recompress the batch
         self._commits_on_append = False  # sole ISR member, with no flush policy or scheduled delivery
-        self._flush_barrier: DurabilityBarrier | None = None  # created when an append first requires a flush
-        self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
-        self._write_barrier: DurabilityBarrier | None = None  # created by the first buffered append
-        self._append_queue: AppendQueue | None = None  # exists only while appends have to wait
-        self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
+        self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
         self.waiters: set[PartitionWatcher] = set()
         self._attach_log()
 
@@ -182,28 +177,26 @@ class Partition:
         self.isr = isr
         self.replica_count = replica_count
         self._is_sole_isr_leader = leader_id == self._node_id and isr == (leader_id,)
-        self._update_fast_path_flags()
-        self._maybe_increment_high_watermark()
+        self.update_fast_path_flags()
+        self.maybe_increment_high_watermark()
         self._delivery_scheduler.reschedule(self)
 
     def _attach_log(self) -> None:
         """Enable transaction verification on the log and route its I/O to the background services."""
         self.log.transactions.require_verification()
-        self.log.direct_writes.enable_deferred_writes()
-        self.log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_window_full)
-        self._update_fast_path_flags()
-        self._background_io.flush_in_time(self)
+        self.durability.attach(self.log)
+        self.update_fast_path_flags()
 
     def replace_log(self, log: PartitionLog) -> None:
         """Switch to another copy of the log.
 
-        Call after `begin_log_replacement`, once no earlier append is waiting for the disk.
+        Call after `durability.begin_log_replacement`, once no earlier append is waiting for the disk.
 
         Args:
             log: A fully flushed log with the same records.
         """
         previous, self.log = self.log, log
-        assert self.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
+        assert self.durability.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
         log.config = previous.config
         log.transactions.inherit_from(previous.transactions)
         log.advance_high_watermark(previous.high_watermark)
@@ -211,10 +204,8 @@ class Partition:
         log.inherit_delivery_state(previous)
         if self.is_leader:
             log.assign_epoch(self.leader_epoch)
-        self._write_barrier = self._flush_barrier = None
-        self._planned_flush_offset = 0
         self._attach_log()
-        self._maybe_increment_high_watermark()
+        self.maybe_increment_high_watermark()
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 
@@ -222,20 +213,17 @@ class Partition:
         """Apply a new config from the next append. A delivery.mode change affects visibility immediately."""
         was_scheduled = self.log.delivery is not None
         self.log.config = config
-        self._update_fast_path_flags()
-        self._background_io.flush_in_time(self)
+        self.update_fast_path_flags()
+        self.durability.schedule_timed_flush()
         self._delivery_scheduler.reschedule(self)
         if was_scheduled:
             self.wake_waiters()
 
-    def _update_fast_path_flags(self) -> None:
+    def update_fast_path_flags(self) -> None:
         """Recompute the flags cached for the append fast path."""
         config = self.log.config
-        is_flushed_by_count = config.flush_on_append or config.flush_messages < LONG_MAX
-        has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
-        uses_direct_writes = config.preallocate or self.log.direct_writes.has_unwritten
-        needs_no_disk_wait = not is_flushed_by_count and not has_pending_flush and not uses_direct_writes
-        self.can_append_inline = needs_no_disk_wait and self._append_queue is None
+        needs_no_disk_wait = not self.durability.appends_await_disk
+        self.can_append_inline = needs_no_disk_wait and self.durability.has_append_capacity
         self.may_compress = may_compress(config)
         self._commits_on_append = (
             needs_no_disk_wait
@@ -375,156 +363,21 @@ class Partition:
 
     def _after_append(self, base_offset: int, end_offset: int) -> None:
         log = self.log
-        if log.direct_writes.has_unwritten:
-            self._schedule_direct_write(base_offset, end_offset)
-        if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
-            if self._flush_barrier is None:
-                self._flush_barrier = DurabilityBarrier()
-            self._flush_barrier.hold(base_offset, end_offset)
-            self._update_fast_path_flags()
-            self._background_io.flush(self, end_offset)
-        elif log.config.flush_ms < LONG_MAX:
-            self._background_io.flush_in_time(self)
-        self._maybe_increment_high_watermark()
+        self.durability.on_append(base_offset, end_offset)
+        self.maybe_increment_high_watermark()
         if log.delivery is not None and log.delivery.watermark == base_offset:  # this is now the first pending batch
             self._delivery_scheduler.reschedule(self)
 
-    def _schedule_direct_write(self, base_offset: int, end_offset: int) -> None:
-        if self._write_barrier is None:
-            self._write_barrier = DurabilityBarrier()
-        self._write_barrier.hold(base_offset, end_offset)
-        if self.log.direct_writes.unwritten_bytes > MAX_UNWRITTEN_BYTES:
-            self.pause_appends()
-        self._background_io.write(self)
-
-    def _maybe_increment_high_watermark(self) -> None:
+    def maybe_increment_high_watermark(self) -> None:
+        """Advance the high watermark as far as the ISR and pending flushes allow, and wake delayed fetches."""
         log = self.log
         offset = compute_high_watermark(self.isr, self._node_id, log.high_watermark, log.log_end_offset)
-        if self._flush_barrier is not None and offset > self._flush_barrier.bound:
-            offset = self._flush_barrier.bound
+        offset = self.durability.cap_at_pending_flush(offset)
         last_stable_offset = log.last_stable_offset
         if self.leader_id == self._node_id and log.advance_high_watermark(offset):
             delivery = log.delivery
             if delivery is None or delivery.watermark > last_stable_offset:
                 self.wake_waiters()  # only if more records became visible
-
-    # --- direct writes, flushes and writeback ---
-
-    def is_awaiting_disk(self, end_offset: int) -> bool:
-        """Return whether the append ending at `end_offset` (exclusive) awaits a direct write or a flush."""
-        write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
-        if write_barrier is not None and end_offset > write_barrier.bound:
-            return True
-        return flush_barrier is not None and end_offset > flush_barrier.bound
-
-    async def wait_until_written(self, end_offset: int) -> None:
-        """Wait until buffered records are written, though not necessarily flushed.
-
-        Args:
-            end_offset: Exclusive end of the records to wait for.
-
-        Raises:
-            PartitionError: The partition went offline or was deleted meanwhile.
-        """
-        if self._write_barrier is not None:
-            await self._write_barrier.wait(end_offset)
-
-    async def wait_until_durable(self, end_offset: int) -> None:
-        """Wait for any direct write or flush that the topic config requires before acknowledging.
-
-        Args:
-            end_offset: Exclusive end of the records to wait for.
-
-        Raises:
-            PartitionOffline: The log directory failed meanwhile.
-            UnknownPartition: The topic was deleted meanwhile.
-        """
-        await self.wait_until_written(end_offset)
-        if self._flush_barrier is not None:
-            await self._flush_barrier.wait(end_offset)
-
-    def on_written(self) -> None:
-        """Make the records of a completed direct write visible."""
-        log = self.log
-        if self._write_barrier is not None:
-            self._write_barrier.release(log.direct_writes.written_end_offset)
-        if log.direct_writes.unwritten_bytes <= MAX_UNWRITTEN_BYTES:
-            self.resume_appends()
-        self._update_fast_path_flags()
-        self._maybe_increment_high_watermark()
-
-    @property
-    def has_append_capacity(self) -> bool:
-        """Whether an append can proceed without queueing."""
-        return self._append_queue is None
-
-    async def wait_for_append_capacity(self) -> None:
-        """Wait in the append queue. The partition may be deleted or offline on return."""
-        if self._append_queue is not None:
-            await self._append_queue.wait()
-
-    def _on_rolled(self) -> None:
-        self._background_io.flush(self, self.log.durability.sealed_end_offset)
-
-    def _on_window_full(self) -> None:
-        self._background_io.write_back(self)
-
-    def on_flush_started(self, offset: int) -> None:
-        """Record the start of a flush.
-
-        Args:
-            offset: Exclusive end of the flush, from which flush.messages now counts.
-        """
-        self._planned_flush_offset = offset
-
-    def on_flushed(self, offset: int) -> None:
-        """Make the records that were waiting for a flush visible.
-
-        Args:
-            offset: All records below this offset are durable.
-        """
-        barrier = self._flush_barrier
-        if barrier is not None and barrier.is_holding:
-            barrier.release(offset)
-            self._update_fast_path_flags()
-            self._maybe_increment_high_watermark()
-
-    def pause_appends(self) -> None:
-        """Apply backpressure, for example when two writeback windows are in flight and a third is full."""
-        self._pause(_PAUSE_BACKPRESSURE)
-
-    def resume_appends(self) -> None:
-        """Lift the backpressure applied by `pause_appends`."""
-        self._resume(_PAUSE_BACKPRESSURE)
-
-    def begin_log_replacement(self) -> None:
-        """Pause appends until `end_log_replacement`, so that the log can be replaced."""
-        self._pause(_PAUSE_LOG_REPLACEMENT)
-
-    def end_log_replacement(self) -> None:
-        """Resume the appends paused by `begin_log_replacement`."""
-        self._resume(_PAUSE_LOG_REPLACEMENT)
-
-    @property
-    def is_replacing_log(self) -> bool:
-        """Whether appends are paused for a log replacement."""
-        return _PAUSE_LOG_REPLACEMENT in self._pause_reasons
-
-    def _pause(self, reason: str) -> None:
-        self._pause_reasons |= {reason}
-        if self._append_queue is None:
-            self._append_queue = AppendQueue(self._on_append_queue_empty)
-            self._update_fast_path_flags()
-        self._append_queue.is_paused = True
-
-    def _resume(self, reason: str) -> None:
-        self._pause_reasons -= {reason}
-        if self._append_queue is not None and not self._pause_reasons:
-            self._append_queue.resume()
-
-    def _on_append_queue_empty(self) -> None:
-        self._append_queue = None
-        self._update_fast_path_flags()
 
     def fail(self, failure: StorageFailure) -> None:
         """Take the log directory offline.
@@ -536,13 +389,7 @@ class Partition:
 
     def stop(self, reason: Exception) -> None:
         """Fail or wake all waiting requests because the partition is no longer hosted."""
-        for barrier in (self._write_barrier, self._flush_barrier):
-            if barrier is not None:
-                barrier.fail(reason)
-        self._pause_reasons = _NO_PAUSE_REASONS
-        if self._append_queue is not None:
-            self._append_queue.release_all()
-            self._append_queue = None
+        self.durability.stop(reason)
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 

@@ -35,11 +35,11 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
     Like other coordinator writes, this waits for a log replacement but bypasses writeback backpressure.
     """
     partition = partitions.get(*tp)
-    while partition.is_replacing_log:
-        await partition.wait_for_append_capacity()
+    while partition.durability.is_replacing_log:
+        await partition.durability.wait_for_append_capacity()
         partition = partitions.get(*tp)
     end_offset = partition.append_marker(marker).last_offset + 1
-    await partition.wait_until_durable(end_offset)
+    await partition.durability.wait_until_durable(end_offset)
     return end_offset
 
 

@@ -40,6 +40,13 @@ class RunInExecutor(Protocol):
         ...
 
 
+class RunIo(Protocol):
+    """The signature of `Executors.run_io`. Binding `log_dir` gives a RunInExecutor."""
+
+    def __call__(self, log_dir: str, call: Callable[[], T], /) -> Awaitable[T]:
+        """Run a call in a log directory's executor and return its result."""
+
+
 class Executors:
     """The broker's thread pools, each created on first use."""
 

@@ -14,6 +14,9 @@ from typing import Any
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.tasks import TaskOwner
 
+ITEMS_PER_YIELD = 64
+"""A metrics scan offers to yield after this many items (tens of microseconds)."""
+
 TIME_SLICE_NS = 1_000_000
 """How long a scan may block the event loop before yielding."""
 ITEMS_PER_CLOCK_CHECK = 32

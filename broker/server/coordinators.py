@@ -14,9 +14,9 @@ from odradek.broker.coordinator.runtime.internal_topics import (
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.markers import TransactionMarkerSender
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
-from odradek.broker.metadata.controller.features import transaction_version
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig, DynamicConfigView
+from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager

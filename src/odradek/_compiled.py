@@ -31,6 +31,7 @@ MODULES = (
     "odradek.broker.network.connection",
     "odradek.broker.network.route",
     "odradek.broker.network.send_queue",
+    "odradek.broker.partition.durability",
     "odradek.broker.partition.manager",
     "odradek.broker.partition.partition",
     "odradek.broker.partition.purgatory",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.features import bootstrap_records
+from odradek.broker.metadata.features import bootstrap_records
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import check_log_integrity
 from odradek.broker.metadata.log import MetadataLog, Voter, format_metadata_dir

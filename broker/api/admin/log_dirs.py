@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LONG_MAX
 from odradek.protocol.api_keys import ApiKey
@@ -62,10 +63,6 @@ AlterLogDir = Callable[[TopicPartition, str], Awaitable[None]]
 UNKNOWN_LAG = -1
 ITEMS_PER_YIELD = 300
 """Partition lookups or segments to process before yielding to the event loop (about 0.5 ms)."""
-
-
-RunInExecutor = Callable[[str, Callable[[], DiskSpace]], Awaitable[DiskSpace]]
-"""Runs a function in a log directory's I/O executor."""
 
 
 class AlterLogDirsApi:
@@ -127,9 +124,9 @@ class _ReplicaLog(NamedTuple):
 class DescribeLogDirsApi:
     """Handles DescribeLogDirs."""
 
-    def __init__(self, logs: LogManager, run_in_executor: RunInExecutor) -> None:
+    def __init__(self, logs: LogManager, run_io: RunIo) -> None:
         self._logs = logs
-        self._run_in_executor = run_in_executor
+        self._run_io = run_io
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -168,7 +165,7 @@ class DescribeLogDirsApi:
     async def _get_disk_space(self, log_dir: LogDir) -> DiskSpace:
         if log_dir.failure is not None:
             raise log_dir.failure
-        return await self._run_in_executor(log_dir.path, log_dir.disk_space)
+        return await self._run_io(log_dir.path, log_dir.disk_space)
 
     def _describe_dir(
         self, log_dir: LogDir, space: DiskSpace | BaseException, context: RequestContext

@@ -128,8 +128,8 @@ class DeleteRecordsApi:
             raise InvalidTopic(f"Cannot delete records of internal topic {topic}.")
         await partition.wait_for_delivery_watermark(deadline)
         partition = self._partitions.get(topic, requested.partition_index)
-        while partition.is_replacing_log:  # otherwise the future log could still contain the deleted records
-            await partition.wait_for_append_capacity()
+        while partition.durability.is_replacing_log:  # otherwise the future log could still contain the deleted records
+            await partition.durability.wait_for_append_capacity()
             partition = self._partitions.get(topic, requested.partition_index)
         partition.delete_records(requested.offset)
         return partition

@@ -26,21 +26,26 @@ from odradek.broker.coordinator.group.consumer.member import (
 )
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, validate_heartbeat
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.metadata.controller.features import GROUP_VERSION
+from odradek.broker.metadata.features import GROUP_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages import consumer_group_describe as describe
-from odradek.protocol.messages import consumer_group_heartbeat as heartbeat
+from odradek.protocol.messages import consumer_group_heartbeat
 from odradek.protocol.messages.consumer_group_describe import (
+    Assignment,
     ConsumerGroupDescribeRequest,
     ConsumerGroupDescribeResponse,
+    DescribedGroup,
+    Member,
+    TopicPartitions,
 )
 from odradek.protocol.messages.consumer_group_heartbeat import (
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
+    RequestTopicPartitions,
+    ResponseTopicPartitions,
 )
 
 FIRST_HEARTBEAT_WITH_MEMBER_IDS = 1
@@ -95,9 +100,9 @@ class ConsumerGroupApi:
             heartbeat_interval_ms=result.heartbeat_interval_ms,
             assignment=None
             if assignment is None
-            else heartbeat.Assignment(
+            else consumer_group_heartbeat.Assignment(
                 topic_partitions=[
-                    heartbeat.ResponseTopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
+                    ResponseTopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
                     for topic_id, partitions in sorted(assignment.items())
                 ]
             ),
@@ -119,22 +124,22 @@ class ConsumerGroupApi:
                     description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
         return ConsumerGroupDescribeResponse(groups=groups)
 
-    def _describe(self, group_id: str) -> describe.DescribedGroup:
+    def _describe(self, group_id: str) -> DescribedGroup:
         if not self._is_feature_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
-            return describe.DescribedGroup(group_id=group_id, error_code=code, error_message=code.text)
+            return DescribedGroup(group_id=group_id, error_code=code, error_message=code.text)
         if not group_id:
             code = ErrorCode.INVALID_GROUP_ID
-            return describe.DescribedGroup(group_id=group_id, error_code=code, error_message="GroupId can't be empty.")
+            return DescribedGroup(group_id=group_id, error_code=code, error_message="GroupId can't be empty.")
         try:
             group = self._coordinator.get_group(group_id)
             if not isinstance(group, ConsumerGroup):
                 raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
         except CoordinatorError as exc:
             code = lookup_error_code(exc)
-            return describe.DescribedGroup(group_id=group_id, error_code=code, error_message=str(exc) or code.text)
+            return DescribedGroup(group_id=group_id, error_code=code, error_message=str(exc) or code.text)
         assignor, _ = next(iter(group.assignor_counts.most_common(1)), (self._assignors[0], 0))
-        return describe.DescribedGroup(
+        return DescribedGroup(
             group_id=group_id,
             group_state=group.state.value,
             group_epoch=group.epoch,
@@ -143,8 +148,8 @@ class ConsumerGroupApi:
             members=[self._describe_member(group, member) for member in group.members.values()],
         )
 
-    def _describe_member(self, group: ConsumerGroup, member: ConsumerGroupMember) -> describe.Member:
-        return describe.Member(
+    def _describe_member(self, group: ConsumerGroup, member: ConsumerGroupMember) -> Member:
+        return Member(
             member_id=member.member_id,
             instance_id=member.instance_id,
             rack_id=member.rack_id,
@@ -160,14 +165,12 @@ class ConsumerGroupApi:
             member_type=CONSUMER_MEMBER if member.classic is None else CLASSIC_MEMBER,
         )
 
-    def _describe_assignment(self, target: MemberAssignment) -> describe.Assignment:
+    def _describe_assignment(self, target: MemberAssignment) -> Assignment:
         """Add topic names to an assignment, omitting deleted topics."""
         topics = self._image().topics_by_id
-        return describe.Assignment(
+        return Assignment(
             topic_partitions=[
-                describe.TopicPartitions(
-                    topic_id=topic_id, topic_name=topics[topic_id].name, partitions=sorted(partitions)
-                )
+                TopicPartitions(topic_id=topic_id, topic_name=topics[topic_id].name, partitions=sorted(partitions))
                 for topic_id, partitions in sorted(target.items())
                 if topic_id in topics
             ]
@@ -193,7 +196,7 @@ def _to_heartbeat_request(request: ConsumerGroupHeartbeatRequest, context: Reque
     )
 
 
-def _to_owned_partitions(topics: Sequence[heartbeat.RequestTopicPartitions] | None) -> MemberAssignment | None:
+def _to_owned_partitions(topics: Sequence[RequestTopicPartitions] | None) -> MemberAssignment | None:
     if topics is None:
         return None
     owned: dict[bytes, frozenset[int]] = {}

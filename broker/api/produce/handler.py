@@ -177,13 +177,13 @@ class ProduceApi:
                     if decompressed is not None:
                         assert isinstance(data.records, memoryview), "only in-memory records can be decompressed"
                         validated = _try_validate(partition.plan_validation(data.records, version, decompressed))
-                    if not can_validate_inline or not partition.has_append_capacity:
+                    if not can_validate_inline or not partition.durability.has_append_capacity:
                         if not records_copied:
                             _copy_records(request)
                             records_copied = context.survives_disconnect = True
                         if not can_validate_inline:
                             validated = await self._validate_in_executor(partition, data.records, version)
-                        await partition.wait_for_append_capacity()
+                        await partition.durability.wait_for_append_capacity()
                         partition = self._partitions.find(partition.tp)  # it may have been deleted during the await
                 if request_error is not None:
                     partition_response = _build_error_response(data.index, *request_error)
@@ -303,7 +303,7 @@ class ProduceApi:
     async def _await_flush(self, pending_ack: _PendingAck, context: RequestContext) -> bool:
         """Wait for the flush. If it fails, replace the partition response with the error and return False."""
         try:
-            await pending_ack.partition.wait_until_durable(pending_ack.end_offset)
+            await pending_ack.partition.durability.wait_until_durable(pending_ack.end_offset)
         except Exception as failure:
             topic, index = pending_ack.partition.tp
             pending_ack.partition_responses[pending_ack.position] = self._build_exception_response(

@@ -30,8 +30,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages import describe_transactions as describing
-from odradek.protocol.messages import list_transactions as listing
+from odradek.protocol.messages import describe_transactions, list_transactions
 from odradek.protocol.messages.describe_producers import (
     DescribeProducersRequest,
     DescribeProducersResponse,
@@ -39,6 +38,13 @@ from odradek.protocol.messages.describe_producers import (
     ProducerState,
     TopicResponse,
 )
+from odradek.protocol.messages.describe_transactions import (
+    DescribeTransactionsRequest,
+    DescribeTransactionsResponse,
+    TopicData,
+)
+from odradek.protocol.messages.describe_transactions import TransactionState
+from odradek.protocol.messages.list_transactions import ListTransactionsRequest, ListTransactionsResponse
 from odradek.protocol.messages.write_txn_markers import (
     WritableTxnMarker,
     WritableTxnMarkerPartitionResult,
@@ -70,18 +76,20 @@ class TransactionAdminApi:
         )
 
     async def describe_transactions(
-        self, request: describing.DescribeTransactionsRequest, context: RequestContext
-    ) -> describing.DescribeTransactionsResponse:
+        self, request: DescribeTransactionsRequest, context: RequestContext
+    ) -> DescribeTransactionsResponse:
         """Describe the transaction state of each transactional id."""
         states = [self._describe(transactional_id) for transactional_id in request.transactional_ids]
-        return describing.DescribeTransactionsResponse(transaction_states=states)
+        return DescribeTransactionsResponse(transaction_states=states)
 
-    def _describe(self, transactional_id: str) -> describing.TransactionState:
+    def _describe(self, transactional_id: str) -> TransactionState:
         try:
             transaction = self._coordinator.describe(transactional_id)
         except CoordinatorError as exc:
-            return describing.TransactionState(transactional_id=transactional_id, error_code=lookup_error_code(exc))
-        return describing.TransactionState(
+            return TransactionState(
+                transactional_id=transactional_id, error_code=lookup_error_code(exc)
+            )
+        return TransactionState(
             transactional_id=transactional_id,
             transaction_state=transaction.state.label,
             transaction_timeout_ms=transaction.timeout_ms,
@@ -89,14 +97,14 @@ class TransactionAdminApi:
             producer_id=transaction.producer_id,
             producer_epoch=transaction.producer_epoch,
             topics=[
-                describing.TopicData(topic=topic, partitions=partitions)
+                TopicData(topic=topic, partitions=partitions)
                 for topic, partitions in group_by_topic(transaction.partitions).items()
             ],
         )
 
     async def list_transactions(
-        self, request: listing.ListTransactionsRequest, context: RequestContext
-    ) -> listing.ListTransactionsResponse:
+        self, request: ListTransactionsRequest, context: RequestContext
+    ) -> ListTransactionsResponse:
         """List transactional ids."""
         transaction_filter = TransactionFilter(
             request.state_filters,
@@ -105,7 +113,7 @@ class TransactionAdminApi:
         )
         try:
             states = [
-                listing.TransactionState(
+                list_transactions.TransactionState(
                     transactional_id=entry.transactional_id,
                     producer_id=entry.transaction.producer_id,
                     transaction_state=entry.transaction.state.label,
@@ -115,8 +123,8 @@ class TransactionAdminApi:
                 )
             ]
         except CoordinatorError as exc:
-            return listing.ListTransactionsResponse(error_code=lookup_error_code(exc))
-        return listing.ListTransactionsResponse(
+            return ListTransactionsResponse(error_code=lookup_error_code(exc))
+        return ListTransactionsResponse(
             unknown_state_filters=transaction_filter.unknown_states(), transaction_states=states
         )
 

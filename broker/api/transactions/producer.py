@@ -27,12 +27,7 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
-from odradek.broker.coordinator.transaction.state import (
-    NO_PRODUCER_EPOCH,
-    NO_PRODUCER_ID,
-    TRANSACTION_VERSION_2,
-    ProducerIdAndEpoch,
-)
+from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, ProducerIdAndEpoch
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey
@@ -49,6 +44,7 @@ from odradek.protocol.messages.add_partitions_to_txn import (
 )
 from odradek.protocol.messages.end_txn import EndTxnRequest, EndTxnResponse
 from odradek.protocol.messages.init_producer_id import InitProducerIdRequest, InitProducerIdResponse
+from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
 from odradek.storage.types import TopicPartition
 
 FIRST_VERSION_WITH_PRODUCER_FENCED = 2

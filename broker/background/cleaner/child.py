@@ -13,7 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -28,11 +28,9 @@ from odradek.broker.background.cleaner.ipc import (
     SetRateRequest,
     encode_message,
 )
+from odradek.broker.runtime.executors import RunInExecutor
 
 COMMAND = (sys.executable, "-P", "-m", "odradek.broker.background.cleaner.process")
-
-RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a blocking call in a long-lived thread."""
 
 
 class CleanerProcessDied(Exception):

@@ -103,7 +103,7 @@ class FutureLogSwapper:
         checkpointed_offset = await self._checkpoint_log_start_offset(move)
         partition = move.partition
         paused_since_ns = self._monotonic_ns()
-        partition.begin_log_replacement()
+        partition.durability.begin_log_replacement()
         try:
             await self._copy_remaining(move, chunk_bytes)
             await self._checkpoint_log_start_offset(move, checkpointed_offset)
@@ -115,7 +115,7 @@ class FutureLogSwapper:
             finally:
                 move.is_swapping = False
         finally:
-            partition.end_log_replacement()
+            partition.durability.end_log_replacement()
         paused_ns = self._monotonic_ns() - paused_since_ns
         self._logs.deleted_logs.mark_unsynced(move.destination)
         self._checkpoints.on_log_moved()
@@ -132,7 +132,7 @@ class FutureLogSwapper:
 
     async def _copy_remaining(self, move: LogDirMove, chunk_bytes: int) -> None:
         """Copy and flush the remaining data while appends are paused."""
-        await move.partition.wait_until_durable(move.log.log_end_offset)
+        await move.partition.durability.wait_until_durable(move.log.log_end_offset)
         while not move.is_stopped and not move.copier.is_complete:
             await self._step_runner.run(move, chunk_bytes, should_flush=True)
             if move.copier.is_caught_up:

@@ -48,12 +48,13 @@ from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, Grou
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
-from odradek.broker.coordinator.runtime.runtime import RunInExecutor, TaskSpawner, TransactionalWrite
+from odradek.broker.coordinator.runtime.runtime import TaskSpawner, TransactionalWrite
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.config.builders import build_per_group_config
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode

@@ -14,19 +14,12 @@ from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 
-from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
-from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH
+from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH, VERSION_SIZE, prefix_version
 from odradek.protocol.codec.primitives import encode_uvarint
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
-from odradek.protocol.stored.group import (
-    GroupMetadataKey,
-    GroupMetadataValue,
-    MemberMetadata,
-    OffsetCommitKey,
-    OffsetCommitValue,
-)
+from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID
 
 LEGACY_OFFSET_TYPE = 0
@@ -41,7 +34,6 @@ NO_TIMESTAMP = -1
 NO_LEADER_EPOCH = -1
 NO_RECORD_OFFSET = -1
 
-_VERSION_SIZE = 2
 _new_tuple = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
 
 _OFFSET_HEAD = Struct(">hqi")
@@ -92,7 +84,7 @@ def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorReco
         expire_timestamp=committed.expire_timestamp_ms,
     )
     version = OFFSET_VALUE_VERSION_WITH_EXPIRY
-    return CoordinatorRecord(_encode_offset_key(key), _prefix_version(version, encode_bytes(value, version)))
+    return CoordinatorRecord(_encode_offset_key(key), prefix_version(version, encode_bytes(value, version)))
 
 
 def _encode_offset_value(committed: CommittedOffset) -> bytes:
@@ -111,33 +103,10 @@ def offset_tombstone(key: OffsetKey) -> CoordinatorRecord:
     return CoordinatorRecord(_encode_offset_key(key), None)
 
 
-def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | None = None) -> CoordinatorRecord:
-    """Build a group metadata record. `assignments`, if given, overrides the members' assignments."""
-    members = [
-        MemberMetadata(
-            member_id=member.member_id,
-            group_instance_id=member.group_instance_id,
-            client_id=member.client_id,
-            client_host=member.client_host,
-            rebalance_timeout=member.rebalance_timeout_ms,
-            session_timeout=member.session_timeout_ms,
-            subscription=member.metadata(group.protocol_name),
-            assignment=member.assignment if assignments is None else assignments.get(member.member_id, b""),
-        )
-        for member in group.members.values()
-    ]
-    timestamp_ms = group.state_timestamp_ms
-    value = GroupMetadataValue(
-        protocol_type=group.protocol_type or "",
-        generation=group.generation_id,
-        protocol=group.protocol_name,
-        leader=group.leader_id,
-        current_state_timestamp=NO_TIMESTAMP if timestamp_ms is None else timestamp_ms,
-        members=members,
-    )
+def group_record(group_id: str, value: GroupMetadataValue) -> CoordinatorRecord:
+    """Build the record that stores a classic group's metadata."""
     return CoordinatorRecord(
-        _encode_group_key(group.group_id),
-        _prefix_version(GROUP_VALUE_VERSION, encode_bytes(value, GROUP_VALUE_VERSION)),
+        _encode_group_key(group_id), prefix_version(GROUP_VALUE_VERSION, encode_bytes(value, GROUP_VALUE_VERSION))
     )
 
 
@@ -148,20 +117,20 @@ def group_tombstone(group_id: str) -> CoordinatorRecord:
 
 def record_type(key: bytes) -> int:
     """Return a key's int16 type prefix, raising ProtocolError if the key is too short."""
-    if len(key) < _VERSION_SIZE:
+    if len(key) < VERSION_SIZE:
         raise ProtocolError(f"record key of {len(key)} bytes is too short to contain a type")
-    return int.from_bytes(key[:_VERSION_SIZE], "big", signed=True)
+    return int.from_bytes(key[:VERSION_SIZE], "big", signed=True)
 
 
 def parse_offset_key(key: bytes) -> OffsetKey:
     """Decode an offset commit key, raising ProtocolError if it is malformed."""
-    parsed = decode(OffsetCommitKey, 0, key, _VERSION_SIZE)
+    parsed = decode(OffsetCommitKey, 0, key, VERSION_SIZE)
     return OffsetKey(parsed.group, parsed.topic, parsed.partition)
 
 
 def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
     """Decode an offset commit value, raising ProtocolError if it is malformed."""
-    parsed = decode(OffsetCommitValue, record_type(value), value, _VERSION_SIZE)
+    parsed = decode(OffsetCommitValue, record_type(value), value, VERSION_SIZE)
     return CommittedOffset(
         offset=parsed.offset,
         leader_epoch=parsed.leader_epoch,
@@ -175,12 +144,12 @@ def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
 
 def parse_group_key(key: bytes) -> str:
     """Decode a group metadata key, raising ProtocolError if it is malformed."""
-    return decode(GroupMetadataKey, 0, key, _VERSION_SIZE).group
+    return decode(GroupMetadataKey, 0, key, VERSION_SIZE).group
 
 
 def parse_group_value(value: bytes) -> GroupMetadataValue:
     """Decode a group metadata value, raising ProtocolError if it is malformed."""
-    return decode(GroupMetadataValue, record_type(value), value, _VERSION_SIZE)
+    return decode(GroupMetadataValue, record_type(value), value, VERSION_SIZE)
 
 
 def _encode_offset_key(key: OffsetKey) -> bytes:
@@ -192,15 +161,11 @@ def _encode_offset_key(key: OffsetKey) -> bytes:
 def _offset_key_prefix(group_id: str, topic: str) -> bytes:
     """Encode an offset commit key without its trailing partition field."""
     body = encode_bytes(OffsetCommitKey(group=group_id, topic=topic, partition=0), 0)
-    return _prefix_version(OFFSET_TYPE, body[: -_INT.size])
+    return prefix_version(OFFSET_TYPE, body[: -_INT.size])
 
 
 _cached_offset_key_prefix = lru_cache(maxsize=8192)(_offset_key_prefix)
 
 
 def _encode_group_key(group_id: str) -> bytes:
-    return _prefix_version(GROUP_TYPE, encode_bytes(GroupMetadataKey(group=group_id), 0))
-
-
-def _prefix_version(version: int, body: bytes) -> bytes:
-    return version.to_bytes(_VERSION_SIZE, "big", signed=True) + body
+    return prefix_version(GROUP_TYPE, encode_bytes(GroupMetadataKey(group=group_id), 0))

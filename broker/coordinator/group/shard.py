@@ -21,7 +21,7 @@ from odradek.broker.coordinator.errors import (
     StaleMemberEpoch,
 )
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
-from odradek.broker.coordinator.group.classic.manager import ClassicGroupManager, Rebalancer, SubmitCommand
+from odradek.broker.coordinator.group.classic.manager import ClassicGroupManager, Rebalancer
 from odradek.broker.coordinator.group.classic.requests import (
     JoinCallback,
     JoinRequest,
@@ -60,7 +60,8 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     record_type,
 )
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.errors import ErrorCode
@@ -337,7 +338,7 @@ class GroupCoordinatorShard:
         records: list[CoordinatorRecord] = []
         for entry in request.entries:
             topic, topic_id, partition, offset, leader_epoch, metadata = entry
-            if metadata and _utf16_length(metadata) > max_metadata_bytes:
+            if metadata and java_string_length(metadata) > max_metadata_bytes:
                 codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
                 continue
             codes.append(ErrorCode.NONE)
@@ -454,8 +455,3 @@ def _to_join_request(group_id: str, value: GroupMetadataValue, stored: MemberMet
         protocol_type=value.protocol_type,
         protocols=((value.protocol or "", stored.subscription),),
     )
-
-
-def _utf16_length(text: str) -> int:
-    """Return Java's String.length(), which Kafka compares with the metadata size limit."""
-    return len(text) if text.isascii() else len(text.encode("utf-16-le", "surrogatepass")) // 2

@@ -82,6 +82,10 @@ class CoordinatorResult(Generic[R]):
     is_atomic: bool = True
 
 
+SubmitCommand = Callable[[Callable[[], CoordinatorResult[None]]], None]
+"""Schedules a command on a shard without waiting for its result."""
+
+
 class CoordinatorShard(Protocol):
     """The state machine for one partition of an internal topic."""
 

@@ -10,6 +10,8 @@ from functools import lru_cache
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 
+VERSION_SIZE = 2
+
 logger = logging.getLogger(__name__)
 
 GROUP_METADATA_TOPIC = "__consumer_offsets"
@@ -105,3 +107,13 @@ class InternalTopicCreator:
             del self._attempts[topic]
             attempt.set_result(None)
         return self._exists(topic)
+
+
+def java_string_length(text: str) -> int:
+    """Return Java's String.length(), the number of UTF-16 code units."""
+    return len(text) if text.isascii() else len(text.encode("utf-16-le", "surrogatepass")) // 2
+
+
+def prefix_version(version: int, body: bytes) -> bytes:
+    """Prepend the int16 version that starts every coordinator record key and value."""
+    return version.to_bytes(VERSION_SIZE, "big", signed=True) + body

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from enum import Enum
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
@@ -454,10 +454,6 @@ class TaskSpawner(Protocol):
 
     def spawn(self, name: str, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine as a named task."""
-
-
-RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a blocking call in an executor."""
 
 
 class CoordinatorRuntime(Generic[S]):

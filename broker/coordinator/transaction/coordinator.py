@@ -25,7 +25,7 @@ from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
 from odradek.broker.coordinator.runtime.internal_topics import TRANSACTION_STATE_TOPIC, InternalTopicCreator
 from odradek.broker.coordinator.runtime.regex import compile_regex
-from odradek.broker.coordinator.runtime.runtime import RunInExecutor, TaskSpawner
+from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,
@@ -44,6 +44,7 @@ from odradek.broker.coordinator.transaction.state import (
     ProducerIdAndEpoch,
     TransactionMetadata,
 )
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition

@@ -10,13 +10,13 @@ Mirrors Kafka's TransactionLog.
 from __future__ import annotations
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, prefix_version
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.stored.transaction import PartitionsSchema, TransactionLogKey, TransactionLogValue
 from odradek.storage.types import TopicPartition
 
-_VERSION_SIZE = 2
 _FIRST_FLEXIBLE_VERSION = 1
 
 
@@ -38,7 +38,7 @@ def transaction_record(
         value.previous_producer_id = transaction.previous_producer_id
         value.next_producer_id = transaction.next_producer_id
         value.client_transaction_version = transaction.client_version
-    return CoordinatorRecord(_encode_key(transactional_id), _prefix_version(version, encode_bytes(value, version)))
+    return CoordinatorRecord(_encode_key(transactional_id), prefix_version(version, encode_bytes(value, version)))
 
 
 def transaction_tombstone(transactional_id: str) -> CoordinatorRecord:
@@ -54,7 +54,7 @@ def parse_key(key: bytes) -> str | None:
     """
     if _parse_version(key) != TransactionLogKey.RECORD_TYPE:
         return None
-    return decode(TransactionLogKey, 0, key, _VERSION_SIZE).transactional_id
+    return decode(TransactionLogKey, 0, key, VERSION_SIZE).transactional_id
 
 
 def parse_value(value: bytes) -> TransactionMetadata | None:
@@ -66,7 +66,7 @@ def parse_value(value: bytes) -> TransactionMetadata | None:
     version = _parse_version(value)
     if not TransactionLogValue.MIN_VERSION <= version <= TransactionLogValue.MAX_VERSION:
         return None
-    parsed = decode(TransactionLogValue, version, value, _VERSION_SIZE)
+    parsed = decode(TransactionLogValue, version, value, VERSION_SIZE)
     try:
         state = TransactionState(parsed.transaction_status)
     except ValueError as error:
@@ -108,14 +108,10 @@ def _to_partitions_schema(transaction: TransactionMetadata) -> list[PartitionsSc
 
 def _encode_key(transactional_id: str) -> bytes:
     key = TransactionLogKey(transactional_id=transactional_id)
-    return _prefix_version(TransactionLogKey.RECORD_TYPE, encode_bytes(key, 0))
+    return prefix_version(TransactionLogKey.RECORD_TYPE, encode_bytes(key, 0))
 
 
 def _parse_version(data: bytes) -> int:
-    if len(data) < _VERSION_SIZE:
+    if len(data) < VERSION_SIZE:
         raise ProtocolError(f"record data of {len(data)} bytes is too short to contain a version")
-    return int.from_bytes(data[:_VERSION_SIZE], "big", signed=True)
-
-
-def _prefix_version(version: int, body: bytes) -> bytes:
-    return version.to_bytes(_VERSION_SIZE, "big", signed=True) + body
+    return int.from_bytes(data[:VERSION_SIZE], "big", signed=True)

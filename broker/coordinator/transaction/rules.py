@@ -23,7 +23,6 @@ from odradek.broker.coordinator.transaction.errors import (
 from odradek.broker.coordinator.transaction.state import (
     IDLE_STATES,
     MAX_USABLE_EPOCH,
-    NO_PRODUCER_EPOCH,
     PREPARED_STATES,
     TRANSACTION_VERSION_2,
     ProducerIdAndEpoch,
@@ -35,6 +34,7 @@ from odradek.broker.coordinator.transaction.state import (
     prepare_increment_epoch,
 )
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.records.batch import NO_PRODUCER_EPOCH
 from odradek.storage.types import TopicPartition
 
 

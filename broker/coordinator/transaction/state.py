@@ -13,10 +13,9 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from odradek.broker.coordinator.transaction.errors import ProducerFenced, ProducerIdNeeded
+from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
 from odradek.storage.types import TopicPartition
 
-NO_PRODUCER_ID = -1
-NO_PRODUCER_EPOCH = -1
 NO_START_TIMESTAMP = -1
 
 MAX_EPOCH = 32_767

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from odradek.broker.metadata.controller.features import SUPPORTED_FEATURES
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import BrokerIdNotRegistered, InvalidRequest
+from odradek.broker.metadata.features import SUPPORTED_FEATURES
 from odradek.broker.metadata.image import (
     NO_LEADER,
     BrokerImage,
@@ -25,11 +25,8 @@ from odradek.broker.metadata.image import (
 )
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.stored.cluster import (
-    BrokerEndpoint,
-    BrokerFeature,
     BrokerRegistrationChangeRecord,
     PartitionChangeRecord,
-    RegisterBrokerRecord,
     UnregisterBrokerRecord,
 )
 
@@ -132,28 +129,6 @@ def new_broker_image(registration: BrokerRegistration, offset: int) -> BrokerIma
         fenced=True,
         in_controlled_shutdown=False,
         log_dirs=registration.log_dirs,
-    )
-
-
-def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
-    """Convert a broker image to its registration record."""
-    return RegisterBrokerRecord(
-        broker_id=broker.broker_id,
-        incarnation_id=broker.incarnation_id,
-        broker_epoch=broker.epoch,
-        end_points=[
-            BrokerEndpoint(name=e.name, host=e.host, port=e.port, security_protocol=e.security_protocol)
-            for e in broker.endpoints
-        ],
-        features=[
-            BrokerFeature(name=f.name, min_supported_version=f.min_level, max_supported_version=f.max_level)
-            for f in broker.features
-        ],
-        rack=broker.rack,
-        fenced=broker.fenced,
-        in_controlled_shutdown=broker.in_controlled_shutdown,
-        log_dirs=list(broker.log_dirs),
-        cordoned_log_dirs=None if broker.cordoned_log_dirs is None else list(broker.cordoned_log_dirs),
     )
 
 

@@ -17,7 +17,6 @@ from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import CredentialKey, ScramCredential, credential_record
-from odradek.broker.metadata.controller.features import METADATA_VERSION
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
 from odradek.broker.metadata.errors import (
     DuplicateResource,
@@ -28,6 +27,7 @@ from odradek.broker.metadata.errors import (
     UnsupportedMechanism,
     UnsupportedVersion,
 )
+from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from odradek.broker.metadata.controller.features import supports_cordoned_dirs
 from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.features import supports_cordoned_dirs
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionDelta, PartitionImage, iter_partitions
 from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
 from odradek.storage.types import TopicPartition

@@ -1,120 +1,19 @@
-"""Supported, bootstrap and finalized feature levels, and UpdateFeatures.
+"""Planning of UpdateFeatures requests.
 
-Share groups, streams groups and eligible leader replicas are not implemented, so those features are neither supported
-nor finalized. Higher levels in a log imported from Apache Kafka are preserved, but clients only see supported levels. A
-feature that is absent from the log is at level 0 until an administrator upgrades it.
-
-Source: FeatureControlManager, QuorumFeatures, MetadataVersion, KRaftVersion; KIP-584, KIP-1022.
+Source: FeatureControlManager; KIP-584, KIP-1022.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
 from odradek.broker.metadata.controller.result import ControllerResult
-from odradek.broker.metadata.errors import InvalidUpdateVersion, UnsupportedMetadataVersion
+from odradek.broker.metadata.errors import InvalidUpdateVersion
+from odradek.broker.metadata.features import KRAFT_VERSION, METADATA_VERSION, SUPPORTED_FEATURES
 from odradek.broker.metadata.image import FeatureRange, MetadataImage
-from odradek.protocol.stored.cluster import (
-    BrokerRegistrationChangeRecord,
-    FeatureLevelRecord,
-    PartitionChangeRecord,
-    PartitionRecord,
-    RegisterBrokerRecord,
-)
-
-METADATA_VERSION = "metadata.version"
-KRAFT_VERSION = "kraft.version"
-GROUP_VERSION = "group.version"
-TRANSACTION_VERSION = "transaction.version"
-
-METADATA_VERSION_LEVEL = 29
-"""4.2-IV1, the bootstrap level. It covers everything Odradek needs, and Apache Kafka 4.2 can read it."""
-MAX_METADATA_VERSION_LEVEL = 30
-"""4.3-IV0, the bootstrap level of Apache Kafka 4.3. Logs formatted by that version stay at this level."""
-KRAFT_VERSION_LEVEL = 1
-"""The voter set is stored in the log, as with `kafka-storage format --standalone`."""
-GROUP_VERSION_LEVEL = 1
-"""Enables the consumer rebalance protocol (KIP-848)."""
-TRANSACTION_VERSION_LEVEL = 2
-"""KIP-890: level 1 adds transaction log fields, and level 2 bumps the epoch after every transaction."""
-
-SUPPORTED_FEATURES = (
-    FeatureRange(GROUP_VERSION, 0, GROUP_VERSION_LEVEL),
-    FeatureRange(KRAFT_VERSION, 0, KRAFT_VERSION_LEVEL),
-    FeatureRange(METADATA_VERSION, 7, MAX_METADATA_VERSION_LEVEL),
-    FeatureRange(TRANSACTION_VERSION, 0, TRANSACTION_VERSION_LEVEL),
-)
-"""Sorted by name, as in broker registrations and ApiVersions responses."""
-
-_SUPPORTED = {feature.name: feature for feature in SUPPORTED_FEATURES}
-
-
-def bootstrap_records() -> list[FeatureLevelRecord]:
-    """Return the feature records of a new cluster; `metadata.version` comes first, as readers of a log expect."""
-    return [
-        FeatureLevelRecord(name=METADATA_VERSION, feature_level=METADATA_VERSION_LEVEL),
-        FeatureLevelRecord(name=GROUP_VERSION, feature_level=GROUP_VERSION_LEVEL),
-        FeatureLevelRecord(name=TRANSACTION_VERSION, feature_level=TRANSACTION_VERSION_LEVEL),
-    ]
-
-
-def finalized_features(image: MetadataImage) -> list[tuple[str, int]]:
-    """List the finalized features to report to clients.
-
-    Args:
-        image: Metadata with the stored levels.
-
-    Returns:
-        Sorted (name, level) pairs, capped at the supported level. Unsupported features and level 0 are omitted.
-    """
-    finalized = {**image.features, KRAFT_VERSION: image.kraft_version}
-    return sorted(
-        (name, min(level, _SUPPORTED[name].max_level))
-        for name, level in finalized.items()
-        if name in _SUPPORTED and level >= max(1, _SUPPORTED[name].min_level)
-    )
-
-
-def transaction_version(image: MetadataImage) -> int:
-    """Return the image's finalized `transaction.version`, capped at the supported level."""
-    return min(image.features.get(TRANSACTION_VERSION, 0), TRANSACTION_VERSION_LEVEL)
-
-
-def check_metadata_version(levels: Mapping[str, int]) -> None:
-    """Raise UnsupportedMetadataVersion unless this broker can read and write at the log's `metadata.version`."""
-    level = levels.get(METADATA_VERSION)
-    supported = _SUPPORTED[METADATA_VERSION]
-    if level is not None and not supported.min_level <= level <= supported.max_level:
-        raise UnsupportedMetadataVersion(
-            f"the metadata log is at {METADATA_VERSION} {level}; this broker supports levels "
-            f"{supported.min_level} to {supported.max_level} (up to Apache Kafka 4.3)"
-        )
-
-
-def record_version(record: object, level: int) -> int | None:
-    """Return the record version for a `metadata.version` level, or None if the type has only one version."""
-    thresholds = _RECORD_VERSION_THRESHOLDS.get(type(record))
-    if thresholds is None:
-        return None
-    return sum(level >= min_level for min_level in thresholds)
-
-
-def supports_cordoned_dirs(image: MetadataImage) -> bool:
-    """Return whether broker registrations include cordoned log directories (4.3-IV0 and later)."""
-    return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS
-
-
-_CONTROLLED_SHUTDOWN, _MIGRATION, _DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS, _CORDONED_DIRS = 7, 8, 17, 23, 30
-
-_RECORD_VERSION_THRESHOLDS: dict[type, tuple[int, ...]] = {
-    PartitionRecord: (_DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS),
-    PartitionChangeRecord: (_DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS),
-    RegisterBrokerRecord: (_CONTROLLED_SHUTDOWN, _MIGRATION, _DIRECTORY_ASSIGNMENT, _CORDONED_DIRS),
-    BrokerRegistrationChangeRecord: (_CONTROLLED_SHUTDOWN, _DIRECTORY_ASSIGNMENT, _CORDONED_DIRS),
-}
-"""The `metadata.version` levels that introduced version 1, 2 and so on of each record type."""
+from odradek.protocol.stored.cluster import FeatureLevelRecord
 
 
 class UpgradeType(IntEnum):

@@ -29,7 +29,7 @@ from odradek.broker.metadata.errors import (
     UnknownTopicOrPartition,
 )
 from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
-from odradek.protocol.stored.cluster import PartitionRecord
+from odradek.broker.metadata.snapshot import partition_record
 from odradek.protocol.uuids import ZERO_UUID
 
 UNASSIGNED_DIR = ZERO_UUID
@@ -111,25 +111,6 @@ class CreatePartitionsResult(NamedTuple):
 
     name: str
     error: MetadataError | None = None
-
-
-def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:
-    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka."""
-    return PartitionRecord(
-        partition_id=partition_id,
-        topic_id=topic_id,
-        replicas=list(partition.replicas),
-        isr=list(partition.isr),
-        removing_replicas=list(partition.removing_replicas),
-        adding_replicas=list(partition.adding_replicas),
-        leader=partition.leader,
-        leader_recovery_state=partition.leader_recovery_state,
-        leader_epoch=partition.leader_epoch,
-        partition_epoch=partition.partition_epoch,
-        directories=list(partition.directories),
-        eligible_leader_replicas=list(partition.eligible_leader_replicas) or None,
-        last_known_elr=list(partition.last_known_elr) or None,
-    )
 
 
 def plan_create_partitions(

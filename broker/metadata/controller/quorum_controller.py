@@ -15,13 +15,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.brokers import BrokerRegistration, broker_record, new_broker_image, plan_fencing
+from odradek.broker.metadata.controller.brokers import BrokerRegistration, new_broker_image, plan_fencing
 from odradek.broker.metadata.controller.configs import AlterConfigResult, ResourceChange, plan_alter_configs
 from odradek.broker.metadata.controller.directories import (
     DirectoryAssignments,
@@ -30,7 +30,6 @@ from odradek.broker.metadata.controller.directories import (
     plan_dirs_offline,
     plan_startup_elections,
 )
-from odradek.broker.metadata.controller.features import METADATA_VERSION, bootstrap_records, check_metadata_version
 from odradek.broker.metadata.controller.partitions import CreatePartitionsResult, NewPartitions, plan_create_partitions
 from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock, plan_allocate_block
 from odradek.broker.metadata.controller.reassignments import Reassignment, plan_reassignments
@@ -51,10 +50,17 @@ from odradek.broker.metadata.controller.topics import (
     plan_delete_topics,
 )
 from odradek.broker.metadata.errors import ControllerClosed, MetadataError, TopicDeletionDisabled
+from odradek.broker.metadata.features import METADATA_VERSION, bootstrap_records, check_metadata_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.log import MetadataLog, Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
-from odradek.broker.metadata.snapshot import UNLIMITED_RETENTION, MetadataRetention, snapshot_deletion_reason
+from odradek.broker.metadata.snapshot import (
+    UNLIMITED_RETENTION,
+    MetadataRetention,
+    broker_record,
+    snapshot_deletion_reason,
+)
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.stored.cluster import AbortTransactionRecord, BeginTransactionRecord, EndTransactionRecord
 from odradek.protocol.uuids import random_uuid
@@ -65,8 +71,6 @@ logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs blocking metadata log I/O in an executor."""
 
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 """Replaying this many takes a fraction of a second; below it a snapshot is not worth its write."""

@@ -11,12 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.broker.metadata.controller.configs import topic_config_records, validate_new_topic_configs
-from odradek.broker.metadata.controller.partitions import (
-    check_assignment,
-    new_partition,
-    partition_record,
-    place_replicas,
-)
+from odradek.broker.metadata.controller.partitions import check_assignment, new_partition, place_replicas
 from odradek.broker.metadata.controller.result import (
     MAX_RECORDS_PER_COMMAND,
     ChargeMutationQuota,
@@ -37,6 +32,7 @@ from odradek.broker.metadata.errors import (
     UnknownTopicOrPartition,
 )
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
+from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import (
     CLUSTER_METADATA,
     CONSUMER_OFFSETS,

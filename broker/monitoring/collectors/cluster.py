@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, TopicImage
 from odradek.broker.monitoring.collectors.coordinators import CoordinatorsSupplier
-from odradek.broker.monitoring.metrics.catalog import jmx
-from odradek.broker.monitoring.metrics.catalog import kafka_exporter as rows
+from odradek.broker.monitoring.metrics.catalog import jmx, kafka_exporter
 from odradek.broker.monitoring.metrics.catalog.definition import Metric
 from odradek.broker.monitoring.metrics.sources import (
     AnySource,
@@ -70,10 +69,10 @@ def topic_sources(get_coordinators: CoordinatorsSupplier, partitions: PartitionM
             metric, lambda: () if (coordinators := get_coordinators()) is None else samples(coordinators.image)
         )
 
-    yield image_source(rows.BROKERS, lambda image: (((), len(image.active_brokers())),))
-    yield image_source(rows.BROKER_INFO, _broker_address_samples)
+    yield image_source(kafka_exporter.BROKERS, lambda image: (((), len(image.active_brokers())),))
+    yield image_source(kafka_exporter.BROKER_INFO, _broker_address_samples)
     yield image_source(
-        rows.TOPIC_PARTITIONS,
+        kafka_exporter.TOPIC_PARTITIONS,
         lambda image: (((topic.name,), len(topic.partitions)) for topic in image.topics_by_name.values()),
     )
 
@@ -85,13 +84,13 @@ def topic_sources(get_coordinators: CoordinatorsSupplier, partitions: PartitionM
 
     yield TableSource(
         (
-            rows.CURRENT_OFFSET,
-            rows.OLDEST_OFFSET,
-            rows.LEADER,
-            rows.REPLICAS,
-            rows.IN_SYNC_REPLICAS,
-            rows.LEADER_IS_PREFERRED,
-            rows.UNDER_REPLICATED,
+            kafka_exporter.CURRENT_OFFSET,
+            kafka_exporter.OLDEST_OFFSET,
+            kafka_exporter.LEADER,
+            kafka_exporter.REPLICAS,
+            kafka_exporter.IN_SYNC_REPLICAS,
+            kafka_exporter.LEADER_IS_PREFERRED,
+            kafka_exporter.UNDER_REPLICATED,
         ),
         read_rows,
     )

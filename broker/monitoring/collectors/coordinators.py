@@ -10,7 +10,6 @@ from odradek.broker.coordinator.transaction.coordinator import TransactionCoordi
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.catalog import custom, jmx, kafka_exporter
-from odradek.broker.monitoring.metrics.catalog import groups as rows
 from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.metrics.catalog.definition import Metric
 from odradek.broker.monitoring.metrics.sources import (
@@ -46,7 +45,7 @@ def lag_sources(lag_monitor: LagMonitor) -> Iterator[AnySource]:
         lambda snapshot: (snapshot.partition_labels, snapshot.committed, snapshot.lags, snapshot.lag_seconds),
         kafka_exporter.GROUP_OFFSET,
         kafka_exporter.GROUP_LAG,
-        rows.LAG_SECONDS,
+        custom.GROUP_LAG_SECONDS,
     )
     yield table(
         lambda snapshot: (snapshot.topic_labels, snapshot.topic_committed, snapshot.topic_lags),
@@ -63,16 +62,17 @@ def lag_sources(lag_monitor: LagMonitor) -> Iterator[AnySource]:
             snapshot.last_commit_seconds,
         ),
         kafka_exporter.GROUP_MEMBERS,
-        rows.EPOCH,
-        rows.MAX_LAG,
-        rows.MAX_LAG_SECONDS,
-        rows.LAST_COMMIT,
+        custom.GROUP_EPOCH,
+        custom.GROUP_MAX_LAG,
+        custom.GROUP_MAX_LAG_SECONDS,
+        custom.GROUP_LAST_COMMIT,
     )
     yield MetricSource(jmx.GROUP_COUNT, lambda: lag_monitor.latest.group_counts.items())
     yield MetricSource(jmx.GROUPS, lambda: _group_state_samples(lag_monitor.latest.group_counts))
-    yield MetricSource(rows.STATE, lambda: ((labels, 1) for labels in lag_monitor.latest.state_labels))
+    yield MetricSource(custom.GROUP_STATE, lambda: ((labels, 1) for labels in lag_monitor.latest.state_labels))
     yield MetricSource(
-        rows.OMITTED_SERIES, lambda: (((kind,), count) for kind, count in lag_monitor.latest.omitted_counts.items())
+        custom.GROUP_OMITTED_SERIES,
+        lambda: (((kind,), count) for kind, count in lag_monitor.latest.omitted_counts.items()),
     )
     yield table(lambda snapshot: (snapshot.oldest_labels, snapshot.oldest_timestamp_seconds), OLDEST_TIMESTAMP)
 

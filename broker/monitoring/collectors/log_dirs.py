@@ -14,7 +14,6 @@ from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.metrics.catalog import custom, jmx
 from odradek.broker.monitoring.metrics.sources import (
-    ITEMS_PER_YIELD,
     AnySource,
     HistogramSource,
     MetricSource,
@@ -24,6 +23,7 @@ from odradek.broker.monitoring.metrics.sources import (
     histogram_source,
     scalar_source,
 )
+from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 from odradek.storage.dirs.loader import LogDirLoader
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.fs import DiskSpace

@@ -4,21 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from odradek.broker.monitoring.metrics.catalog import delivery as rows
-from odradek.broker.monitoring.metrics.catalog import jmx
-from odradek.broker.monitoring.metrics.sources import (
-    ITEMS_PER_YIELD,
-    AnySource,
-    TableRow,
-    TableSource,
-    histogram_source,
-    scalar_source,
-)
+from odradek.broker.monitoring.metrics.catalog import custom, jmx
+from odradek.broker.monitoring.metrics.sources import AnySource, TableRow, TableSource, histogram_source, scalar_source
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.instruments import DeliveryStats, TopicStats
+from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 
 
 def delivery_sources(
@@ -26,11 +19,12 @@ def delivery_sources(
 ) -> Iterator[AnySource]:
     """Yield the sources for scheduled delivery: per-partition watermarks and scheduler lateness."""
     yield TableSource(
-        (rows.WATERMARK, rows.PENDING_RECORDS, rows.NEXT_DUE_TIMESTAMP), lambda: _delivery_rows(partitions)
+        (custom.DELIVERY_WATERMARK, custom.DELIVERY_PENDING_RECORDS, custom.DELIVERY_NEXT_DUE_TIMESTAMP),
+        lambda: _delivery_rows(partitions),
     )
-    yield histogram_source(rows.LATENESS, stats.lateness)
-    yield scalar_source(rows.WAKEUPS, lambda: stats.wakeups)
-    yield scalar_source(rows.CLOCK_UNCERTAINTY, lambda: scheduler.uncertainty_ms / 1000)
+    yield histogram_source(custom.DELIVERY_LATENESS, stats.lateness)
+    yield scalar_source(custom.DELIVERY_WAKEUPS, lambda: stats.wakeups)
+    yield scalar_source(custom.DELIVERY_CLOCK_UNCERTAINTY, lambda: scheduler.uncertainty_ms / 1000)
 
 
 def _delivery_rows(partitions: PartitionManager) -> Iterable[TableRow | None]:

@@ -14,9 +14,6 @@ from odradek.broker.monitoring.metrics.catalog.definition import Metric
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 
-ITEMS_PER_YIELD = 64
-"""An aggregating source emits None after this many items (tens of microseconds)."""
-
 Labels = tuple[str, ...]
 Sample = tuple[Labels, float]
 """Label values and the sample value."""

@@ -11,7 +11,7 @@ from argparse import Namespace
 from hashlib import pbkdf2_hmac
 from typing import Any
 
-from odradek.broker.tools.cli.configs import CLIENTS, DEFAULT_NAME, IPS, USERS, ConfigEntity
+from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_NAME, IPS, USERS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.client.client import ClusterClient

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Any, NamedTuple
 
-from odradek.broker.tools.cli.configs import (
+from odradek.broker.tools.cli.config_entities import (
     BROKERS,
     CLIENT_METRICS,
     DEFAULT_NAME,

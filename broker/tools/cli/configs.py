@@ -12,15 +12,25 @@ from __future__ import annotations
 import re
 from argparse import SUPPRESS, Namespace
 from collections.abc import Sequence
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.config_entities import (
+    BROKERS,
+    CLIENT_METRICS,
+    CLIENTS,
+    DEFAULT_NAME,
+    GROUPS,
+    IPS,
+    LOGGERS,
+    TOPICS,
+    USERS,
+    ConfigEntity,
+)
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_one_action, option_dest
 
-TOPICS, CLIENTS, USERS, BROKERS, LOGGERS = "topics", "clients", "users", "brokers", "broker-loggers"
-IPS, CLIENT_METRICS, GROUPS = "ips", "client-metrics", "groups"
 VALID_ENTITY_TYPES = (TOPICS, CLIENTS, USERS, BROKERS, IPS, CLIENT_METRICS, GROUPS, LOGGERS)
 
 ENTITY_FLAGS = {
@@ -37,20 +47,7 @@ DEFAULT_FLAGS = {"client-defaults": CLIENTS, "user-defaults": USERS, "broker-def
 TYPES_WITH_DEFAULT = (CLIENTS, USERS, BROKERS, IPS)
 QUOTA_TYPES = (CLIENTS, USERS, IPS)
 
-DEFAULT_NAME = ""
 OUTSIDE_BRACKETS = r"(?=[^\]]*(?:\[|$))"
-
-
-class ConfigEntity(NamedTuple):
-    """An entity type and name. An empty name selects the default entity; None selects all."""
-
-    type: str
-    name: str | None
-
-    @property
-    def singular(self) -> str:
-        """The singular form of the type, as printed by kafka-configs.sh."""
-        return self.type.removesuffix("s")
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -8,7 +8,7 @@ from typing import Any
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required
-from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.output import format_ids, print_json
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.errors import raise_for_error
 from odradek.protocol.errors import ErrorCode
@@ -38,7 +38,7 @@ def run(arguments: Sequence[str]) -> int:
             print("Querying brokers for log directories information")
         rows = [{"broker": broker, "logDirs": _describe_log_dirs(client, broker, topics)} for broker in brokers]
     if not options.json:
-        print(f"Received log directory information from brokers {_format_ids(brokers)}")
+        print(f"Received log directory information from brokers {format_ids(brokers)}")
     print_json({"brokers": rows, "version": 1})
     return 0
 
@@ -53,14 +53,10 @@ def _select_brokers(client: ClusterClient, text: str) -> list[int]:
     missing = [broker for broker in requested if broker not in existing]
     if missing:
         raise CommandError(
-            f"The given brokers do not exist from --broker-list: {_format_ids(missing)}. "
-            f"Current existent brokers: {_format_ids(existing)}"
+            f"The given brokers do not exist from --broker-list: {format_ids(missing)}. "
+            f"Current existent brokers: {format_ids(existing)}"
         )
     return requested or existing
-
-
-def _format_ids(brokers: list[int]) -> str:
-    return ",".join(map(str, brokers))
 
 
 def _describe_log_dirs(client: ClusterClient, broker: int, topics: set[str]) -> list[dict[str, Any]]:

@@ -26,3 +26,8 @@ def write_all(data: bytes | bytearray) -> None:
     while rest:
         rest = rest[sys.stdout.buffer.write(rest) :]
     sys.stdout.buffer.flush()
+
+
+def format_ids(brokers: Iterable[int]) -> str:
+    """Join broker ids with commas."""
+    return ",".join(map(str, brokers))

@@ -16,11 +16,11 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from typing import Any, NamedTuple
 
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.config_entities import BROKERS, TOPICS, ConfigEntity
 from odradek.broker.tools.cli.config_resources import alter
-from odradek.broker.tools.cli.configs import BROKERS, TOPICS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_one_action, check_required
-from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.output import format_ids, print_json
 from odradek.broker.tools.cli.partition_json import FORMAT_VERSION, read_partition_entries
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.cluster import TopicPartition
@@ -280,9 +280,9 @@ def _list(client: ClusterClient, options: Namespace) -> None:
         return
     print("Current partition reassignments:" if ongoing else "No partition reassignments found.")
     for partition, row in sorted(ongoing.items()):
-        adding = f" adding: {_format_ids(row.adding_replicas)}." if row.adding_replicas else ""
-        removing = f" removing: {_format_ids(row.removing_replicas)}." if row.removing_replicas else ""
-        print(f"{partition}: replicas: {_format_ids(row.replicas)}.{adding}{removing}")
+        adding = f" adding: {format_ids(row.adding_replicas)}." if row.adding_replicas else ""
+        removing = f" removing: {format_ids(row.removing_replicas)}." if row.removing_replicas else ""
+        print(f"{partition}: replicas: {format_ids(row.replicas)}.{adding}{removing}")
 
 
 _ACTION_HANDLERS = {"execute": _execute, "verify": _verify, "cancel": _cancel}
@@ -301,7 +301,7 @@ def _assignment_state(
     return (
         "different",
         f"There is no active reassignment of partition {partition}, "
-        f"but replica set is {_format_ids(current)} rather than {_format_ids(target_replicas)}.",
+        f"but replica set is {format_ids(current)} rather than {format_ids(target_replicas)}.",
     )
 
 
@@ -417,7 +417,7 @@ def _group_by_broker(log_dirs: Mapping[TopicPartitionReplica, str]) -> dict[int,
 def _clear_throttles(client: ClusterClient, plan: ReassignmentPlan, report: Callable[..., None]) -> None:
     """Remove all throttles, since there is no record of which ones this plan set."""
     brokers = sorted({*client.metadata([]).brokers, *(broker for ids in plan.replicas.values() for broker in ids)})
-    report(f"Clearing broker-level throttles on broker{_plural_suffix(brokers)} {_format_ids(brokers)}")
+    report(f"Clearing broker-level throttles on broker{_plural_suffix(brokers)} {format_ids(brokers)}")
     for broker in brokers:
         alter(client, [ConfigEntity(BROKERS, str(broker))], {}, BROKER_THROTTLES)
     report(f"Clearing topic-level throttles on topic{_plural_suffix(plan.topics)} {','.join(plan.topics)}")
@@ -431,10 +431,6 @@ def _discard_output(*_: object, **__: object) -> None:
 
 def _partition_names(partitions: Iterable[TopicPartition]) -> list[str]:
     return list(map(str, sorted(partitions)))
-
-
-def _format_ids(brokers: Iterable[int]) -> str:
-    return ",".join(map(str, brokers))
 
 
 def _plural_suffix(items: Collection[object]) -> str:

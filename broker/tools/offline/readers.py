@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import errno
 import os
+import os.path
+import re
 from collections.abc import Iterator
 from struct import Struct
 from typing import NamedTuple
@@ -21,11 +23,30 @@ from odradek.protocol.records.batch import (
     MIN_LEGACY_LENGTH,
     BatchHeader,
 )
+from odradek.protocol.records.control import ControlRecordType
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
+from odradek.protocol.stored.raft import (
+    KRaftVersionRecord,
+    LeaderChangeMessage,
+    SnapshotFooterRecord,
+    SnapshotHeaderRecord,
+    VotersRecord,
+)
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.log_file import MIN_LEGACY_SIZE, has_valid_crc, parse_any_header
+
+SNAPSHOT_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
+TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
+KRAFT_CONTROL_TYPES: dict[int, tuple[str, str, type]] = {
+    ControlRecordType.LEADER_CHANGE: ("LeaderChange: ", "leaderChange", LeaderChangeMessage),
+    ControlRecordType.SNAPSHOT_HEADER: ("SnapshotHeader ", "snapshotHeader", SnapshotHeaderRecord),
+    ControlRecordType.SNAPSHOT_FOOTER: ("SnapshotFooter ", "snapshotFooter", SnapshotFooterRecord),
+    ControlRecordType.KRAFT_VERSION: ("KRaftVersion ", "kRaftVersion", KRaftVersionRecord),
+    ControlRecordType.KRAFT_VOTERS: ("KRaftVoters ", "kRaftVoters", VotersRecord),
+}
+"""Maps a control type to (text label, JSON key, message class)."""
 
 MAX_READ_FILE_BYTES = (1 << 31) - 1
 """No valid index, snapshot or checkpoint is larger. Segments are read incrementally."""

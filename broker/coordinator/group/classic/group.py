@@ -35,8 +35,11 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncResult,
 )
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_subscribed_topics
+from odradek.broker.coordinator.group.records import NO_TIMESTAMP, group_record
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.timers import Timer
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
 
 
 class ClassicGroupMember:
@@ -460,3 +463,30 @@ class ClassicGroup:
             raise GroupIdNotFound(self.group_id)
         if not self.is_empty:
             raise NonEmptyGroup
+
+
+def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | None = None) -> CoordinatorRecord:
+    """Build a group metadata record. `assignments`, if given, overrides the members' assignments."""
+    members = [
+        MemberMetadata(
+            member_id=member.member_id,
+            group_instance_id=member.group_instance_id,
+            client_id=member.client_id,
+            client_host=member.client_host,
+            rebalance_timeout=member.rebalance_timeout_ms,
+            session_timeout=member.session_timeout_ms,
+            subscription=member.metadata(group.protocol_name),
+            assignment=member.assignment if assignments is None else assignments.get(member.member_id, b""),
+        )
+        for member in group.members.values()
+    ]
+    timestamp_ms = group.state_timestamp_ms
+    value = GroupMetadataValue(
+        protocol_type=group.protocol_type or "",
+        generation=group.generation_id,
+        protocol=group.protocol_name,
+        leader=group.leader_id,
+        current_state_timestamp=NO_TIMESTAMP if timestamp_ms is None else timestamp_ms,
+        members=members,
+    )
+    return group_record(group.group_id, value)

@@ -19,6 +19,7 @@ from odradek.broker.coordinator.group.classic.group import (
     ClassicGroupMember,
     ClassicGroupState,
     InitialRebalanceDelay,
+    group_metadata_record,
 )
 from odradek.broker.coordinator.group.classic.requests import (
     JoinCallback,
@@ -30,8 +31,7 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncRequest,
     SyncResult,
 )
-from odradek.broker.coordinator.group.records import group_metadata_record
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitCommand
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.config.views import GroupCoordinatorConfig
@@ -46,9 +46,6 @@ NEW_MEMBER_JOIN_TIMEOUT_MS = 5 * 60 * 1000
 Such a member cannot heartbeat because it does not know its id yet, and its client may have exited. A live client
 retries.
 """
-
-SubmitCommand = Callable[[Callable[[], CoordinatorResult[None]]], None]
-"""Schedules a command on this shard."""
 
 
 class Rebalancer:

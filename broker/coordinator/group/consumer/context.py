@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCache
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
-from odradek.broker.coordinator.runtime.runtime import RunInExecutor
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 

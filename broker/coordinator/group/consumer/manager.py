@@ -67,14 +67,14 @@ from odradek.broker.coordinator.group.consumer.requests import (
     ConsumerHeartbeatResult,
 )
 from odradek.broker.coordinator.group.consumer.target_assignment import AssignmentJob, TargetAssignmentManager
-from odradek.broker.coordinator.group.consumer.timers import MemberTimers, SubmitCommand
+from odradek.broker.coordinator.group.consumer.timers import MemberTimers
 from odradek.broker.coordinator.group.consumer_protocol import (
     CONSUMER_PROTOCOL_TYPE,
     parse_subscription,
     serialize_assignment,
 )
 from odradek.broker.coordinator.group.records import group_tombstone
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolSubscription

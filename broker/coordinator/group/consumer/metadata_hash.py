@@ -14,6 +14,7 @@ from struct import Struct, pack
 
 from xxhash import xxh3_64_intdigest
 
+from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 
 _HEAD = Struct("<bqq")
@@ -110,16 +111,12 @@ def topic_hash(topic: TopicImage, racks: dict[int, str | None]) -> int:
             (rack for id in partition.replicas if (rack := racks.get(id)) is not None), key=_java_sort_key
         )
         for rack in partition_racks:
-            parts += (_INT.pack(_utf16_length(rack)), _encode_string(rack))
+            parts += (_INT.pack(java_string_length(rack)), _encode_string(rack))
     return _to_signed(xxh3_64_intdigest(b"".join(parts)))
 
 
 def _encode_string(text: str) -> bytes:
-    return text.encode("utf-16-le", "surrogatepass") + _INT.pack(_utf16_length(text))
-
-
-def _utf16_length(text: str) -> int:
-    return len(text.encode("utf-16-le", "surrogatepass")) // 2
+    return text.encode("utf-16-le", "surrogatepass") + _INT.pack(java_string_length(text))
 
 
 def _java_sort_key(text: str) -> bytes:

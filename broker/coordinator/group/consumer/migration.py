@@ -16,7 +16,12 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from odradek.broker.coordinator.errors import GroupIdNotFound
-from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.classic.group import (
+    ClassicGroup,
+    ClassicGroupMember,
+    ClassicGroupState,
+    group_metadata_record,
+)
 from odradek.broker.coordinator.group.classic.manager import Rebalancer
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, JoinResult, SyncResult
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
@@ -35,7 +40,7 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     parse_subscription,
     serialize_assignment,
 )
-from odradek.broker.coordinator.group.records import group_metadata_record, group_tombstone
+from odradek.broker.coordinator.group.records import group_tombstone
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, WriteCallback
 from odradek.protocol.errors import ErrorCode, ProtocolError
 

@@ -15,10 +15,9 @@ from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitCommand
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 
-SubmitCommand = Callable[[Callable[[], CoordinatorResult[None]]], None]
 FenceCallback = Callable[[str, str, str, int | None], CoordinatorResult[None]]
 """Takes the group id, member id, reason and expected member epoch (None for any)."""
 

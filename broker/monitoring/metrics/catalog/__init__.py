@@ -5,12 +5,9 @@ Label cardinality is bounded by the API names, listeners, hosted topics and the 
 
 from __future__ import annotations
 
-from odradek.broker.monitoring.metrics.catalog import custom, delivery, groups, jmx, kafka_exporter
+from odradek.broker.monitoring.metrics.catalog import custom, jmx, kafka_exporter
 from odradek.broker.monitoring.metrics.catalog.definition import Metric
 
 METRICS: tuple[Metric, ...] = tuple(
-    row
-    for module in (custom, delivery, groups, jmx, kafka_exporter)
-    for row in vars(module).values()
-    if isinstance(row, Metric)
+    metric for module in (custom, jmx, kafka_exporter) for metric in vars(module).values() if isinstance(metric, Metric)
 )

@@ -365,3 +365,84 @@ PAGE_CACHE_BUDGET = _metric(
     MetricType.GAUGE,
     "Page cache budget for logs that do not override it; -1 means unlimited",
 )
+
+# --- scheduled delivery ---
+
+_PARTITION_LABELS = ("topic", "partition")
+
+DELIVERY_WATERMARK = _metric(
+    "odradek_delivery_watermark",
+    MetricType.GAUGE,
+    "First pending offset of a partition with scheduled delivery, or the log end offset if nothing is pending",
+    _PARTITION_LABELS,
+)
+DELIVERY_PENDING_RECORDS = _metric(
+    "odradek_delivery_pending_records",
+    MetricType.GAUGE,
+    "Offsets between the delivery watermark and the log end offset of a partition with scheduled delivery",
+    _PARTITION_LABELS,
+)
+DELIVERY_NEXT_DUE_TIMESTAMP = _metric(
+    "odradek_delivery_next_timestamp_seconds",
+    MetricType.GAUGE,
+    "Unix time at which the delivery watermark is next due to advance; absent if unknown or nothing is pending",
+    _PARTITION_LABELS,
+)
+DELIVERY_LATENESS = _metric(
+    "odradek_delivery_activation_lateness_seconds",
+    MetricType.HISTOGRAM,
+    "Delay between a pending batch's delivery time (plus clock uncertainty) and its becoming visible",
+)
+DELIVERY_WAKEUPS = _metric("odradek_delivery_scheduler_wakeups", MetricType.COUNTER, "Runs of the delivery scheduler")
+DELIVERY_CLOCK_UNCERTAINTY = _metric(
+    "odradek_delivery_clock_uncertainty_seconds",
+    MetricType.GAUGE,
+    "Minimum delay after its delivery time before a batch is visible (odradek.log.delivery.clock.uncertainty.ms)",
+)
+
+# --- consumer groups ---
+
+_GROUP_LABELS = ("consumergroup",)
+
+GROUP_LAG_SECONDS = _metric(
+    "odradek_consumer_group_lag_seconds",
+    MetricType.GAUGE,
+    "Age of the oldest record that the group has not committed; 0 if the group is caught up",
+    ("consumergroup", "topic", "partition"),
+)
+GROUP_MAX_LAG_SECONDS = _metric(
+    "odradek_consumer_group_max_lag_seconds",
+    MetricType.GAUGE,
+    "Maximum odradek_consumer_group_lag_seconds of the group, including partitions whose series are omitted",
+    _GROUP_LABELS,
+)
+GROUP_MAX_LAG = _metric(
+    "odradek_consumer_group_max_lag",
+    MetricType.GAUGE,
+    "Maximum kafka_consumergroup_lag of the group, including partitions whose series are omitted",
+    _GROUP_LABELS,
+)
+GROUP_STATE = _metric(
+    "odradek_consumer_group_state",
+    MetricType.GAUGE,
+    "Always 1; the labels give the group's type and current state",
+    ("consumergroup", "type", "state"),
+)
+GROUP_EPOCH = _metric(
+    "odradek_consumer_group_epoch",
+    MetricType.GAUGE,
+    "Generation id of a classic group or epoch of a consumer group; increases with every rebalance",
+    _GROUP_LABELS,
+)
+GROUP_LAST_COMMIT = _metric(
+    "odradek_consumer_group_last_commit_timestamp_seconds",
+    MetricType.GAUGE,
+    "Unix time of the group's most recent retained offset commit",
+    _GROUP_LABELS,
+)
+GROUP_OMITTED_SERIES = _metric(
+    "odradek_consumer_group_series_left_out",
+    MetricType.GAUGE,
+    "Series omitted because of the limits of 5,000 groups, 20,000 group topics and 20,000 group partitions",
+    ("of",),
+)

@@ -12,20 +12,21 @@ from typing import Any, NamedTuple
 
 from odradek.broker.tools.offline.dump.decoders import RecordDecoder, decode_control
 from odradek.broker.tools.offline.dump.printers import DecodedControlRecord, DecodedRecord, DumpPrinter, OptionalLong
-from odradek.broker.tools.offline.readers import LOOKUP_WINDOW_BYTES, MAX_BUFFERED_BYTES, BatchFileReader, FileBatch
+from odradek.broker.tools.offline.readers import (
+    KRAFT_CONTROL_TYPES,
+    LOOKUP_WINDOW_BYTES,
+    MAX_BUFFERED_BYTES,
+    SNAPSHOT_NAME_PATTERN,
+    TXN_MARKER_TYPES,
+    BatchFileReader,
+    FileBatch,
+)
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, MAX_SEQUENCE, NO_TIMESTAMP
 from odradek.protocol.records.control import ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.records.legacy import iter_legacy_messages
 from odradek.protocol.records.record import Record, iter_records
-from odradek.protocol.stored.raft import (
-    KRaftVersionRecord,
-    LeaderChangeMessage,
-    SnapshotFooterRecord,
-    SnapshotHeaderRecord,
-    VotersRecord,
-)
 from odradek.protocol.uuids import format_uuid
 from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs, read_offsets
 from odradek.storage.checkpoints.metadata_files import read_meta_properties, read_partition_metadata
@@ -53,16 +54,6 @@ from odradek.storage.segment.names import (
 )
 from odradek.storage.segment.txn_index import ENTRY as TXN_ENTRY
 
-KRAFT_CONTROL_TYPES: dict[int, tuple[str, str, type]] = {
-    ControlRecordType.LEADER_CHANGE: ("LeaderChange: ", "leaderChange", LeaderChangeMessage),
-    ControlRecordType.SNAPSHOT_HEADER: ("SnapshotHeader ", "snapshotHeader", SnapshotHeaderRecord),
-    ControlRecordType.SNAPSHOT_FOOTER: ("SnapshotFooter ", "snapshotFooter", SnapshotFooterRecord),
-    ControlRecordType.KRAFT_VERSION: ("KRaftVersion ", "kRaftVersion", KRaftVersionRecord),
-    ControlRecordType.KRAFT_VOTERS: ("KRaftVoters ", "kRaftVoters", VotersRecord),
-}
-"""Maps a control type to (text label, JSON key, message class)."""
-_TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
-
 OFFSET_CHECKPOINTS = (
     RECOVERY_POINT_CHECKPOINT,
     HIGH_WATERMARK_CHECKPOINT,
@@ -74,7 +65,6 @@ METADATA_FILE_NAMES = (*OFFSET_CHECKPOINTS, LEADER_EPOCH_CHECKPOINT, PARTITION_M
 
 CHECKPOINT_SUFFIX = ".checkpoint"
 BOOTSTRAP_SNAPSHOT = "bootstrap.checkpoint"
-_SNAPSHOT_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 _BASE_OFFSET_PATTERN = re.compile(r"(\d{1,19})\.|(0\d{19})\.")
 
 
@@ -314,7 +304,7 @@ class SegmentDumper:
 def _decode_control_record(record: Record) -> DecodedControlRecord:
     control_type = parse_control_type(record.key)
     value = record.value or b""
-    if control_type in _TXN_MARKER_TYPES:
+    if control_type in TXN_MARKER_TYPES:
         name, epoch = ControlRecordType(control_type).name, int.from_bytes(value[2:6], "big", signed=True)
         label = f"endTxnMarker: {name} coordinatorEpoch: {epoch}"
         return DecodedControlRecord(label, "", {"endTxnMarker": name, "coordinatorEpoch": epoch})
@@ -490,7 +480,7 @@ class FileDumper:
         return True
 
     def _begin_snapshot(self, path: str, name: str) -> None:
-        match = _SNAPSHOT_NAME_PATTERN.fullmatch(name)
+        match = SNAPSHOT_NAME_PATTERN.fullmatch(name)
         if name == BOOTSTRAP_SNAPSHOT:
             self._printer.begin_file(path, "bootstrap snapshot", {})
         else:

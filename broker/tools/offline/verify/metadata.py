@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 import os.path
-import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.readers import BatchFileReader
+from odradek.broker.tools.offline.readers import SNAPSHOT_NAME_PATTERN, BatchFileReader
 from odradek.broker.tools.offline.verify.context import LogContentType
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.records import RecordChecker
@@ -24,7 +23,6 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.segment.names import QUORUM_STATE
 from odradek.storage.types import TopicPartition
 
-_SNAPSHOT_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 _PART_SUFFIX = ".part"
 _DELETED_SUFFIX = ".deleted"
 _TOPIC_CONFIG = 2
@@ -122,7 +120,7 @@ class MetadataDirChecker:
         newest: tuple[int, list[tuple[int, object]]] = (0, [])
         for entry in self._fs.list_dir(self._directory):
             path = os.path.join(self._directory, entry.name)
-            match = _SNAPSHOT_NAME_PATTERN.fullmatch(entry.name)
+            match = SNAPSHOT_NAME_PATTERN.fullmatch(entry.name)
             if match is not None:
                 messages = check_snapshot(self._fs, path, self._findings)
                 if messages is not None:

@@ -8,8 +8,7 @@ from odradek.broker.tools.offline.dump.decoders import (
     group_record_types,
     transaction_record_types,
 )
-from odradek.broker.tools.offline.dump.dumper import KRAFT_CONTROL_TYPES
-from odradek.broker.tools.offline.readers import MAX_BUFFERED_BYTES, FileBatch
+from odradek.broker.tools.offline.readers import KRAFT_CONTROL_TYPES, MAX_BUFFERED_BYTES, TXN_MARKER_TYPES, FileBatch
 from odradek.broker.tools.offline.verify.context import LogContentType
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.protocol.errors import ProtocolError
@@ -21,7 +20,6 @@ from odradek.protocol.records.record import Record, iter_uncompressed_records, r
 from odradek.protocol.records.scan import scan_records
 from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record
 
-_TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
 _MARKER_VALUE_BYTES = 6
 
 
@@ -97,7 +95,7 @@ class RecordChecker:
             self._findings.add_fault("control", self._path, f"{len(records)} markers in one batch", position)
         for record in records:
             control_type = parse_control_type(record.key)
-            if control_type in _TXN_MARKER_TYPES:
+            if control_type in TXN_MARKER_TYPES:
                 is_valid &= self._check_marker(position, header, ControlRecordType(control_type), record.value or b"")
             elif control_type in KRAFT_CONTROL_TYPES and self._content_type is LogContentType.METADATA:
                 try:

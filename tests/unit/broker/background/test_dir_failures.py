@@ -176,13 +176,13 @@ async def append_directly(harness: DirFailureHarness) -> None:
     skip_if_in_memory(harness.bad_dir)
     harness.produce(harness.bad)
     with pytest.raises(PartitionOffline):
-        await harness.bad.wait_until_durable(1)
+        await harness.bad.durability.wait_until_durable(1)
 
 
 async def append_to_the_next_segment_directly(harness: DirFailureHarness) -> None:
     with harness.faults_disabled():
         harness.produce(harness.bad, 2)
-        await harness.bad.wait_until_durable(2)
+        await harness.bad.durability.wait_until_durable(2)
     await append(harness)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.partition import partition as partitions
+from odradek.broker.partition import durability
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import READ_UNCOMMITTED
 from odradek.config.views import LogConfig
@@ -39,7 +39,7 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
     partition.waiters.add(waiter)
     produce = gated.send("t")
     await run_event_loop()
-    assert (produce.done(), partition.is_awaiting_disk(1)) == (False, True)
+    assert (produce.done(), partition.durability.is_awaiting_disk(1)) == (False, True)
     assert (partition.log.log_end_offset, partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (
         1,
         0,
@@ -48,7 +48,7 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
     gated.pools.release()
     assert await produce == [(0, 0)]
     assert (partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (1, {partition})
-    assert not partition.is_awaiting_disk(1)
+    assert not partition.durability.is_awaiting_disk(1)
     assert gated.pools.executed == [str(Path(partition.log.path).parent)]
 
 
@@ -85,7 +85,7 @@ async def test_roll_during_write_loses_no_data(gated: GatedProduceHarness) -> No
 async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(partitions, "MAX_UNWRITTEN_BYTES", 100)
+    monkeypatch.setattr(durability, "MAX_UNWRITTEN_BYTES", 100)
     partition = gated.host.create("t", config=DIRECT)
     assert [await gated.send("t", acks=0), await gated.send("t", acks=0)] == [[], []]
     third, fourth = gated.send("t", acks=0), gated.send("t", acks=0)
@@ -94,7 +94,7 @@ async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     gated.pools.open()
     assert [await third, await fourth] == [[], []]
     await run_event_loop()
-    assert (partition.log.high_watermark, partition.has_append_capacity) == (4, True)
+    assert (partition.log.high_watermark, partition.durability.has_append_capacity) == (4, True)
 
 
 async def test_produce_waits_for_write_and_required_flush(gated: GatedProduceHarness) -> None:

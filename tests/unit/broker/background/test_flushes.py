@@ -86,7 +86,7 @@ async def test_large_batch_triggers_single_flush(gated: GatedProduceHarness) -> 
     partition = gated.host.create("t", config=flush_messages_config(3))
     partition.append(build_batch([(b"k", b"v")] * 10, timestamp=NOW_MS))
     gated.pools.open()
-    await partition.wait_until_durable(10)
+    await partition.durability.wait_until_durable(10)
     assert (partition.log.recovery_point, len(gated.pools.executed)) == (10, 1)
 
 

@@ -8,15 +8,8 @@ from typing import Any
 import pytest
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.brokers import BrokerRegistration, broker_record, new_broker_image, plan_fencing
+from odradek.broker.metadata.controller.brokers import BrokerRegistration, new_broker_image, plan_fencing
 from odradek.broker.metadata.controller.directories import plan_assign_directories, plan_startup_elections
-from odradek.broker.metadata.controller.features import (
-    bootstrap_records,
-    check_metadata_version,
-    finalized_features,
-    record_version,
-    transaction_version,
-)
 from odradek.broker.metadata.controller.partitions import NewPartitions, plan_create_partitions
 from odradek.broker.metadata.controller.producer_ids import plan_allocate_block
 from odradek.broker.metadata.controller.topics import (
@@ -40,7 +33,15 @@ from odradek.broker.metadata.errors import (
     UnknownTopicOrPartition,
     UnsupportedMetadataVersion,
 )
+from odradek.broker.metadata.features import (
+    bootstrap_records,
+    check_metadata_version,
+    finalized_features,
+    record_version,
+    transaction_version,
+)
 from odradek.broker.metadata.image import EndpointImage, FeatureRange, MetadataImage
+from odradek.broker.metadata.snapshot import broker_record
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig
 from odradek.protocol.stored.cluster import (

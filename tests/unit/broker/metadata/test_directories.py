@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.brokers import BrokerRegistration, broker_record, new_broker_image
+from odradek.broker.metadata.controller.brokers import BrokerRegistration, new_broker_image
 from odradek.broker.metadata.controller.directories import (
     plan_assign_directories,
     plan_cordon_directories,
     plan_dirs_offline,
     plan_startup_elections,
 )
-from odradek.broker.metadata.controller.partitions import partition_record
 from odradek.broker.metadata.image import LOST_DIR, MetadataImage, PartitionImage
+from odradek.broker.metadata.snapshot import broker_record, partition_record
 from odradek.protocol.stored.cluster import (
     BrokerRegistrationChangeRecord,
     FeatureLevelRecord,

@@ -5,13 +5,13 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from odradek.broker.monitoring.metrics.sources import ITEMS_PER_YIELD
 from odradek.broker.network.stats import (
     BufferUsage,
     count_connections_by_listener,
     count_pending_requests,
     measure_buffer_usage,
 )
+from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 
 
 def connection(**values: Any) -> Any:

@@ -117,12 +117,12 @@ async def test_only_the_leader_of_an_existing_partition_writes_markers(hosted: P
 async def test_a_marker_waits_for_a_log_that_is_being_replaced(hosted: PartitionHost) -> None:
     partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
     append(partition, b"a")
-    partition.begin_log_replacement()
+    partition.durability.begin_log_replacement()
     task = asyncio.create_task(end_transaction(writer))
     for _ in range(3):
         await asyncio.sleep(0)
     assert not task.done() and partition.log.log_end_offset == 1
-    partition.end_log_replacement()
+    partition.durability.end_log_replacement()
     await task
     assert bounds(partition) == (2, 2)
 

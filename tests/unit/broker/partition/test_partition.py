@@ -132,29 +132,29 @@ def test_failed_append_takes_directory_offline(hosted: PartitionHost, monkeypatc
 
 async def test_backpressure_and_log_replacement_pause_appends_independently(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    partition.begin_log_replacement()
-    partition.pause_appends()
-    waiting = asyncio.ensure_future(partition.wait_for_append_capacity())
+    partition.durability.begin_log_replacement()
+    partition.durability.pause_appends()
+    waiting = asyncio.ensure_future(partition.durability.wait_for_append_capacity())
     await asyncio.sleep(0)
-    partition.resume_appends()
+    partition.durability.resume_appends()
     await asyncio.sleep(0)
-    assert partition.is_replacing_log and not waiting.done() and not partition.can_append_inline
-    partition.pause_appends()
-    partition.end_log_replacement()
+    assert partition.durability.is_replacing_log and not waiting.done() and not partition.can_append_inline
+    partition.durability.pause_appends()
+    partition.durability.end_log_replacement()
     await asyncio.sleep(0)
-    assert not partition.is_replacing_log and not waiting.done()
-    partition.resume_appends()
+    assert not partition.durability.is_replacing_log and not waiting.done()
+    partition.durability.resume_appends()
     await waiting
     await asyncio.sleep(0)
-    assert partition.has_append_capacity and partition.can_append_inline
+    assert partition.durability.has_append_capacity and partition.can_append_inline
 
 
 async def test_deleting_paused_partition_releases_waiters(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    partition.begin_log_replacement()
-    waiting = asyncio.ensure_future(partition.wait_for_append_capacity())
+    partition.durability.begin_log_replacement()
+    waiting = asyncio.ensure_future(partition.durability.wait_for_append_capacity())
     await asyncio.sleep(0)
     hosted.delete("t")
     await waiting
-    partition.end_log_replacement()
-    assert not partition.is_replacing_log
+    partition.durability.end_log_replacement()
+    assert not partition.durability.is_replacing_log

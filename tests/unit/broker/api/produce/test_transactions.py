@@ -181,9 +181,9 @@ async def test_log_directory_move_during_verification_keeps_batch(producer: Prod
     sending = asyncio.create_task(producer.code())
     await asyncio.sleep(0)
     after = producer.hosted.manager.get("t", 2).log  # also empty
-    partition.begin_log_replacement()
+    partition.durability.begin_log_replacement()
     partition.replace_log(after)
-    partition.end_log_replacement()
+    partition.durability.end_log_replacement()
     producer.coordinator.stall.set()
     assert await sending == 0
     assert after.log_end_offset == 1 and after.last_stable_offset == 0

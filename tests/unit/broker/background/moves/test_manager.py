@@ -37,7 +37,7 @@ async def test_move_preserves_data_and_offsets(harness: LogDirMoveHarness, paths
     assert normalized_dir_names(paths[1]) == ["t-0"]
     assert harness.assigned == [(partition.tp, harness.logs.dirs[1].directory_id)]
     assert (harness.moves.completed_count, harness.moves.copied_bytes) == (1, len(before))
-    assert partition.has_append_capacity
+    assert partition.durability.has_append_capacity
     assert cleaner_pause_count(harness, "t") == 0
 
 
@@ -68,7 +68,7 @@ async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: l
     appended = 50
     while harness.moves.active_moves():
         await harness.run_loop(5)
-        if partition.has_append_capacity:
+        if partition.durability.has_append_capacity:
             assert harness.append(partition) == appended
             appended += 1
             assert partition.log is harness.logs.logs[partition.tp]
@@ -85,14 +85,18 @@ async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHa
     order = []
 
     def on_assign() -> None:
-        assert not partition.has_append_capacity and not partition.can_append_inline and partition.is_replacing_log
+        assert (
+            not partition.durability.has_append_capacity
+            and not partition.can_append_inline
+            and partition.durability.is_replacing_log
+        )
         order.append("swap")
 
     harness.before_assigned = on_assign
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_until(lambda: partition.is_replacing_log)
-    await partition.wait_for_append_capacity()
+    await harness.run_until(lambda: partition.durability.is_replacing_log)
+    await partition.durability.wait_for_append_capacity()
     order.append("append")
     assert harness.append(partition) == 10
     assert (order, harness.log_dir_name(partition)) == (["swap", "append"], "b")
@@ -104,7 +108,7 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
     await harness.run_loop()
     harness.pools.is_blocked = lambda pool: pool == str(paths[0])
     harness.append(partition)
-    acknowledged = asyncio.ensure_future(partition.wait_until_durable(11))
+    acknowledged = asyncio.ensure_future(partition.durability.wait_until_durable(11))
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_loop(500)
@@ -114,7 +118,7 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert acknowledged.done() and partition.log.high_watermark == 11
     harness.append(partition)
-    await partition.wait_until_durable(12)
+    await partition.durability.wait_until_durable(12)
     assert partition.log.recovery_point == 12
 
 

@@ -142,9 +142,9 @@ async def test_cancellation_before_assignment_leaves_partition_unchanged(
     harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    while not partition.is_replacing_log:
-        await harness.run_until(lambda: harness.pools.waiting or partition.is_replacing_log)
-        if not partition.is_replacing_log:
+    while not partition.durability.is_replacing_log:
+        await harness.run_until(lambda: harness.pools.waiting or partition.durability.is_replacing_log)
+        if not partition.durability.is_replacing_log:
             harness.append(partition)  # so that there is something left to be copied
             harness.pools.release()
     end = partition.log.log_end_offset
@@ -153,7 +153,7 @@ async def test_cancellation_before_assignment_leaves_partition_unchanged(
     harness.pools.is_blocked = lambda pool: False
     harness.pools.release(len(harness.pools.waiting))
     await request
-    assert harness.assigned == [] and partition.has_append_capacity and not harness.logs.future_logs
+    assert harness.assigned == [] and partition.durability.has_append_capacity and not harness.logs.future_logs
     assert harness.append(partition) == end
 
 

@@ -12,7 +12,7 @@ import pytest
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.consumer import target_assignment
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
-from odradek.broker.coordinator.runtime.runtime import RunInExecutor
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest

@@ -1,0 +1,19 @@
+"""The entities whose configs and quotas `odradek configs` manages."""
+
+from typing import NamedTuple
+
+TOPICS, CLIENTS, USERS, BROKERS, LOGGERS = "topics", "clients", "users", "brokers", "broker-loggers"
+IPS, CLIENT_METRICS, GROUPS = "ips", "client-metrics", "groups"
+DEFAULT_NAME = ""
+
+
+class ConfigEntity(NamedTuple):
+    """An entity type and name. An empty name selects the default entity; None selects all."""
+
+    type: str
+    name: str | None
+
+    @property
+    def singular(self) -> str:
+        """The singular form of the type, as printed by kafka-configs.sh."""
+        return self.type.removesuffix("s")
