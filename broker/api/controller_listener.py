@@ -10,14 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from odradek.broker.api.handler_table import build_handler_table
 from odradek.broker.api.metadata import (
     AUTHORIZED_OPERATIONS_OMITTED,
     CLUSTER_AUTHORIZED_OPERATIONS,
     CONTROLLER_ENDPOINTS,
     build_endpoint_type_error,
 )
-from odradek.broker.api.versions import ApiVersionsApi
+from odradek.broker.api.versions import ApiVersionsApi, build_handler_table
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey

@@ -21,13 +21,12 @@ from odradek.broker.api.groups.classic import ClassicGroupApi
 from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
-from odradek.broker.api.handler_table import ApiHandler, build_handler_table
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.telemetry.handler import TelemetryApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
-from odradek.broker.api.versions import ApiVersionsApi
+from odradek.broker.api.versions import ApiHandler, ApiVersionsApi, build_handler_table
 from odradek.broker.network.route import Route
 from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
 

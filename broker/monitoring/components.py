@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass
+from typing import Protocol
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.telemetry.store import ClientMetricsStore
@@ -14,25 +15,45 @@ from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
+from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.sampler import TrafficSampler
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.transactions import TransactionVerifier
+from odradek.broker.quota.clients import ClientQuotas
+from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
-from odradek.broker.server.coordinators import Coordinators
-from odradek.broker.server.publishers import ClientQuotaPublisher
 from odradek.config.views import BrokerConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
-from odradek.storage.stats import StorageStats
 
 
-class MonitoredComponents(NamedTuple):
-    """The broker components read during a scrape, except for the coordinators, which start later."""
+class Coordinators(Protocol):
+    """The running coordinators and the metadata they have applied."""
 
+    groups: GroupCoordinator
+    transactions: TransactionCoordinator
+    verifier: TransactionVerifier
+
+    @property
+    def image(self) -> MetadataImage:
+        """The committed metadata image."""
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class MonitoredComponents:
+    """The broker components to report on, plus recent traffic samples and log messages."""
+
+    config: BrokerConfig
+    clock: Clock
+    started_ns: int
+    """Monotonic time at which startup began."""
     stats: BrokerStats
     lifecycle: Lifecycle
     connections: SocketServer
@@ -41,60 +62,35 @@ class MonitoredComponents(NamedTuple):
     fetch_sessions: FetchSessionCache
     recovery: LogRecoveryManager
     disk_io: DurabilityManager
-    storage_stats: StorageStats
+    retention: RetentionManager
     cleaner: LogCleaner
     log_dir_moves: AlterLogDirsManager
     log_manager: LogManager
     log_dir_monitor: LogDirMonitor
     client_metrics: ClientMetricsStore
-    quotas: ClientQuotaPublisher
+    client_quotas: ClientQuotas
+    connection_quotas: ConnectionRateQuotas
     fsync_stats: FsyncMetrics
+    coordinators: Callable[[], Coordinators | None]
+    """Returns None until the coordinators have started."""
 
-
-class MonitoringContext:
-    """The monitored components, plus recent traffic samples and log messages.
-
-    Args:
-        config: The broker config.
-        components: The components that exist before startup.
-        retention: The log retention job.
-        coordinators: Returns the coordinators, or None before they have started.
-        clock: Source of wall clock and monotonic time.
-        started_ns: Monotonic time at which startup began.
-    """
-
-    def __init__(
-        self,
-        config: BrokerConfig,
-        components: MonitoredComponents,
-        retention: RetentionManager,
-        coordinators: Callable[[], Coordinators | None],
-        clock: Clock,
-        *,
-        started_ns: int,
-    ) -> None:
-        self.config = config
-        self.components = components
-        self.retention = retention
-        self.coordinators = coordinators
-        self.clock = clock
-        self._started_ns = started_ns
-        self.loop_monitor = EventLoopMonitor(clock.monotonic_ns, time.thread_time_ns)
+    def __post_init__(self) -> None:
+        self.loop_monitor = EventLoopMonitor(self.clock.monotonic_ns, time.thread_time_ns)
         self.sampler = TrafficSampler(
-            components.partitions.topic_stats, components.stats, self.loop_monitor, clock.monotonic_ns
+            self.partitions.topic_stats, self.stats, self.loop_monitor, self.clock.monotonic_ns
         )
         self.recent_logs = RecentLogHandler()
 
     @property
     def uptime_seconds(self) -> float:
         """Seconds since startup began."""
-        return (self.clock.monotonic_ns() - self._started_ns) / 1e9
+        return (self.clock.monotonic_ns() - self.started_ns) / 1e9
 
     @property
     def not_ready_reason(self) -> str:
         """The reason the broker is not serving clients, or an empty string if it is ready."""
-        step = self.components.lifecycle.current
+        step = self.lifecycle.current
         if step == "running":
             return ""
-        progress = self.components.recovery.describe_progress()
+        progress = self.recovery.describe_progress()
         return f"{step}: {progress}" if progress else step

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.monitoring.collectors.registry import broker_sources
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, health_routes
 from odradek.broker.monitoring.http.server import HttpServer
 from odradek.broker.monitoring.lag.monitor import LagMonitor
@@ -38,7 +38,7 @@ class MonitoringServer:
 
     def __init__(
         self,
-        context: MonitoringContext,
+        context: MonitoredComponents,
         pools: Executors,
         scheduler: Scheduler,
         metrics_config: Callable[[], MetricsConfig],
@@ -50,17 +50,10 @@ class MonitoringServer:
         self._status_page_enabled = context.config.http_status_page
         run_in_executor = partial(pools.run_io, HTTP_POOL)
         self._metrics_config = metrics_config
-        self._lag_monitor = LagMonitor(context.components.partitions, pools, context.clock)
-        sources = broker_sources(
-            context.components,
-            context.coordinators,
-            self._lag_monitor,
-            lambda: context.retention.last_run_seconds,
-            context.clock.monotonic_ns,
-            context.loop_monitor,
-        )
+        self._lag_monitor = LagMonitor(context.partitions, pools, context.clock)
+        sources = broker_sources(context, self._lag_monitor)
         self._metrics = MetricsEndpoint(
-            sources, metrics_config, run_in_executor, context.clock.monotonic_ns, context.components.stats.scrapes
+            sources, metrics_config, run_in_executor, context.clock.monotonic_ns, context.stats.scrapes
         )
         routes = health_routes(self._scrape, lambda: context.not_ready_reason)
         if self._status_page_enabled:

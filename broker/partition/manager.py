@@ -53,6 +53,7 @@ class PartitionManager:
 
     def __init__(
         self,
+        *,
         logs: LogManager,
         node_id: int,
         get_log_config: LogConfigProvider,
@@ -326,14 +327,14 @@ class PartitionManager:
         log.config = config
         stats = self.topic_stats.get_or_create(tp.topic)
         return Partition(
-            tp,
-            log,
-            self._node_id,
-            self._now_ms,
-            self.handle_storage_failure,
-            self._background_io,
-            self._delivery_scheduler,
-            stats,
+            tp=tp,
+            log=log,
+            node_id=self._node_id,
+            now_ms=self._now_ms,
+            on_failure=self.handle_storage_failure,
+            background_io=self._background_io,
+            delivery_scheduler=self._delivery_scheduler,
+            stats=stats,
         )
 
     def _mark_stray_logs(self, image: MetadataImage) -> None:

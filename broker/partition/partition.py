@@ -119,6 +119,7 @@ class Partition:
 
     def __init__(
         self,
+        *,
         tp: TopicPartition,
         log: PartitionLog,
         node_id: int,

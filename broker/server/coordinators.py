@@ -14,50 +14,30 @@ from odradek.broker.coordinator.runtime.internal_topics import (
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.markers import TransactionMarkerSender
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
-from odradek.broker.metadata.controller.quorum_controller import Controller
-from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig, DynamicConfigView
+from odradek.broker.metadata.dynamic_config import DynamicConfigView
 from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter, TransactionVerifier
-from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.server.stages import RuntimeStage
 from odradek.config.builders import (
     build_consumer_group_config,
     build_group_coordinator_config,
     build_transaction_config,
     build_verification_config,
 )
-from odradek.config.resolver import ConfigResolver
-from odradek.storage.env.clock import Clock, Rng
 
 COORDINATOR_EXECUTOR = "coordinators"
 """Executor that matches client regexes against topics and transactional ids, and assigns large groups."""
 
 
-class Coordinators:
+class CoordinatorStage:
     """The group and transaction coordinators and the services they share."""
 
-    def __init__(
-        self,
-        node_id: int,
-        controller: Controller,
-        partitions: PartitionManager,
-        tasks: TaskOwner,
-        scheduler: Scheduler,
-        clock: Clock,
-        rng: Rng,
-        resolver: ConfigResolver,
-        dynamic_config: DynamicBrokerConfig,
-        executors: Executors,
-    ) -> None:
-        run_in_executor = partial(executors.run_io, COORDINATOR_EXECUTOR)
-
-        def image() -> MetadataImage:
-            return controller.image
-
+    def __init__(self, *, runtime: RuntimeStage, partitions: PartitionManager) -> None:
+        controller = runtime.controller
+        run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
         self._controller = controller
         self.markers = MarkerWriter(partitions)
         internal_topics = InternalTopicCreator(
@@ -65,44 +45,44 @@ class Coordinators:
         )
         self.producer_ids = ProducerIdManager(controller.allocate_producer_ids)
         self.transactions = TransactionCoordinator(
-            node_id,
-            InternalTopicLog(TRANSACTION_STATE_TOPIC, partitions, executors.run_io),
-            tasks,
-            scheduler,
-            build_transaction_config(resolver),
-            internal_topics,
-            self.producer_ids,
-            TransactionMarkerSender(
+            node_id=runtime.config.node_id,
+            log=InternalTopicLog(TRANSACTION_STATE_TOPIC, partitions, runtime.executors.run_io),
+            tasks=runtime.tasks,
+            time_source=runtime.scheduler,
+            config=build_transaction_config(runtime.resolver),
+            internal_topics=internal_topics,
+            producer_ids=self.producer_ids,
+            markers=TransactionMarkerSender(
                 self.markers.write_marker,
                 lambda tp: controller.image.partition(tp) is not None,
                 lookup_error_code,
-                scheduler,
+                runtime.scheduler,
             ),
-            now_ms=clock.now_ms,
+            now_ms=runtime.clock.now_ms,
             transaction_version=lambda: transaction_version(controller.image),
             to_error_code=lookup_error_code,
             run_in_executor=run_in_executor,
         )
         self.verifier = TransactionVerifier(
-            partitions,
-            self.transactions.verify,
-            self.transactions.is_ending,
-            DynamicConfigView(dynamic_config, image, build_verification_config),
-            scheduler.now_ms,
+            partitions=partitions,
+            verify=self.transactions.verify,
+            is_ending=self.transactions.is_ending,
+            config=DynamicConfigView(runtime.dynamic_config, runtime.image, build_verification_config),
+            monotonic_ms=runtime.scheduler.now_ms,
         )
         self.groups = GroupCoordinator(
-            node_id,
-            InternalTopicLog(GROUP_METADATA_TOPIC, partitions, executors.run_io),
-            tasks,
-            scheduler,
-            build_group_coordinator_config(resolver),
-            internal_topics,
-            self.verifier,
-            now_ms=clock.now_ms,
-            new_uuid=partial(random_member_uuid, rng),
+            node_id=runtime.config.node_id,
+            log=InternalTopicLog(GROUP_METADATA_TOPIC, partitions, runtime.executors.run_io),
+            tasks=runtime.tasks,
+            time_source=runtime.scheduler,
+            config=build_group_coordinator_config(runtime.resolver),
+            internal_topics=internal_topics,
+            verifier=self.verifier,
+            now_ms=runtime.clock.now_ms,
+            new_uuid=partial(random_member_uuid, runtime.rng),
             to_error_code=lookup_error_code,
-            image=image,
-            consumer_config=DynamicConfigView(dynamic_config, image, build_consumer_group_config),
+            image=runtime.image,
+            consumer_config=DynamicConfigView(runtime.dynamic_config, runtime.image, build_consumer_group_config),
             run_in_executor=run_in_executor,
         )
         self.markers.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)

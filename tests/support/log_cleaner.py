@@ -99,14 +99,14 @@ class CleanerHarness:
         self.passes: list[str] = []  # topics in the order they were cleaned
         self.after_pass_calls: list[tuple[str, bool]] = []  # (topic, is_busy) after each completed pass
         self.cleaner = LogCleaner(
-            hosted.logs,
-            hosted.manager,
-            self.pools,
-            hosted.clock,
-            SeededRng(5),
-            lambda: self.config,
-            start_worker or self._start,
-            self._after_pass,
+            logs=hosted.logs,
+            partitions=hosted.manager,
+            pools=self.pools,
+            clock=hosted.clock,
+            rng=SeededRng(5),
+            config=lambda: self.config,
+            start_child=start_worker or self._start,
+            after_pass=self._after_pass,
         )
 
     async def _start(self) -> FakeCleanerWorker:

@@ -65,15 +65,15 @@ class LogDirMoveHarness:
         self.assigned: list[tuple[TopicPartition, bytes]] = []
         self.before_assigned: Callable[[], None] = lambda: None
         self.moves = AlterLogDirsManager(
-            self.logs,
-            self.host.manager,
-            self.cleaner,
-            self.disk,
-            self.checkpoints,
-            self.pools,
-            self.clock.monotonic_ns,
-            config,
-            self._assign,
+            logs=self.logs,
+            partitions=self.host.manager,
+            cleaner=self.cleaner,
+            durability=self.disk,
+            checkpoints=self.checkpoints,
+            pools=self.pools,
+            monotonic_ns=self.clock.monotonic_ns,
+            config=config,
+            assign=self._assign,
         )
 
     async def _assign(self, directories: Mapping[TopicPartition, bytes]) -> None:

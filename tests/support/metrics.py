@@ -22,7 +22,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats, Histogram
 from odradek.broker.server.publishers import ClientQuotaPublisher
-from odradek.config.views import ConnectionLimits, LogConfig, MetricsConfig, NetworkConfig, QuotaConfig
+from odradek.config.views import BrokerConfig, ConnectionLimits, LogConfig, MetricsConfig, NetworkConfig, QuotaConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -94,29 +94,32 @@ class MetricsHarness:
         sync_times = FsyncMetrics(lambda: 0)
         sync_times.register_dirs(log_dir.path for log_dir in host.logs.dirs)
         components = MonitoredComponents(
-            self.stats,
-            self.phase,
-            connections,
-            host.manager,
-            host.delivery_scheduler,
-            _FakeFetchSessions(),
-            recovery,
-            host.disk,
-            host.logs.stats,
-            self.cleaner,
-            cast(Any, _FakeLogDirMoves()),
-            host.logs,
-            cast(Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})),
-            self.client_metrics,
-            self.quotas,
-            sync_times,
+            stats=self.stats,
+            lifecycle=self.phase,
+            connections=connections,
+            partitions=host.manager,
+            delivery_scheduler=host.delivery_scheduler,
+            fetch_sessions=_FakeFetchSessions(),
+            recovery=recovery,
+            disk_io=host.disk,
+            cleaner=self.cleaner,
+            log_dir_moves=cast(Any, _FakeLogDirMoves()),
+            log_manager=host.logs,
+            log_dir_monitor=cast(Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})),
+            client_metrics=self.client_metrics,
+            fsync_stats=sync_times,
+            client_quotas=self.quotas.clients,
+            connection_quotas=self.quotas.connections,
+            config=BrokerConfig(node_id=1),
+            clock=cast(Any, SimpleNamespace(monotonic_ns=lambda: self.now_ns)),
+            started_ns=0,
+            retention=cast(Any, SimpleNamespace(last_run_seconds=0.25)),
+            coordinators=lambda: self.coordinators,
         )
         lag = LagMonitor(host.manager, host.pools, host.clock)
         lag.latest = _lag_snapshot()
-        loop = EventLoopMonitor(lambda: 0, lambda: 0)
-        self.sources = tuple(
-            broker_sources(components, lambda: self.coordinators, lag, lambda: 0.25, lambda: self.now_ns, loop)
-        )
+        components.loop_monitor = EventLoopMonitor(lambda: 0, lambda: 0)
+        self.sources = tuple(broker_sources(components, lag))
         self.registry = build_registry(self.sources, lambda: self.config)
 
     def _exceed_quotas(self) -> None:

@@ -173,13 +173,13 @@ class PartitionHost:
             self.timers, self.clock, self.pools.run_io, LogConfig().delivery_clock_uncertainty_ms, self.delivery_stats
         )
         self.manager = PartitionManager(
-            self.logs,
-            NODE_ID,
-            self._config_for,
-            self.clock.now_ms,
-            lambda failed_dir, _: self.failed_dirs.append(failed_dir.path),
-            self.disk or self.recording_disk,
-            self.delivery_scheduler,
+            logs=self.logs,
+            node_id=NODE_ID,
+            get_log_config=self._config_for,
+            now_ms=self.clock.now_ms,
+            on_dir_failure=lambda failed_dir, _: self.failed_dirs.append(failed_dir.path),
+            background_io=self.disk or self.recording_disk,
+            delivery_scheduler=self.delivery_scheduler,
         )
         self.current_image = MetadataImage(
             "cluster", brokers={node: broker_image(node) for node in (NODE_ID, OTHER_ID)}

@@ -13,7 +13,7 @@ from odradek.broker.coordinator.errors import GroupIdNotFound
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.monitoring.components import MonitoredComponents, MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.status.pages import StatusPages
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats
@@ -117,7 +117,7 @@ class StatusHarness:
         assert self.host.disk is not None
         unused = cast(Any, None)  # not read
         self.recovery = LogRecoveryManager(self.host.logs, unused, unused, 1, lambda: 0)
-        components = MonitoredComponents(
+        self.context = MonitoredComponents(
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
             connections=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),
@@ -126,7 +126,6 @@ class StatusHarness:
             fetch_sessions=unused,
             recovery=self.recovery,
             disk_io=self.host.disk,
-            storage_stats=self.host.logs.stats,
             cleaner=self.cleaner,
             log_dir_moves=cast(
                 Any, SimpleNamespace(active_moves=lambda: self.moves, now_ns=lambda: 0, completed_count=2)
@@ -134,15 +133,13 @@ class StatusHarness:
             log_manager=self.host.logs,
             log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces)),
             client_metrics=unused,
-            quotas=unused,
+            client_quotas=unused,
+            connection_quotas=unused,
             fsync_stats=unused,
-        )
-        self.context = MonitoringContext(
-            BrokerConfig(node_id=1),
-            components,
-            cast(Any, self.retention),
-            lambda: self.coordinators,
-            self.host.clock,
+            config=BrokerConfig(node_id=1),
+            retention=cast(Any, self.retention),
+            coordinators=lambda: self.coordinators,
+            clock=self.host.clock,
             started_ns=self.host.clock.monotonic_ns() - 90 * SECOND_NS,
         )
         self.pages = StatusPages(self.context, self._run_inline)

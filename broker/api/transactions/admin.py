@@ -30,7 +30,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages import describe_transactions, list_transactions
+from odradek.protocol.messages import list_transactions
 from odradek.protocol.messages.describe_producers import (
     DescribeProducersRequest,
     DescribeProducersResponse,
@@ -42,8 +42,8 @@ from odradek.protocol.messages.describe_transactions import (
     DescribeTransactionsRequest,
     DescribeTransactionsResponse,
     TopicData,
+    TransactionState,
 )
-from odradek.protocol.messages.describe_transactions import TransactionState
 from odradek.protocol.messages.list_transactions import ListTransactionsRequest, ListTransactionsResponse
 from odradek.protocol.messages.write_txn_markers import (
     WritableTxnMarker,
@@ -86,9 +86,7 @@ class TransactionAdminApi:
         try:
             transaction = self._coordinator.describe(transactional_id)
         except CoordinatorError as exc:
-            return TransactionState(
-                transactional_id=transactional_id, error_code=lookup_error_code(exc)
-            )
+            return TransactionState(transactional_id=transactional_id, error_code=lookup_error_code(exc))
         return TransactionState(
             transactional_id=transactional_id,
             transaction_state=transaction.state.label,

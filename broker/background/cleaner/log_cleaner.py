@@ -75,6 +75,7 @@ class LogCleaner:
 
     def __init__(
         self,
+        *,
         logs: LogManager,
         partitions: PartitionManager,
         pools: Executors,

@@ -106,6 +106,7 @@ class AlterLogDirsManager:
 
     def __init__(
         self,
+        *,
         logs: LogManager,
         partitions: PartitionManager,
         cleaner: LogCleaner,
@@ -123,15 +124,15 @@ class AlterLogDirsManager:
         self._creator = FutureLogCreator(logs, pools)
         self._step_runner = CopyStepRunner(pools)
         self._swapper = FutureLogSwapper(
-            logs,
-            partitions,
-            cleaner,
-            durability,
-            checkpoints,
-            LogDirSyncer(pools),
-            self._step_runner,
-            assign,
-            monotonic_ns,
+            logs=logs,
+            partitions=partitions,
+            cleaner=cleaner,
+            durability=durability,
+            checkpoints=checkpoints,
+            dir_syncer=LogDirSyncer(pools),
+            step_runner=self._step_runner,
+            assign=assign,
+            monotonic_ns=monotonic_ns,
         )
         self._swap_slots = asyncio.Semaphore(MAX_CONCURRENT_SWAPS)
         self.now_ns = monotonic_ns

@@ -63,6 +63,7 @@ class FutureLogSwapper:
 
     def __init__(
         self,
+        *,
         logs: LogManager,
         partitions: PartitionManager,
         cleaner: LogCleaner,

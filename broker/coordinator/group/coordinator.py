@@ -99,6 +99,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     def __init__(
         self,
+        *,
         node_id: int,
         log: CoordinatorLog,
         tasks: TaskSpawner,
@@ -106,7 +107,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         config: GroupCoordinatorConfig,
         internal_topics: InternalTopicCreator,
         verifier: TransactionVerifier,
-        *,
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
         to_error_code: Callable[[BaseException], ErrorCode],
@@ -120,7 +120,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         self._image = image
         self._consumer_config = consumer_config
         self._context = ConsumerGroupContext(
-            config, image, self.get_group_config, run_in_executor, now_ms, new_uuid, to_error_code
+            config=config,
+            image=image,
+            get_group_config=self.get_group_config,
+            run_in_executor=run_in_executor,
+            now_ms=now_ms,
+            new_uuid=new_uuid,
+            to_error_code=to_error_code,
         )
         self._verifier = verifier
         self._new_uuid = new_uuid
@@ -179,7 +185,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             self._runtime.submit(partition, lambda _: command())
 
         return GroupCoordinatorShard(
-            self._config, self._timers, self._now_ms, self._new_uuid, submit, self._context, self._tasks.spawn
+            config=self._config,
+            timers=self._timers,
+            now_ms=self._now_ms,
+            new_uuid=self._new_uuid,
+            submit=submit,
+            context=self._context,
+            spawn=self._tasks.spawn,
         )
 
     def get_group_config(self, group_id: str) -> PerGroupConfig:

@@ -106,6 +106,7 @@ class GroupCoordinatorShard:
 
     def __init__(
         self,
+        *,
         config: GroupCoordinatorConfig,
         timers: TimerQueue,
         now_ms: Callable[[], int],
@@ -123,10 +124,22 @@ class GroupCoordinatorShard:
         self._to_error_code = context.to_error_code
         self._rebalancer = Rebalancer(self.classic_groups, config, timers, now_ms, submit, self.offsets.has_offsets)
         self.classic_manager = ClassicGroupManager(
-            self.classic_groups, config, self._rebalancer, now_ms, new_uuid, context.stats, context.to_error_code
+            groups=self.classic_groups,
+            config=config,
+            rebalancer=self._rebalancer,
+            now_ms=now_ms,
+            new_uuid=new_uuid,
+            stats=context.stats,
+            to_error_code=context.to_error_code,
         )
         self.consumer_manager = ConsumerGroupManager(
-            self.consumer_groups, self.classic_groups, context, timers, submit, spawn, self._rebalancer
+            groups=self.consumer_groups,
+            classic_groups=self.classic_groups,
+            context=context,
+            timers=timers,
+            submit=submit,
+            spawn=spawn,
+            rebalancer=self._rebalancer,
         )
         self._consumer_replayer = ConsumerGroupReplayer(
             self.consumer_groups,

@@ -48,13 +48,13 @@ class Coordinator(ABC, Generic[S]):
         self._internal_topics = internal_topics
         self._timers = TimerQueue(time_source)
         self._runtime: CoordinatorRuntime[S] = CoordinatorRuntime(
-            self.NAME,
-            log,
-            tasks,
-            now_ms,
-            time_source.now_ms,
-            to_error_code,
-            self._new_shard,
+            name=self.NAME,
+            log=log,
+            tasks=tasks,
+            wall_clock_ms=now_ms,
+            monotonic_ms=time_source.now_ms,
+            to_error_code=to_error_code,
+            shard_factory=self._new_shard,
             max_batch_bytes=max_batch_bytes,
         )
         self.stats = self._runtime.stats

@@ -283,6 +283,7 @@ class CoordinatorWriter(Generic[S]):
 
     def __init__(
         self,
+        *,
         name: str,
         log: CoordinatorLog,
         wall_clock_ms: Callable[[], int],
@@ -472,6 +473,7 @@ class CoordinatorRuntime(Generic[S]):
 
     def __init__(
         self,
+        *,
         name: str,
         log: CoordinatorLog,
         tasks: TaskSpawner,
@@ -479,7 +481,6 @@ class CoordinatorRuntime(Generic[S]):
         monotonic_ms: Callable[[], float],
         to_error_code: Callable[[BaseException], ErrorCode],
         shard_factory: Callable[[int], S],
-        *,
         max_batch_bytes: int,
     ) -> None:
         self._name = name
@@ -488,7 +489,13 @@ class CoordinatorRuntime(Generic[S]):
         self.stats = CoordinatorRuntimeMetrics()
         self._monotonic_ms = monotonic_ms
         self._writer: CoordinatorWriter[S] = CoordinatorWriter(
-            name, log, wall_clock_ms, monotonic_ms, to_error_code, max_batch_bytes, self.stats
+            name=name,
+            log=log,
+            wall_clock_ms=wall_clock_ms,
+            monotonic_ms=monotonic_ms,
+            to_error_code=to_error_code,
+            max_batch_bytes=max_batch_bytes,
+            stats=self.stats,
         )
         self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, monotonic_ms, self.stats)
         # Updated by load and unload.

@@ -128,6 +128,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     def __init__(
         self,
+        *,
         node_id: int,
         log: CoordinatorLog,
         tasks: TaskSpawner,
@@ -136,7 +137,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         internal_topics: InternalTopicCreator,
         producer_ids: ProducerIdManager,
         markers: TransactionMarkerSender,
-        *,
         now_ms: Callable[[], int],
         transaction_version: Callable[[], int],
         to_error_code: Callable[[BaseException], ErrorCode],

@@ -117,6 +117,7 @@ class Controller:
 
     def __init__(
         self,
+        *,
         log: MetadataLog,
         topic_policy: TopicPolicy,
         snapshot_policy: SnapshotPolicy,

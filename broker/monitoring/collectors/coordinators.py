@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
+from odradek.broker.monitoring.components import Coordinators
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.catalog import custom, jmx, kafka_exporter
@@ -23,7 +24,6 @@ from odradek.broker.monitoring.metrics.sources import (
     scalar_source,
 )
 from odradek.broker.runtime.instruments import Histogram
-from odradek.broker.server.coordinators import Coordinators
 
 Columns = tuple[Sequence[Labels], *tuple[Sequence[float | None], ...]]
 

@@ -31,13 +31,15 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import SegmentDeletionReason
 
 
-def log_dir_sources(components: MonitoredComponents, retention_seconds: Callable[[], float]) -> Iterator[AnySource]:
+def log_dir_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     """Yield the sources for log directory and log maintenance metrics."""
-    yield scalar_source(custom.RETENTION_SECONDS, retention_seconds)
+    yield scalar_source(custom.RETENTION_SECONDS, lambda: components.retention.last_run_seconds)
     yield MetricSource(
-        custom.DELETED_SEGMENTS, lambda: _deletion_reason_samples(components.storage_stats.deleted_segments)
+        custom.DELETED_SEGMENTS, lambda: _deletion_reason_samples(components.log_manager.stats.deleted_segments)
     )
-    yield MetricSource(custom.DELETED_BYTES, lambda: _deletion_reason_samples(components.storage_stats.deleted_bytes))
+    yield MetricSource(
+        custom.DELETED_BYTES, lambda: _deletion_reason_samples(components.log_manager.stats.deleted_bytes)
+    )
     yield from _disk_io_sources(components.disk_io)
     yield HistogramSource(
         custom.SYNC_SECONDS,

@@ -25,9 +25,10 @@ from odradek.broker.monitoring.metrics.sources import (
 )
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.network.stats import count_connections_by_listener, count_pending_requests, measure_buffer_usage
+from odradek.broker.quota.clients import ClientQuotas
+from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.manager import QuotaSensor
 from odradek.broker.runtime.instruments import BrokerStats, Histogram, RequestStats, ScrapeStats
-from odradek.broker.server.publishers import ClientQuotaPublisher
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 
@@ -45,7 +46,7 @@ def client_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     yield from _connection_sources(components.connections)
     yield from _scrape_sources(components.stats.scrapes)
     yield from _session_sources(components.fetch_sessions)
-    yield from _quota_sources(components.quotas)
+    yield from _quota_sources(components.client_quotas, components.connection_quotas)
     yield from _telemetry_sources(components.client_metrics)
 
 
@@ -79,8 +80,7 @@ def _session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
     yield scalar_source(jmx.FETCH_SESSION_EVICTIONS, lambda: sessions.evicted_count)
 
 
-def _quota_sources(quotas: ClientQuotaPublisher) -> Iterator[MetricSource]:
-    clients, connections = quotas.clients, quotas.connections
+def _quota_sources(clients: ClientQuotas, connections: ConnectionRateQuotas) -> Iterator[MetricSource]:
 
     def per_quota_key(value: Callable[[QuotaSensor[Any], int], float]) -> Iterable[Sample]:
         now_ms = clients.now_ms()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from odradek.broker.monitoring.collectors.cluster import controller_sources, topic_sources
-from odradek.broker.monitoring.collectors.coordinators import CoordinatorsSupplier, coordinator_sources, lag_sources
+from odradek.broker.monitoring.collectors.coordinators import coordinator_sources, lag_sources
 from odradek.broker.monitoring.collectors.log_dirs import log_dir_sources
 from odradek.broker.monitoring.collectors.network import client_sources, request_sources
 from odradek.broker.monitoring.collectors.partitions import delivery_sources, partition_sources
@@ -13,7 +13,6 @@ from odradek.broker.monitoring.collectors.process import process_sources
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.metrics.catalog import jmx
-from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.metrics.sources import AnySource, scalar_source
 
 _STATES = {"running": 3, "log recovery": 2}
@@ -25,32 +24,16 @@ def broker_state(phase: str) -> int:
     return _STATES.get(phase, _STOPPING if phase.startswith("stop") else _STARTING)
 
 
-def broker_sources(
-    components: MonitoredComponents,
-    get_coordinators: CoordinatorsSupplier,
-    lag_monitor: LagMonitor,
-    retention_seconds: Callable[[], float],
-    monotonic_ns: Callable[[], int],
-    loop_monitor: EventLoopMonitor,
-) -> Iterator[AnySource]:
-    """Yield the sources for all metrics in the catalog.
-
-    Args:
-        components: The broker components to read.
-        get_coordinators: Returns the coordinators, or None before they have started.
-        lag_monitor: Provides the latest lag snapshot.
-        retention_seconds: Returns the duration of the last retention check.
-        monotonic_ns: Monotonic clock for the quantile windows.
-        loop_monitor: Provides event loop lag and utilization.
-    """
+def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> Iterator[AnySource]:
+    """Yield the sources for all metrics in the catalog."""
     yield scalar_source(jmx.BROKER_STATE, lambda: broker_state(components.lifecycle.current))
-    yield from request_sources(components.stats, components.connections, monotonic_ns)
+    yield from request_sources(components.stats, components.connections, components.clock.monotonic_ns)
     yield from client_sources(components)
     yield from partition_sources(components.partitions)
     yield from delivery_sources(components.partitions, components.delivery_scheduler, components.stats.deliveries)
-    yield from log_dir_sources(components, retention_seconds)
-    yield from coordinator_sources(get_coordinators)
-    yield from topic_sources(get_coordinators, components.partitions)
+    yield from log_dir_sources(components)
+    yield from coordinator_sources(components.coordinators)
+    yield from topic_sources(components.coordinators, components.partitions)
     yield from lag_sources(lag_monitor)
-    yield from controller_sources(get_coordinators)
-    yield from process_sources(loop_monitor, components.disk_io)
+    yield from controller_sources(components.coordinators)
+    yield from process_sources(components.loop_monitor, components.disk_io)

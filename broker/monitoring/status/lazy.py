@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.http.server import HttpHandler, HttpRequest, HttpResponse, HttpRoutes
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.gc_tuning import GcGuard
@@ -20,7 +20,7 @@ class LazyStatusPages:
         gc_guard: Defers garbage collection while a request is handled.
     """
 
-    def __init__(self, context: MonitoringContext, run_in_executor: RunInExecutor, gc_guard: GcGuard) -> None:
+    def __init__(self, context: MonitoredComponents, run_in_executor: RunInExecutor, gc_guard: GcGuard) -> None:
         self._context = context
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from odradek.broker.coordinator.errors import CoordinatorError
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.monitoring.status.model import GroupRow, OffsetRow, Overview, PartitionRow, TopicDetail, TopicRow
 from odradek.broker.monitoring.status.pagination import (
@@ -51,7 +51,7 @@ class PageRenderers(NamedTuple):
 class StatusPages:
     """Handles requests for all status page paths."""
 
-    def __init__(self, context: MonitoringContext, run_in_executor: RunInExecutor) -> None:
+    def __init__(self, context: MonitoredComponents, run_in_executor: RunInExecutor) -> None:
         self._context = context
         self._run_in_executor = run_in_executor
         self._assets = {
@@ -99,10 +99,10 @@ class StatusPages:
             broker=read_broker_summary(context),
             traffic=read_traffic(context),
             inventory=inventory,
-            connection_count=context.components.connections.connection_count,
+            connection_count=context.connections.connection_count,
             event_loop_utilization=context.loop_monitor.busy_ratio,
             moves=read_moves(context),
-            move_count=len(context.components.log_dir_moves.active_moves()),
+            move_count=len(context.log_dir_moves.active_moves()),
             jobs=read_jobs(context),
             recent_logs=context.recent_logs.newest_first(),
         )

@@ -231,13 +231,13 @@ class GroupRig:
         self._uuids = itertools.count(1)
         self.verifier = FakeVerifier()
         self.coordinator = GroupCoordinator(
-            1,
-            self.log,
-            self.tasks,
-            self.time,
-            self.config,
-            InternalTopicCreator(self._exists, self._create),
-            self.verifier,  # type: ignore[arg-type]  # all that is asked of it
+            node_id=1,
+            log=self.log,
+            tasks=self.tasks,
+            time_source=self.time,
+            config=self.config,
+            internal_topics=InternalTopicCreator(self._exists, self._create),
+            verifier=self.verifier,  # type: ignore[arg-type]  # all that is asked of it
             now_ms=self.time.wall_ms,
             new_uuid=lambda: f"uuid{next(self._uuids)}",
             to_error_code=error_code_of,

@@ -150,14 +150,14 @@ class TransactionRig:
         self.producer_ids = ProducerIdManager(self._allocate)
         self.groups = GroupRig(time=self.time, is_started=False)
         self.coordinator = TransactionCoordinator(
-            NODE_ID,
-            self.log,
-            self.tasks,
-            self.time,
-            self.config,
-            InternalTopicCreator(lambda name: name in self.created, self._create),
-            self.producer_ids,
-            TransactionMarkerSender(
+            node_id=NODE_ID,
+            log=self.log,
+            tasks=self.tasks,
+            time_source=self.time,
+            config=self.config,
+            internal_topics=InternalTopicCreator(lambda name: name in self.created, self._create),
+            producer_ids=self.producer_ids,
+            markers=TransactionMarkerSender(
                 self.partitions.write, lambda tp: self.image().partition(tp) is not None, code_of, self.time
             ),
             now_ms=self.time.wall_ms,

@@ -75,17 +75,17 @@ class Node:
     def controller(self) -> Controller:
         resolver = ConfigResolver({})
         return Controller(
-            self.open_log(),
-            TopicPolicy(
+            log=self.open_log(),
+            topic_policy=TopicPolicy(
                 self.config,
                 GroupCoordinatorConfig(offsets_topic_num_partitions=3),
                 lambda image: resolver,
             ),
-            self.snapshot_policy,
-            self.clock,
-            SeededRng(self._seed),
-            self._run_in_executor,
-            self.tasks,
+            snapshot_policy=self.snapshot_policy,
+            clock=self.clock,
+            rng=SeededRng(self._seed),
+            run_in_executor=self._run_in_executor,
+            tasks=self.tasks,
         )
 
     def registration(self) -> BrokerRegistration:

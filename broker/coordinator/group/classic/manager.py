@@ -291,6 +291,7 @@ class ClassicGroupManager:
 
     def __init__(
         self,
+        *,
         groups: dict[str, ClassicGroup],
         config: GroupCoordinatorConfig,
         rebalancer: Rebalancer,

@@ -17,6 +17,7 @@ class ConsumerGroupContext:
 
     def __init__(
         self,
+        *,
         config: GroupCoordinatorConfig,
         image: Callable[[], MetadataImage],
         get_group_config: Callable[[str], PerGroupConfig],

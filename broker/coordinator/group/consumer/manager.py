@@ -219,6 +219,7 @@ class ConsumerMembershipHandler:
 
     def __init__(
         self,
+        *,
         groups: dict[str, ConsumerGroup],
         classic_groups: dict[str, ClassicGroup],
         context: ConsumerGroupContext,
@@ -758,6 +759,7 @@ class ConsumerGroupManager:
 
     def __init__(
         self,
+        *,
         groups: dict[str, ConsumerGroup],
         classic_groups: dict[str, ClassicGroup],
         context: ConsumerGroupContext,
@@ -771,6 +773,12 @@ class ConsumerGroupManager:
         assignment_manager = TargetAssignmentManager(groups, context, spawn, submit)
         migrator = GroupMigrator(groups, classic_groups, context, self.timers, rebalancer)
         self.membership = ConsumerMembershipHandler(
-            groups, classic_groups, context, self.timers, regex_resolver, migrator, assignment_manager
+            groups=groups,
+            classic_groups=classic_groups,
+            context=context,
+            timers=self.timers,
+            regex_resolver=regex_resolver,
+            migrator=migrator,
+            assignment_manager=assignment_manager,
         )
         self.classic_members = ClassicMemberHandler(self.membership, context, regex_resolver, migrator)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.status.formatting import format_elapsed
 from odradek.broker.monitoring.status.model import BackgroundJobRow, LogDirMoveRow, TimeSeries
@@ -23,7 +23,7 @@ MAX_MOVES = 20
 MAX_PASSES = 5
 
 
-def read_traffic(context: MonitoringContext) -> tuple[TimeSeries, ...]:
+def read_traffic(context: MonitoredComponents) -> tuple[TimeSeries, ...]:
     """Return the recent traffic history as one time series per measurement."""
     samples = tuple(context.sampler.history)
     return tuple(
@@ -37,9 +37,9 @@ def read_traffic(context: MonitoringContext) -> tuple[TimeSeries, ...]:
     )
 
 
-def read_moves(context: MonitoringContext) -> tuple[LogDirMoveRow, ...]:
+def read_moves(context: MonitoredComponents) -> tuple[LogDirMoveRow, ...]:
     """List up to MAX_MOVES log directory moves in progress, oldest first."""
-    moves = context.components.log_dir_moves
+    moves = context.log_dir_moves
     now_ns = moves.now_ns()
     return tuple(
         LogDirMoveRow(
@@ -56,7 +56,7 @@ def read_moves(context: MonitoringContext) -> tuple[LogDirMoveRow, ...]:
     )
 
 
-def read_jobs(context: MonitoringContext) -> tuple[BackgroundJobRow, ...]:
+def read_jobs(context: MonitoredComponents) -> tuple[BackgroundJobRow, ...]:
     """List the background jobs with their state and progress."""
     return (
         *_log_loading_jobs(context),
@@ -68,9 +68,9 @@ def read_jobs(context: MonitoringContext) -> tuple[BackgroundJobRow, ...]:
     )
 
 
-def _log_loading_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
+def _log_loading_jobs(context: MonitoredComponents) -> Iterator[BackgroundJobRow]:
     """Yield a row per log directory that is still loading, or one summary row once all have loaded."""
-    recovery = context.components.recovery
+    recovery = context.recovery
     directories = recovery.loaders
     for directory in directories:
         if directory.remaining_log_count:
@@ -97,8 +97,8 @@ def _log_loading_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
         )
 
 
-def _cleaner_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
-    cleaner = context.components.cleaner
+def _cleaner_jobs(context: MonitoredComponents) -> Iterator[BackgroundJobRow]:
+    cleaner = context.cleaner
     passes = list(cleaner.active_passes())
     for cleaner_pass in passes[:MAX_PASSES]:
         progress = cleaner_pass.progress
@@ -113,8 +113,8 @@ def _cleaner_jobs(context: MonitoringContext) -> Iterator[BackgroundJobRow]:
     yield BackgroundJobRow(name="Compaction", state=_format_state(len(passes)), detail=detail)
 
 
-def _log_dir_move_job(context: MonitoringContext) -> BackgroundJobRow:
-    moves = context.components.log_dir_moves
+def _log_dir_move_job(context: MonitoredComponents) -> BackgroundJobRow:
+    moves = context.log_dir_moves
     return BackgroundJobRow(
         name="Log directory moves",
         state=_format_state(len(moves.active_moves())),
@@ -122,9 +122,9 @@ def _log_dir_move_job(context: MonitoringContext) -> BackgroundJobRow:
     )
 
 
-def _retention_job(context: MonitoringContext) -> BackgroundJobRow:
+def _retention_job(context: MonitoredComponents) -> BackgroundJobRow:
     retention = context.retention
-    detail = f"{sum(context.components.storage_stats.deleted_segments.values()):,} segments deleted"
+    detail = f"{sum(context.log_manager.stats.deleted_segments.values()):,} segments deleted"
     checked, total = retention.checked_count, retention.total_count
     if checked < total:
         return BackgroundJobRow(name="Retention", state="running", detail=detail, progress=checked / total)
@@ -135,15 +135,15 @@ def _retention_job(context: MonitoringContext) -> BackgroundJobRow:
     )
 
 
-def _flush_job(context: MonitoringContext) -> BackgroundJobRow:
-    flushes = context.components.disk_io.flusher
+def _flush_job(context: MonitoredComponents) -> BackgroundJobRow:
+    flushes = context.disk_io.flusher
     return BackgroundJobRow(
         name="Flushes", state=_format_state(flushes.running_count), detail=_format_latency(flushes.latency_seconds)
     )
 
 
-def _writeback_job(context: MonitoringContext) -> BackgroundJobRow:
-    writeback = context.components.disk_io.writeback
+def _writeback_job(context: MonitoredComponents) -> BackgroundJobRow:
+    writeback = context.disk_io.writeback
     waits = f", producers waited {writeback.wait_count:,} times" if writeback.wait_count else ""
     return BackgroundJobRow(
         name="Writeback",

@@ -14,7 +14,7 @@ from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.lag.collector import visible_end_offset
 from odradek.broker.monitoring.status.model import GroupDetail, GroupRow, MemberRow, OffsetRow
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
@@ -36,7 +36,7 @@ MAX_ASSIGNMENT_BYTES = 16_384
 LOADING_REASON = "the group coordinator is loading"
 
 
-async def read_groups(context: MonitoringContext) -> tuple[list[GroupRow], str]:
+async def read_groups(context: MonitoredComponents) -> tuple[list[GroupRow], str]:
     """List all groups. The coordinators must have started.
 
     Returns:
@@ -48,9 +48,7 @@ async def read_groups(context: MonitoringContext) -> tuple[list[GroupRow], str]:
         return [], LOADING_REASON
     time_slice = TimeSlice(context.clock.monotonic_ns)
     rows = [
-        await _build_group_row(
-            group, shard.offsets.get_group_offsets(group.group_id), context.components.partitions, time_slice
-        )
+        await _build_group_row(group, shard.offsets.get_group_offsets(group.group_id), context.partitions, time_slice)
         for shard in coordinators.groups.shards()
         for group in list(shard.all_groups())
     ]
@@ -83,7 +81,7 @@ def compute_lag(partition: Partition | None, committed: CommittedOffset) -> int 
     return None if end_offset is None else end_offset - committed.offset
 
 
-async def read_group(context: MonitoringContext, group_id: str) -> GroupDetail | None:
+async def read_group(context: MonitoredComponents, group_id: str) -> GroupDetail | None:
     """Read one group.
 
     Args:
@@ -105,7 +103,7 @@ async def read_group(context: MonitoringContext, group_id: str) -> GroupDetail |
         committed = coordinators.groups.committed_offsets(group_id)
     except GroupIdNotFound:
         return None
-    time_slice, partitions = TimeSlice(context.clock.monotonic_ns), context.components.partitions
+    time_slice, partitions = TimeSlice(context.clock.monotonic_ns), context.partitions
     protocol = (
         ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
     )

@@ -6,11 +6,10 @@ from collections.abc import Iterator
 
 from odradek import _compiled
 from odradek._version import VERSION
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
 from odradek.broker.monitoring.status.formatting import pluralize
 from odradek.broker.monitoring.status.model import BrokerHealth, BrokerInfo, BrokerSummary, HealthIssue, HealthLevel
-from odradek.broker.server.coordinators import Coordinators
 
 MAX_LISTED_ISSUES = 5
 """Issues of one type that are listed individually. The rest are summarized."""
@@ -19,28 +18,24 @@ RECENT_SAMPLES = 12
 LOW_DISK_SPACE_RATIO = 0.1
 
 
-def read_broker_summary(context: MonitoringContext) -> BrokerSummary:
+def read_broker_summary(context: MonitoredComponents) -> BrokerSummary:
     """Return the broker information and health shown on every page, with the most severe issues first."""
-    logs = context.components.log_manager
+    logs = context.log_manager
     meta_properties = (log_dir.properties for log_dir in logs.dirs)
     info = BrokerInfo(
         node_id=context.config.node_id,
         cluster_id=next((entry.cluster_id for entry in meta_properties if entry is not None), ""),
         version=VERSION,
         form=_compiled.form(),
-        listeners=tuple(
-            f"{entry.name}://{entry.host}:{entry.port}" for entry in context.components.connections.bound_listeners()
-        ),
+        listeners=tuple(f"{entry.name}://{entry.host}:{entry.port}" for entry in context.connections.bound_listeners()),
         uptime_seconds=context.uptime_seconds,
         now_ms=context.clock.now_ms(),
     )
     issues = sorted(_find_issues(context), key=lambda issue: issue.level is not HealthLevel.ERROR)
-    return BrokerSummary(
-        info=info, health=BrokerHealth(phase=context.components.lifecycle.current, issues=tuple(issues))
-    )
+    return BrokerSummary(info=info, health=BrokerHealth(phase=context.lifecycle.current, issues=tuple(issues)))
 
 
-def _find_issues(context: MonitoringContext) -> Iterator[HealthIssue]:
+def _find_issues(context: MonitoredComponents) -> Iterator[HealthIssue]:
     yield from _check_log_dirs(context)
     yield from _check_partitions(context)
     coordinators = context.coordinators()
@@ -52,9 +47,9 @@ def _find_issues(context: MonitoringContext) -> Iterator[HealthIssue]:
     yield from _check_performance(context)
 
 
-def _check_log_dirs(context: MonitoringContext) -> Iterator[HealthIssue]:
-    spaces = context.components.log_dir_monitor.disk_space
-    for log_dir in context.components.log_manager.dirs:
+def _check_log_dirs(context: MonitoredComponents) -> Iterator[HealthIssue]:
+    spaces = context.log_dir_monitor.disk_space
+    for log_dir in context.log_manager.dirs:
         if log_dir.failure is not None:
             yield HealthIssue(HealthLevel.ERROR, f"Log directory {log_dir.path} is offline: {log_dir.failure}")
         elif log_dir in spaces:
@@ -64,8 +59,8 @@ def _check_log_dirs(context: MonitoringContext) -> Iterator[HealthIssue]:
                 yield HealthIssue(HealthLevel.WARNING, f"Log directory {log_dir.path} has {free_ratio:.0%} free space.")
 
 
-def _check_partitions(context: MonitoringContext) -> Iterator[HealthIssue]:
-    count = context.components.partitions.offline_count
+def _check_partitions(context: MonitoredComponents) -> Iterator[HealthIssue]:
+    count = context.partitions.offline_count
     if count:
         subject = "its log is" if count == 1 else "their logs are"
         yield HealthIssue(HealthLevel.ERROR, f"{pluralize(count, 'partition')} cannot be served: {subject} offline.")
@@ -88,8 +83,8 @@ def _check_coordinators(coordinators: Coordinators) -> Iterator[HealthIssue]:
             )
 
 
-def _check_log_dir_moves(context: MonitoringContext) -> Iterator[HealthIssue]:
-    failing = [move for move in context.components.log_dir_moves.active_moves() if move.last_error]
+def _check_log_dir_moves(context: MonitoredComponents) -> Iterator[HealthIssue]:
+    failing = [move for move in context.log_dir_moves.active_moves() if move.last_error]
     for move in failing[:MAX_LISTED_ISSUES]:
         yield HealthIssue(
             HealthLevel.WARNING, f"The move of {move.tp} to {move.destination.path} is stalled: {move.last_error}"
@@ -97,8 +92,8 @@ def _check_log_dir_moves(context: MonitoringContext) -> Iterator[HealthIssue]:
     yield from _summarize_unlisted(len(failing), "moves are stalled")
 
 
-def _check_cleaner(context: MonitoringContext) -> Iterator[HealthIssue]:
-    cleaner = context.components.cleaner
+def _check_cleaner(context: MonitoredComponents) -> Iterator[HealthIssue]:
+    cleaner = context.cleaner
     if cleaner.is_failing:
         yield HealthIssue(HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log.")
     uncleanable = list(cleaner.failure_tracker.uncleanable)
@@ -107,8 +102,8 @@ def _check_cleaner(context: MonitoringContext) -> Iterator[HealthIssue]:
     yield from _summarize_unlisted(len(uncleanable), "logs cannot be compacted")
 
 
-def _check_scheduled_delivery(context: MonitoringContext) -> Iterator[HealthIssue]:
-    stalled = context.components.delivery_scheduler.stalled_partitions
+def _check_scheduled_delivery(context: MonitoredComponents) -> Iterator[HealthIssue]:
+    stalled = context.delivery_scheduler.stalled_partitions
     for partition in stalled[:MAX_LISTED_ISSUES]:
         yield HealthIssue(
             HealthLevel.ERROR, f"Scheduled delivery is stalled on {partition.tp}: its log cannot be read."
@@ -116,8 +111,8 @@ def _check_scheduled_delivery(context: MonitoringContext) -> Iterator[HealthIssu
     yield from _summarize_unlisted(len(stalled), "partitions have stalled scheduled delivery")
 
 
-def _check_performance(context: MonitoringContext) -> Iterator[HealthIssue]:
-    stalled_count = context.components.disk_io.writeback.paused_count
+def _check_performance(context: MonitoredComponents) -> Iterator[HealthIssue]:
+    stalled_count = context.disk_io.writeback.paused_count
     if stalled_count:
         yield HealthIssue(
             HealthLevel.WARNING, f"Slow disk writes are delaying producers on {pluralize(stalled_count, 'partition')}."

@@ -6,7 +6,7 @@ import os.path
 from collections import Counter
 
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage
-from odradek.broker.monitoring.components import MonitoringContext
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.status.model import DeliverySummary, Inventory, LogDirRow, PartitionRow, TopicRow
 from odradek.broker.monitoring.status.readers.groups import read_groups
 from odradek.broker.partition.partition import Partition
@@ -50,7 +50,7 @@ class DeliverySummaryBuilder:
         )
 
 
-async def read_inventory(context: MonitoringContext) -> Inventory:
+async def read_inventory(context: MonitoredComponents) -> Inventory:
     """List all topics, groups and log directories. During startup, only log directories are listed."""
     coordinators = context.coordinators()
     if coordinators is None:
@@ -59,7 +59,7 @@ async def read_inventory(context: MonitoringContext) -> Inventory:
     log_bytes: Counter[str] = Counter()
     delivery_summary = DeliverySummaryBuilder()
     topics = await _read_topics(context, coordinators.image, log_counts, log_bytes, delivery_summary)
-    for move in context.components.log_dir_moves.active_moves():  # count future logs in their destination
+    for move in context.log_dir_moves.active_moves():  # count future logs in their destination
         log_counts[move.destination.path] += 1
         log_bytes[move.destination.path] += move.completed_bytes
     groups, reason = await read_groups(context)
@@ -69,12 +69,12 @@ async def read_inventory(context: MonitoringContext) -> Inventory:
         groups=tuple(groups),
         groups_error=reason,
         log_dirs=dirs,
-        scheduled_delivery=delivery_summary.build(context.components.stats.deliveries),
+        scheduled_delivery=delivery_summary.build(context.stats.deliveries),
     )
 
 
 async def _read_topics(
-    context: MonitoringContext,
+    context: MonitoredComponents,
     image: MetadataImage,
     log_counts: Counter[str],
     log_bytes: Counter[str],
@@ -88,7 +88,7 @@ async def _read_topics(
         pending: int | None = None
         for index in range(len(topic.partitions)):
             await time_slice.tick()
-            partition = context.components.partitions.find((topic.name, index))
+            partition = context.partitions.find((topic.name, index))
             if partition is None:
                 offline += 1
                 continue
@@ -121,9 +121,9 @@ async def _read_topics(
 
 
 def _read_log_dirs(
-    context: MonitoringContext, log_counts: Counter[str] | None, log_bytes: Counter[str] | None
+    context: MonitoredComponents, log_counts: Counter[str] | None, log_bytes: Counter[str] | None
 ) -> tuple[LogDirRow, ...]:
-    logs, spaces = context.components.log_manager, context.components.log_dir_monitor.disk_space
+    logs, spaces = context.log_manager, context.log_dir_monitor.disk_space
     return tuple(
         LogDirRow(
             path=log_dir.path,
@@ -139,7 +139,7 @@ def _read_log_dirs(
     )
 
 
-async def read_topic(context: MonitoringContext, name: str) -> tuple[PartitionRow, ...] | None:
+async def read_topic(context: MonitoredComponents, name: str) -> tuple[PartitionRow, ...] | None:
     """List a topic's partitions.
 
     Args:
@@ -162,10 +162,10 @@ async def read_topic(context: MonitoringContext, name: str) -> tuple[PartitionRo
 
 
 def _build_partition_row(
-    context: MonitoringContext, topic: str, index: int, partition_image: PartitionImage
+    context: MonitoredComponents, topic: str, index: int, partition_image: PartitionImage
 ) -> PartitionRow:
     leader = None if partition_image.leader == NO_LEADER else partition_image.leader
-    partition = context.components.partitions.find((topic, index))
+    partition = context.partitions.find((topic, index))
     if partition is None:
         return PartitionRow(partition=index, leader=leader, log_dir="")
     log, delivery = partition.log, partition.delivery

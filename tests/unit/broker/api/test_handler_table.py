@@ -10,7 +10,7 @@ import pytest
 
 from odradek.broker.api.docs import documented_routes
 from odradek.broker.api.errors import ERROR_CODES, lookup_error_code, to_error_code
-from odradek.broker.api.handler_table import build_handler_table, validate_route_versions
+from odradek.broker.api.versions import build_handler_table
 from odradek.broker.coordinator import errors as coordinator_errors
 from odradek.broker.coordinator.transaction import errors as transaction_errors
 from odradek.broker.metadata import errors as metadata_errors
@@ -18,6 +18,7 @@ from odradek.broker.network.route import Route
 from odradek.broker.partition import errors as partition_errors
 from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages import REQUESTS
 from odradek.storage import errors as storage_errors
 from tests.support.partition_host import request_context
 
@@ -121,3 +122,12 @@ def test_unmapped_exception_is_logged_as_unknown_server_error(caplog: pytest.Log
         == "UNKNOWN_TOPIC_OR_PARTITION"
     )
     assert not caplog.text
+
+
+def validate_route_versions(table: dict[ApiKey, Route]) -> None:
+    """Raise ValueError if an accepted version has no message schema."""
+    for key, route in table.items():
+        request = REQUESTS[key]
+        min_version = route.min_accepted_version
+        if not request.MIN_VERSION <= min_version <= route.max_version <= request.MAX_VERSION:
+            raise ValueError(f"{key.name} {min_version}-{route.max_version} is not declared")

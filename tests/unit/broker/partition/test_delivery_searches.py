@@ -105,7 +105,7 @@ async def test_failed_lateness_scan_is_skipped(
     for _ in range(600):
         broker.append(1000)
     with monkeypatch.context() as patch:
-        patch.setattr(broker.host.delivery_scheduler._searcher, "_run_in_executor", broken)
+        patch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", broken)
         broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
         await wait_until(lambda: not broker.host.delivery_scheduler._searcher._running_count)
     counted = broker.host.delivery_stats.lateness.count

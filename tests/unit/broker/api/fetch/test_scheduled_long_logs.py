@@ -108,7 +108,7 @@ async def test_list_offsets_and_delete_records_time_out_during_scan(
         await disk.wait()
         return call()
 
-    monkeypatch.setattr(broker.host.delivery_scheduler._searcher, "_run_in_executor", slow)
+    monkeypatch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", slow)
     fill(broker)
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     async with asyncio.timeout(5):

@@ -46,13 +46,13 @@ class ListShard:
 
 def make_runtime(log: MemoryLog, *, max_batch_bytes: int = 1_000_000) -> CoordinatorRuntime[ListShard]:
     return CoordinatorRuntime(
-        "test",
-        log,
-        FakeTaskSpawner(),
-        lambda: 1000,
-        lambda: 0.0,
-        lambda failure: CODES.get(type(failure), ErrorCode.UNKNOWN_SERVER_ERROR),
-        ListShard,
+        name="test",
+        log=log,
+        tasks=FakeTaskSpawner(),
+        wall_clock_ms=lambda: 1000,
+        monotonic_ms=lambda: 0.0,
+        to_error_code=lambda failure: CODES.get(type(failure), ErrorCode.UNKNOWN_SERVER_ERROR),
+        shard_factory=ListShard,
         max_batch_bytes=max_batch_bytes,
     )
 

@@ -44,13 +44,13 @@ class History:
         self.rng = rng
         self.log = MemoryLog()
         self.runtime: CoordinatorRuntime[RecordingShard] = CoordinatorRuntime(
-            "test",
-            self.log,
-            FakeTaskSpawner(),
-            lambda: 1,
-            lambda: 0.0,
-            error_code_of,
-            RecordingShard,
+            name="test",
+            log=self.log,
+            tasks=FakeTaskSpawner(),
+            wall_clock_ms=lambda: 1,
+            monotonic_ms=lambda: 0.0,
+            to_error_code=error_code_of,
+            shard_factory=RecordingShard,
             max_batch_bytes=600,
         )
         self.runtime.load([0])

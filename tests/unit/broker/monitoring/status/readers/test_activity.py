@@ -47,8 +47,8 @@ def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytes
     progress: Any = SimpleNamespace(bytes_read=30, bytes_to_read=40)
     passes: Any = [SimpleNamespace(tp="t-0", progress=progress), SimpleNamespace(tp="t-1", progress=None)]
     monkeypatch.setattr(harness.cleaner, "active_passes", lambda: passes)
-    assert harness.context.components.disk_io.flusher.running_count == 0
-    harness.context.components.disk_io.flusher.latency_seconds.observe(0.004)
+    assert harness.context.disk_io.flusher.running_count == 0
+    harness.context.disk_io.flusher.latency_seconds.observe(0.004)
     rows = list(read_jobs(harness.context))
     assert BackgroundJobRow("Compaction", "running", "t-0", 0.75) in rows
     assert BackgroundJobRow("Compaction", "running", "t-1", 0.0) in rows

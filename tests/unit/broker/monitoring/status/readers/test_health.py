@@ -97,7 +97,7 @@ async def test_slow_disk_loop_stalls_and_failed_requests_are_reported(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writeback: Any = SimpleNamespace(paused_count=2)
-    monkeypatch.setattr(harness.context.components.disk_io, "writeback", writeback)
+    monkeypatch.setattr(harness.context.disk_io, "writeback", writeback)
     harness.stats.for_api("fetch").failed = 1
     harness.stats.for_api("fetch").count_errors([27])
     harness.context.loop_monitor.lag.observe(0.4)

@@ -1,0 +1,95 @@
+"""Wiring of the API handlers, which defines the supported APIs and versions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from odradek.broker.api.admin.cluster import ClusterAdminApi
+from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
+from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
+from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersApi, ReassignmentsApi
+from odradek.broker.api.admin.quotas import ClientQuotasApi
+from odradek.broker.api.admin.security import AclsApi, ScramCredentialsApi
+from odradek.broker.api.admin.topics import TopicsApi
+from odradek.broker.api.fetch.handler import FetchApi
+from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
+from odradek.broker.api.groups.admin import GroupAdminApi
+from odradek.broker.api.groups.classic import ClassicGroupApi
+from odradek.broker.api.groups.consumer import ConsumerGroupApi
+from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
+from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
+from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.api.metadata import MetadataApi
+from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.telemetry.handler import TelemetryApi
+from odradek.broker.api.telemetry.subscriptions import ClientMetricsManager
+from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
+from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
+from odradek.broker.api.versions import ApiVersionsApi, build_handler_table
+from odradek.broker.coordinator.runtime.internal_topics import INTERNAL_TOPICS
+from odradek.broker.network.route import Route
+from odradek.broker.server.coordinators import CoordinatorStage
+from odradek.broker.server.stages import MaintenanceStage, NetworkStage, RuntimeStage, StorageStage
+from odradek.config.builders import build_group_coordinator_config
+from odradek.config.describe import describe_topic
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.uuids import random_uuid
+from odradek.storage.env.clock import monotonic_ms
+
+
+def build_routes(
+    *,
+    runtime: RuntimeStage,
+    storage: StorageStage,
+    maintenance: MaintenanceStage,
+    network: NetworkStage,
+    coordinators: CoordinatorStage,
+) -> tuple[dict[ApiKey, Route], FetchApi]:
+    """Create all API handlers.
+
+    Returns:
+        The routes by API key, and the Fetch handler, which the caller must stop at shutdown.
+    """
+    config, controller, image, executors = runtime.config, runtime.controller, runtime.image, runtime.executors
+    partitions, groups, transactions = storage.partitions, coordinators.groups, coordinators.transactions
+    now_ms = partial(monotonic_ms, runtime.clock)
+    subscriptions = ClientMetricsManager(now_ms, runtime.rng.random_bytes, network.client_metrics.remove)
+    fetch = FetchApi(partitions, image, network.fetch_sessions, LeaderHints(image), config.fetch_max_bytes)
+    handlers = (
+        ProduceApi(partitions, image, LeaderHints(image), executors, coordinators.verifier, INTERNAL_TOPICS),
+        fetch,
+        ListOffsetsApi(partitions, executors),
+        DeleteRecordsApi(partitions, maintenance.checkpoints.checkpoint_log_start_offsets),
+        MetadataApi(controller, config),
+        TopicsApi(controller, lambda overrides: describe_topic(runtime.dynamic_config.resolver(image()), overrides)),
+        DescribeConfigsApi(image, runtime.dynamic_config.resolver, config.node_id),
+        AlterConfigsApi(controller, config.node_id),
+        ReassignmentsApi(controller, image),
+        ElectLeadersApi(controller),
+        ClusterAdminApi(controller, runtime.clock.now_ms, network.socket_server.controller_listeners),
+        ScramCredentialsApi(controller, image),
+        AclsApi(
+            controller,
+            image,
+            partial(random_uuid, runtime.rng.random_bytes),
+            has_authorizer=bool(config.authorizer_class_name),
+        ),
+        ClientQuotasApi(controller, image),
+        TelemetryApi(image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes),
+        DescribeLogDirsApi(storage.logs, executors.run_io),
+        AlterLogDirsApi(maintenance.moves.alter),
+        InitProducerIdApi(coordinators.producer_ids, transactions),
+        TransactionsApi(transactions, groups, image),
+        TransactionAdminApi(transactions),
+        FindCoordinatorApi(groups, transactions, config.node_id),
+        ClassicGroupApi(groups),
+        ConsumerGroupApi(groups, build_group_coordinator_config(runtime.resolver), image),
+        GroupOffsetsApi(groups, image),
+        TxnOffsetCommitApi(groups, image),
+        OffsetDeleteApi(groups, image),
+        GroupAdminApi(groups),
+        PartitionTransactionsApi(partitions, coordinators.markers),
+        ApiVersionsApi(lambda: table, image),
+    )
+    table: dict[ApiKey, Route] = build_handler_table(handlers)
+    return table, fetch

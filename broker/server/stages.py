@@ -1,0 +1,254 @@
+"""The stages in which a broker is wired. Each creates one layer's components from the stages before it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import cache, partial
+
+from odradek.broker.api.fetch.sessions import FetchSessionCache, random_session_id
+from odradek.broker.api.telemetry.store import ClientMetricsStore
+from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.background.cleaner.child import CleanerProcess
+from odradek.broker.background.cleaner.log_cleaner import LogCleaner
+from odradek.broker.background.dir_monitor import LogDirMonitor, LogDirReporter
+from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
+from odradek.broker.background.moves.manager import AlterLogDirsManager
+from odradek.broker.background.recovery import LogRecoveryManager
+from odradek.broker.background.retention import RetentionManager
+from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.loader import open_metadata_dir
+from odradek.broker.network.prefetch import ExecutorPageLoader
+from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.partition.delivery import DeliveryScheduler
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.executors import Executors, RunInExecutor
+from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.limits import (
+    current_thread_predicate,
+    default_page_cache_bytes,
+    first_reserved_fd,
+    max_open_segments,
+)
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.server.publishers import ClientQuotaPublisher
+from odradek.config.builders import (
+    build_alter_log_dirs_config,
+    build_broker_config,
+    build_cleaner_config,
+    build_log_manager_config,
+    build_network_config,
+    build_quota_config,
+)
+from odradek.config.resolver import ConfigResolver
+from odradek.config.views import build_log_config
+from odradek.storage.dirs.errors import NoUsableDir
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import SystemClock, SystemRng
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.stats import StorageStats
+
+logger = logging.getLogger(__name__)
+
+CLEANER_EXECUTOR = "cleaner"
+"""Executor that waits for cleaner processes to exit."""
+
+
+class RuntimeStage:
+    """The config, clock, executors and metadata that all later stages share."""
+
+    controller: Controller
+    """Set when the metadata log is opened."""
+
+    def __init__(self, *, resolver: ConfigResolver) -> None:
+        self.resolver = resolver  # static config only; dynamic configs come from the metadata image
+        self.config = build_broker_config(resolver)
+        self.dynamic_config = DynamicBrokerConfig(resolver, self.config.node_id)
+        self.clock = SystemClock()
+        self.rng = SystemRng()
+        self.started_ns = self.clock.monotonic_ns()
+        self.stats = BrokerStats()
+        self.executors = Executors()
+        self.scheduler = Scheduler()
+        self.tasks = TaskOwner("broker")
+
+    def image(self) -> MetadataImage:
+        """Return the committed metadata image."""
+        return self.controller.image
+
+
+class StorageStage:
+    """The log directories, their logs and the hosted partitions."""
+
+    metadata_dir: LogDir
+    """Set by `lock_dirs`."""
+
+    def __init__(self, *, runtime: RuntimeStage, open_files_limit: int, on_fatal_error: Callable[[str], None]) -> None:
+        self._runtime = runtime
+        self.cluster_id = ""
+        self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
+        self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
+        self.fs = PosixFileSystem(self.fsync_stats.run)
+        log_config = build_log_manager_config(runtime.resolver)
+        stats = StorageStats()
+        stats.on_batch_released = runtime.stats.deliveries.observe_lateness
+        page_cache = PageCacheBudget(default_page_cache_bytes())
+        self.logs = LogManager(
+            self.fs,
+            runtime.clock,
+            runtime.rng,
+            runtime.config.log_dirs,
+            producer_id_expiration_ms=log_config.producer_id_expiration_ms,
+            stats=stats,
+            page_cache=page_cache,
+            open_files=OpenSegmentCache(max_open_segments(open_files_limit), current_thread_predicate()),
+        )
+        self.fsync_stats.register_dirs((*(log_dir.path for log_dir in self.logs.dirs), runtime.config.metadata_log_dir))
+        self.recovery = LogRecoveryManager(
+            logs=self.logs,
+            pools=runtime.executors,
+            scheduler=runtime.scheduler,
+            thread_count=log_config.recovery_threads_per_data_dir,
+            monotonic_ns=runtime.clock.monotonic_ns,
+        )
+        self.log_dir_reporter = LogDirReporter(
+            self.logs,
+            lambda log_dir: log_dir is self.metadata_dir,
+            on_fatal_error,
+            log_config.dir_failure_timeout_ms,
+        )
+        self.background_io = DurabilityManager(runtime.executors, runtime.clock, page_cache, self.fs.drop_cached)
+        self.delivery_scheduler = DeliveryScheduler(
+            timers=runtime.scheduler,
+            clock=runtime.clock,
+            run_io=runtime.executors.run_io,
+            uncertainty_ms=build_log_config(runtime.resolver, {}).delivery_clock_uncertainty_ms,
+            stats=runtime.stats.deliveries,
+        )
+        self.partitions = PartitionManager(
+            logs=self.logs,
+            node_id=runtime.config.node_id,
+            get_log_config=runtime.dynamic_config.log_config,
+            now_ms=runtime.clock.now_ms,
+            on_dir_failure=self.log_dir_reporter.on_dir_failure,
+            background_io=self.background_io,
+            delivery_scheduler=self.delivery_scheduler,
+        )
+        self.log_dir_monitor = LogDirMonitor(self.logs, self.log_dir_reporter, runtime.executors)
+
+    async def lock_dirs(self) -> None:
+        """Lock the log and metadata directories and read the cluster id."""
+        configured_id = self._runtime.config.cluster_id
+        self.cluster_id = self.logs.open_dirs(self._runtime.config.node_id, configured_id)
+        if configured_id not in (None, self.cluster_id):
+            logger.info(
+                "using stored cluster id instead of configured one cluster.id=%s odradek.cluster.id=%s",
+                self.cluster_id,
+                configured_id,
+            )
+        self.metadata_dir = open_metadata_dir(
+            self.fs, self._runtime.rng, self.logs, self._runtime.config, self.cluster_id
+        )
+
+    async def load_logs(self) -> None:
+        """Open and recover all logs with their topic configs."""
+        image = self._runtime.image()
+        topic_config = cache(lambda topic: self._runtime.dynamic_config.log_config(topic, image))
+        await self.recovery.load(lambda tp: topic_config(tp.topic))
+        if not any(self.logs.online_dirs()):
+            raise NoUsableDir("all log directories failed during log loading")
+        if self.metadata_dir.failure is not None:
+            raise self.metadata_dir.failure
+
+    async def prepare_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Create the logs of new partitions before their metadata is published."""
+        create = self.partitions.plan_log_creation(delta, image)
+        if create is not None:
+            for failure in await self.run_metadata_io(create):
+                self.partitions.handle_storage_failure(failure)
+
+
+class MaintenanceStage:
+    """Checkpointing, retention, compaction and log directory moves."""
+
+    def __init__(self, *, runtime: RuntimeStage, storage: StorageStage) -> None:
+        logs, partitions, executors, clock = storage.logs, storage.partitions, runtime.executors, runtime.clock
+        log_config = build_log_manager_config(runtime.resolver)
+        self._is_cleaner_enabled = build_cleaner_config(runtime.resolver).enable
+        self.checkpoints = CheckpointScheduler(
+            logs, partitions, storage.background_io.flusher, executors, clock, log_config
+        )
+        self.retention = RetentionManager(
+            partitions=partitions,
+            pools=executors,
+            clock=clock,
+            config=log_config,
+            checkpoints=self.checkpoints,
+            is_cleaning=lambda tp: self.cleaner.is_cleaning(tp),
+        )
+        self.cleaner = LogCleaner(
+            logs=logs,
+            partitions=partitions,
+            pools=executors,
+            clock=clock,
+            rng=runtime.rng,
+            config=lambda: build_cleaner_config(runtime.dynamic_config.resolver(runtime.image())),
+            start_child=partial(CleanerProcess.start, partial(executors.run_io, CLEANER_EXECUTOR)),
+            after_pass=self.retention.delete_old_segments,
+        )
+        self.moves = AlterLogDirsManager(
+            logs=logs,
+            partitions=partitions,
+            cleaner=self.cleaner,
+            durability=storage.background_io,
+            checkpoints=self.checkpoints,
+            pools=executors,
+            monotonic_ns=clock.monotonic_ns,
+            config=build_alter_log_dirs_config(runtime.resolver),
+            assign=lambda directories: runtime.controller.assign_directories(directories),
+        )
+
+    async def start(self, scheduler: Scheduler) -> None:
+        """Start the services and their periodic jobs."""
+        self.checkpoints.start(scheduler)
+        self.retention.start(scheduler)
+        await self.moves.start()
+        if self._is_cleaner_enabled:
+            self.cleaner.start()
+
+    async def close(self) -> None:
+        """Stop log directory moves and the cleaner. Periodic jobs stop with the scheduler."""
+        await self.moves.close()
+        await self.cleaner.close()
+
+
+class NetworkStage:
+    """The listeners and the per-client state: quotas, fetch sessions and telemetry."""
+
+    def __init__(self, *, runtime: RuntimeStage, storage: StorageStage, open_files_limit: int) -> None:
+        config = build_network_config(runtime.resolver)
+        self.client_metrics = ClientMetricsStore()
+        self.fetch_sessions = FetchSessionCache(
+            runtime.config.max_incremental_fetch_session_cache_slots,
+            partial(random_session_id, runtime.rng),
+            runtime.scheduler.now_ms,
+        )
+        self.quotas = ClientQuotaPublisher(
+            build_quota_config(runtime.resolver), config, runtime.clock.monotonic_ns, runtime.tasks
+        )
+        read_ahead_bytes = build_log_config(runtime.resolver, {}).read_ahead_max_bytes
+        self.socket_server = SocketServer(
+            config,
+            runtime.scheduler,
+            ExecutorPageLoader(
+                runtime.executors, runtime.tasks, read_ahead_bytes, storage.partitions.handle_storage_failure
+            ),
+            rates=self.quotas.connections,
+            first_reserved_fd=first_reserved_fd(open_files_limit),
+        )
