@@ -154,7 +154,7 @@ def _read_count(data: bytes, position: int, is_flexible: bool) -> tuple[int, int
         count: int = data[position]
         if count > 127:
             high_byte: int = data[position + 1]
-            if high_byte > 127:
+            if not 0 < high_byte <= 127:  # longer than two bytes, or padded and possibly null
                 raise _FallbackRequired
             return (count & 127 | high_byte << 7) - 1, position + 2
         if not count:

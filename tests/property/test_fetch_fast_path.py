@@ -3,6 +3,7 @@
 import struct
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -179,3 +180,13 @@ def test_response_encoding_matches_codec(
 
 def join_buffers(buffers: list[Any]) -> bytes:
     return b"".join(buffer.data if isinstance(buffer, MemoryRegion) else buffer for buffer in buffers)
+
+
+@pytest.mark.parametrize("position", [-4, -3, -2], ids=["topics", "forgotten_topics", "rack_id"])
+def test_null_length_in_two_bytes_falls_back(position: int) -> None:
+    data = bytes(encode_bytes(FetchRequest(), 12))
+    assert data[position] == 1
+    data = data[:position] + b"\x80\x00" + data[position + 1 :]
+    with pytest.raises(ProtocolError):
+        decode(FetchRequest, 12, data)
+    assert decode_fetch_request(data, 0, 12) is None
