@@ -100,7 +100,7 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
         InvalidConfig: A log directory is listed more than once.
     """
     get = resolver.get
-    log_dirs = resolve_log_dirs(resolver)
+    log_dirs = _resolve_log_dirs(resolver)
     metadata_log_dir = get("metadata.log.dir")
     return BrokerConfig(
         node_id=get("node.id"),
@@ -302,7 +302,7 @@ def _group_value(name: str, overrides: Mapping[str, str], default: int) -> int:
     return value
 
 
-def resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
+def _resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
     """Return the log directories as normalized absolute paths.
 
     Raises:

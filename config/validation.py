@@ -187,7 +187,7 @@ def is_scheduled(overrides: Overrides) -> bool:
     return overrides.get("delivery.mode", "").strip() == "scheduled"
 
 
-def check_scheduled_delivery(overrides: Overrides, resolver: ConfigResolver) -> None:
+def _check_scheduled_delivery(overrides: Overrides, resolver: ConfigResolver) -> None:
     """Raise InvalidConfig if scheduled delivery conflicts with the topic's other effective configs."""
     conflict = find_delivery_conflict(overrides, resolver)
     if conflict is not None:
@@ -252,10 +252,10 @@ def validate_topic_configs(
         InvalidConfig: An override is invalid or conflicts with another override or an inherited value.
     """
     values = normalize_topic_configs(overrides)
-    check_compaction_lags(
+    _check_compaction_lags(
         resolver.topic_value("min.compaction.lag.ms", values), resolver.topic_value("max.compaction.lag.ms", values)
     )
-    check_scheduled_delivery(values, resolver)
+    _check_scheduled_delivery(values, resolver)
     was_remote = (existing or {}).get("remote.storage.enable", "").lower() == "true"
     if resolver.topic_value("remote.storage.enable", values):
         _check_remote_storage(values, resolver)
@@ -276,14 +276,14 @@ def normalize_topic_configs(overrides: Mapping[str, str | None]) -> dict[str, st
     for name, text in overrides.items():
         if text is None:
             continue
-        check_value_size(name, text)
+        _check_value_size(name, text)
         config_key = TOPIC_KEYS[name]
         config_key.parse(text)
         result[name] = config_key.normalize(text)
     return result
 
 
-def check_value_size(name: str, text: str) -> None:
+def _check_value_size(name: str, text: str) -> None:
     """Raise InvalidConfig if the value is too large for a ConfigRecord."""
     if len(text.encode()) > VALUE_MAX_BYTES:
         raise InvalidConfig(
@@ -292,7 +292,7 @@ def check_value_size(name: str, text: str) -> None:
         )
 
 
-def check_compaction_lags(min_ms: int, max_ms: int) -> None:
+def _check_compaction_lags(min_ms: int, max_ms: int) -> None:
     """Raise InvalidConfig if the minimum compaction lag exceeds the maximum."""
     if min_ms > max_ms:
         raise InvalidConfig(
@@ -312,7 +312,7 @@ def _check_remote_storage(values: Mapping[str, str], resolver: ConfigResolver) -
         )
     units = ("bytes", "ms")
     for unit in units:
-        check_local_retention(
+        _check_local_retention(
             f"local.retention.{unit}",
             resolver.topic_value(f"local.retention.{unit}", values),
             f"retention.{unit}",
@@ -329,7 +329,7 @@ def _check_remote_storage(values: Mapping[str, str], resolver: ConfigResolver) -
                 )
 
 
-def check_local_retention(local_name: str, local: int, total_name: str, total: int) -> None:
+def _check_local_retention(local_name: str, local: int, total_name: str, total: int) -> None:
     """Raise InvalidConfig if local retention exceeds total retention."""
     if total < 0 or local == INHERIT_TOTAL_RETENTION:
         return
@@ -396,7 +396,7 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
             raise InvalidConfig(f"Unknown group config name: {name}")
     result = {}
     for name, text in values.items():
-        check_value_size(name, text)
+        _check_value_size(name, text)
         GROUP_KEYS[name].parse(text)
         result[name] = GROUP_KEYS[name].normalize(text)
 
@@ -436,7 +436,7 @@ def validate_client_metrics_configs(values: Mapping[str, str]) -> dict[str, str]
             raise InvalidClientMetricsConfig(f"Unknown client metrics configuration: {name}")
     result = {}
     for name, text in values.items():
-        check_value_size(name, text)
+        _check_value_size(name, text)
         config_key = CLIENT_METRICS_KEYS[name]
         value = config_key.parse(text)
         if name == "interval.ms" and not MIN_PUSH_INTERVAL_MS <= value <= MAX_PUSH_INTERVAL_MS:
@@ -536,7 +536,7 @@ def filter_valid_configs(stored: Mapping[str, str], *, is_default: bool) -> dict
 
 
 def _normalize_broker_value(name: str, text: str) -> str:
-    check_value_size(name, text)
+    _check_value_size(name, text)
     config_key = find_broker_key(name)
     if config_key is None:
         return text
@@ -567,7 +567,7 @@ def _validate_reconfiguration(current: ConfigResolver, proposed: ConfigResolver)
     if get("cordoned.log.dirs") != current.get("cordoned.log.dirs"):
         check_cordoned_log_dirs(proposed)  # only on change: a stale stored entry must not block other updates
     for unit in ("ms", "bytes"):
-        check_local_retention(
+        _check_local_retention(
             f"log.local.retention.{unit}",
             get(f"log.local.retention.{unit}"),
             f"log.retention.{unit}",

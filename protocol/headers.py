@@ -11,7 +11,6 @@ have an unknown layout.
 
 from __future__ import annotations
 
-import struct
 from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
@@ -22,7 +21,7 @@ from odradek.protocol.errors import ProtocolError
 
 SIZE_PREFIX_BYTES: Final = 4
 
-_SIZE: Final = struct.Struct(">i")
+_SIZE: Final = Struct(">i")
 unpack_size: Final = _SIZE.unpack_from
 pack_size_into: Final = _SIZE.pack_into
 

@@ -1,12 +1,9 @@
 """Value types shared by the storage packages."""
 
 from enum import IntEnum
-from typing import Final, NamedTuple, NewType
+from typing import Final, NamedTuple
 
-Offset = NewType("Offset", int)
-Position = NewType("Position", int)
-LeaderEpoch = NewType("LeaderEpoch", int)
-ProducerId = NewType("ProducerId", int)
+NO_OFFSET: Final = -1
 
 BATCHES_TO_RETAIN: Final = 5
 """Batches kept per producer. Matches an idempotent producer's maximum in-flight requests, so any retry is detected."""

@@ -11,12 +11,12 @@ from odradek.config.keys.helpers import (
     INT,
     LIST,
     LONG,
-    LONG_MAX,
     LOW,
     MEDIUM,
     STRING,
     broker_key,
 )
+from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key("node.id", INT, 1, Range(0), HIGH, "ID of this node in the cluster."),

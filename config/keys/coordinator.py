@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
-from odradek.config.keys.helpers import CLUSTER_WIDE, HIGH, INT, INT_MAX, LIST, LONG, MEDIUM, SHORT, STRING, broker_key
+from odradek.config.keys.helpers import CLUSTER_WIDE, HIGH, INT, LIST, LONG, MEDIUM, SHORT, STRING, broker_key
+from odradek.config.views import INT_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

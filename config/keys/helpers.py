@@ -32,8 +32,6 @@ READ_ONLY: UpdateMode = "read-only"
 PER_BROKER: UpdateMode = "per-broker"
 CLUSTER_WIDE: UpdateMode = "cluster-wide"
 
-INT_MAX = 2**31 - 1
-LONG_MAX = 2**63 - 1
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 

@@ -11,13 +11,13 @@ from odradek.config.keys.helpers import (
     INT,
     LIST,
     LONG,
-    LONG_MAX,
     LOW,
     MEDIUM,
     PER_BROKER,
     STRING,
     broker_key,
 )
+from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

@@ -7,7 +7,6 @@ from odradek.config.keys.helpers import (
     CLUSTER_WIDE,
     HIGH,
     INT,
-    INT_MAX,
     LIST,
     LONG,
     LOW,
@@ -18,6 +17,7 @@ from odradek.config.keys.helpers import (
     STRING,
     broker_key,
 )
+from odradek.config.views import INT_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

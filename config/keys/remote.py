@@ -3,18 +3,8 @@
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, NonEmpty, Range
-from odradek.config.keys.helpers import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    DOUBLE,
-    INT,
-    LONG,
-    LONG_MAX,
-    LOW,
-    MEDIUM,
-    STRING,
-    broker_key,
-)
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, DOUBLE, INT, LONG, LOW, MEDIUM, STRING, broker_key
+from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

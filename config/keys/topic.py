@@ -10,12 +10,12 @@ from odradek.config.keys.helpers import (
     INT,
     LIST,
     LONG,
-    LONG_MAX,
     MINUTE_MS,
     STRING,
     THROTTLED_REPLICAS,
     topic_key,
 )
+from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     topic_key(

@@ -29,22 +29,22 @@ from odradek.protocol.codec.primitives import (
     StringField,
     TaggedField,
     TaggedSection,
-    encode_uvarint,
 )
 from odradek.protocol.codec.schema import MessageStruct, field_specs
 from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.varint import encode_uvarint
 
-STRUCT_CODES = {"l": "i", "L": "I"}
+_STRUCT_CODES = {"l": "i", "L": "I"}
 """Maps construct's 32-bit format codes to those that are 32 bits wide in every `struct` mode."""
 
 BYTES_LIKE = (bytes, bytearray, memoryview)
 
 
-def fixed_format_code(subcon: Any) -> str | None:
+def _fixed_format_code(subcon: Any) -> str | None:
     """Return the `struct` format code of a fixed-size construct, or None if its size varies."""
     if isinstance(subcon, FormatField):
         letter: str = subcon.fmtstr[-1]
-        return STRUCT_CODES.get(letter, letter)
+        return _STRUCT_CODES.get(letter, letter)
     return f"{subcon.length}s" if isinstance(subcon, Bytes) else None
 
 
@@ -92,18 +92,11 @@ def read_tags(buffer: Any, position: int, end: int) -> tuple[list[tuple[int, int
     return fields, position
 
 
-class DecoderGenerator:
-    """Builds the source code of one decoder."""
+class _SourceGenerator:
+    """The lines and globals of a generated function."""
 
-    def __init__(self) -> None:
-        self.scope: dict[str, Any] = {
-            "ProtocolError": ProtocolError,
-            "new": object.__new__,
-            "unpack_from": unpack_from,
-            "read_uvarint": read_uvarint,
-            "read_string_length": read_string_length,
-            "read_tags": read_tags,
-        }
+    def __init__(self, **scope: Any) -> None:
+        self.scope = scope
         self.lines: list[str] = []
         self._depth = 1
         self._pending: list[tuple[str, str]] = []
@@ -118,9 +111,27 @@ class DecoderGenerator:
         return name
 
     def emit(self, text: str) -> None:
+        """Emit a line of code at the current indentation."""
+        self.lines.append("    " * self._depth + text)
+
+
+class _DecoderGenerator(_SourceGenerator):
+    """Builds the source code of one decoder."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            ProtocolError=ProtocolError,
+            new=object.__new__,
+            unpack_from=unpack_from,
+            read_uvarint=read_uvarint,
+            read_string_length=read_string_length,
+            read_tags=read_tags,
+        )
+
+    def emit(self, text: str) -> None:
         """Emit any pending reads, then a line of code."""
         self.flush()
-        self.lines.append("    " * self._depth + text)
+        super().emit(text)
 
     @contextmanager
     def block(self, header: str) -> Iterator[None]:
@@ -140,20 +151,19 @@ class DecoderGenerator:
         pending, self._pending = self._pending, []
         if not pending:
             return
-        indent = "    " * self._depth
         if [code for code, _ in pending] == ["B"]:
-            self.lines.append(f"{indent}{pending[0][1]} = b[p]")
-            self.lines.append(f"{indent}p += 1")
+            self.emit(f"{pending[0][1]} = b[p]")
+            self.emit("p += 1")
             return
         layout = Struct(">" + "".join(code for code, _ in pending))
         unpack = self.new_name("unpack", layout.unpack_from)
         targets = ", ".join(target for _, target in pending)
-        self.lines.append(f"{indent}{targets}{',' if len(pending) == 1 else ''} = {unpack}(b, p)")
-        self.lines.append(f"{indent}p += {layout.size}")
+        self.emit(f"{targets}{',' if len(pending) == 1 else ''} = {unpack}(b, p)")
+        self.emit(f"p += {layout.size}")
 
     def read(self, subcon: Any, target: str) -> None:
         """Emit code that decodes a value and assigns it to `target`."""
-        code = fixed_format_code(subcon)
+        code = _fixed_format_code(subcon)
         if code is not None:
             self.read_fixed(code, target)
         elif isinstance(subcon, StringField):
@@ -215,7 +225,7 @@ class DecoderGenerator:
     def _read_elements(self, element: Any, count: str, target: str) -> None:
         if isinstance(element, FormatField):
             size = element.length
-            self.emit(f"{target} = list(unpack_from(f'>{{{count}}}{fixed_format_code(element)}', b, p))")
+            self.emit(f"{target} = list(unpack_from(f'>{{{count}}}{_fixed_format_code(element)}', b, p))")
             self.emit(f"p += {size} * {count}")
             return
         items, item = self.new_name("items"), self.new_name("item")
@@ -268,12 +278,7 @@ class DecoderGenerator:
         for field in section.fields:
             self._set_default(f"{instance}.{field.name}", field.make_default())
         with self.block(f"if {count}:"):
-            found, after, tag, end = (
-                self.new_name("found"),
-                self.new_name("after"),
-                self.new_name("tag"),
-                self.new_name("end"),
-            )
+            found, after, tag, end = map(self.new_name, ("found", "after", "tag", "end"))
             self.emit(f"{found}, {after} = read_tags(b, p - 1, n)")
             if section.fields:
                 with self.block(f"for {tag}, p, {end} in {found}:"):
@@ -290,7 +295,7 @@ class DecoderGenerator:
 
 def compile_decoder(struct: MessageStruct) -> Any:
     """Generate `decode(b, p, n, view)`, which takes a buffer, start, end and a memoryview of the buffer."""
-    source = DecoderGenerator()
+    source = _DecoderGenerator()
     source.read(struct, "message")
     with source.block("if p > n:"):
         source.emit("raise ProtocolError('truncated message')")
@@ -320,34 +325,18 @@ def encode_tagged_fields(fields: list[tuple[int, bytes]]) -> bytes:
     return b"".join(parts)
 
 
-class EncoderGenerator:
+class _EncoderGenerator(_SourceGenerator):
     """Builds the source code of one encoder and its tagged field helpers."""
 
     def __init__(self) -> None:
-        self.scope: dict[str, Any] = {
-            "BYTES_LIKE": BYTES_LIKE,
-            "pack": pack,
-            "encode_compact_length": encode_compact_length,
-            "encode_compact_string_length": encode_compact_string_length,
-            "encode_tagged_fields": encode_tagged_fields,
-        }
-        self.lines: list[str] = []
+        super().__init__(
+            BYTES_LIKE=BYTES_LIKE,
+            pack=pack,
+            encode_compact_length=encode_compact_length,
+            encode_compact_string_length=encode_compact_string_length,
+            encode_tagged_fields=encode_tagged_fields,
+        )
         self.functions: list[str] = []
-        self._depth = 1
-        self._pending: list[tuple[str, str]] = []
-        self._name_count = 0
-
-    def new_name(self, prefix: str, value: Any = None) -> str:
-        """Return a unique identifier, binding it in the generated code's globals if a value is given."""
-        self._name_count += 1
-        name = f"{prefix}{self._name_count}"
-        if value is not None:
-            self.scope[name] = value
-        return name
-
-    def emit(self, text: str) -> None:
-        """Emit a line of code without flushing pending writes."""
-        self.lines.append("    " * self._depth + text)
 
     @contextmanager
     def block(self, header: str) -> Iterator[None]:
@@ -381,7 +370,7 @@ class EncoderGenerator:
 
     def write(self, subcon: Any, value: str) -> None:
         """Emit code that encodes `value`, which must be an expression without side effects."""
-        code = fixed_format_code(subcon)
+        code = _fixed_format_code(subcon)
         if code is not None:
             self.write_fixed(code, value)
         elif isinstance(subcon, StringField):
@@ -448,7 +437,7 @@ class EncoderGenerator:
 
     def _write_array(self, subcon: ArrayField, value: str) -> None:
         items, length = self._write_length_prefix(subcon, value)
-        code = fixed_format_code(subcon.element)
+        code = _fixed_format_code(subcon.element)
         with self.block(f"if {length} > 0:"):
             if code is not None and len(code) == 1:
                 self.emit(f"out += pack(f'>{{{length}}}{code}', *{items})")
@@ -484,7 +473,7 @@ class EncoderGenerator:
         for field in section.fields:
             value = self.new_name("v")
             self.emit(f"{value} = {instance}.{field.name}")
-            tags.append((field, value, non_default_condition(value, field.subcon, field.make_default())))
+            tags.append((field, value, _non_default_condition(value, field.subcon, field.make_default())))
         pending, self._pending = self._pending, []
         with self.block(f"if {' or '.join(condition for _, _, condition in tags)}:"):
             self._pack(pending)
@@ -509,12 +498,12 @@ class EncoderGenerator:
         return name
 
 
-def non_default_condition(value: str, subcon: Any, default: Any) -> str:
+def _non_default_condition(value: str, subcon: Any, default: Any) -> str:
     """Return an expression that is true if the value differs from its default in this version."""
     if default is None:
         return f"{value} is not None"
     if isinstance(subcon, NullableStruct):
-        return f"({value} is None or {non_default_condition(value, subcon.struct, default)})"
+        return f"({value} is None or {_non_default_condition(value, subcon.struct, default)})"
     if not isinstance(subcon, MessageStruct):
         return f"{value} != {default!r}"
     subcons = {
@@ -524,14 +513,15 @@ def non_default_condition(value: str, subcon: Any, default: Any) -> str:
         subcons |= {field.name: field.subcon for field in subcon.tagged.fields}
     specs = field_specs(subcon.message_type)
     parts = [
-        non_default_condition(f"{value}.{name}", nested, specs[name].make_default()) for name, nested in subcons.items()
+        _non_default_condition(f"{value}.{name}", nested, specs[name].make_default())
+        for name, nested in subcons.items()
     ]
     return f"({' or '.join(parts)})"
 
 
 def compile_encoder(struct: MessageStruct) -> Any:
     """Generate `encode(message, out, chunks)`, which appends to `out` and returns the last bytearray."""
-    source = EncoderGenerator()
+    source = _EncoderGenerator()
     source.write(struct, "message")
     source.flush()
     body = "\n".join(source.lines)

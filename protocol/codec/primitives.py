@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from construct import Bytes, Construct, FormatField, SizeofError, stream_read, stream_size, stream_write
 
 from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.varint import encode_uvarint
 
 MAX_ARRAY_LENGTH = 1_000_000
 """Longer arrays are rejected before any element is read."""
@@ -38,17 +39,6 @@ def remaining_bytes(stream: Any) -> int:
     """Return the number of unread bytes in the stream."""
     size: int = stream_size(stream)
     return size - int(stream.tell())
-
-
-def encode_uvarint(value: int) -> bytes:
-    """Encode a value in [0, 2**32) as an unsigned varint."""
-    assert 0 <= value < 1 << 32
-    out = bytearray()
-    while value > UVARINT_VALUE_MASK:
-        out.append(value & UVARINT_VALUE_MASK | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
 
 
 class UVarInt(Construct):  # type: ignore[misc]  # construct is untyped

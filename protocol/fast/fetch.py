@@ -11,8 +11,8 @@ from struct import Struct
 from struct import error as StructError
 from typing import Any
 
-from odradek.protocol.codec.primitives import encode_uvarint
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, pack_size_into
+from odradek.protocol.records.varint import encode_uvarint
 
 TopicKey = str | bytes
 """A topic name, or a topic ID in v13 and later."""

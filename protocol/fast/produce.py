@@ -13,6 +13,7 @@ from struct import error as StructError
 from typing import Final
 
 from odradek.protocol.codec.primitives import MAX_ARRAY_LENGTH
+from odradek.protocol.headers import SIZE_PREFIX_BYTES
 from odradek.protocol.messages.produce import ProduceRequest, ProduceResponse
 from odradek.protocol.records.batch import HEADER_SIZE
 
@@ -45,9 +46,8 @@ _NAME_SIZE: Final = Struct(">h")
 _COUNT: Final = Struct(">i")
 _PARTITION: Final = Struct(">ii")
 
-_SIZE_BYTES: Final = 4
 _COMPACT_RESPONSE_PREFIX: Final = Struct(">iiBB")
-_COMPACT_RESPONSE_PREFIX_SIZE: Final = _COMPACT_RESPONSE_PREFIX.size - _SIZE_BYTES
+_COMPACT_RESPONSE_PREFIX_SIZE: Final = _COMPACT_RESPONSE_PREFIX.size - SIZE_PREFIX_BYTES
 _RESPONSE_PREFIX: Final = Struct(">iii")
 _RESULT_SINCE_9: Final = Struct(">ihqqqB2x")
 """Index, error code, base offset, append time, log start offset; no record errors, no message, no tags."""
@@ -234,4 +234,6 @@ def _encode_non_flexible(
             result_index += 1
     parts.append(_NOT_THROTTLED)
     body = b"".join(parts)
-    return _RESPONSE_PREFIX.pack(len(body) + _RESPONSE_PREFIX.size - _SIZE_BYTES, correlation_id, len(topics)) + body
+    return (
+        _RESPONSE_PREFIX.pack(len(body) + _RESPONSE_PREFIX.size - SIZE_PREFIX_BYTES, correlation_id, len(topics)) + body
+    )

@@ -1,1 +1,3 @@
 """Record batch parsing, validation, building and compression."""
+
+Buffer = bytes | bytearray | memoryview

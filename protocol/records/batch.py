@@ -9,10 +9,9 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
-
-Buffer = bytes | bytearray | memoryview
 
 HEADER_SIZE: Final = 61
 LOG_OVERHEAD: Final = 12
@@ -38,7 +37,8 @@ MAX_SEQUENCE: Final = 0x7FFFFFFF
 
 CRC_START: Final = 21
 _LEADER_EPOCH_OFFSET: Final = 12
-_CRC_OFFSET: Final = 17
+MAGIC_OFFSET: Final = 16
+CRC_OFFSET: Final = 17
 _ATTRIBUTES_OFFSET: Final = 21
 _MAX_TIMESTAMP_OFFSET: Final = 35
 
@@ -46,7 +46,6 @@ HEADER: Final = Struct(">qiibIhiqqqhii")
 PARTIAL_HEADER: Final = Struct(">qiibIhi8xqq")
 """Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer id."""
 _PREFIX: Final = Struct(">qiib")
-_OFFSET_LENGTH_EPOCH: Final = Struct(">qii")
 _INT64: Final = Struct(">q")
 _INT32: Final = Struct(">i")
 _INT16: Final = Struct(">h")
@@ -222,26 +221,6 @@ def iter_batches(buffer: Buffer, position: int = 0) -> Iterator[tuple[int, Batch
         position = next_position
 
 
-def pack_header_prefix(base_offset: int, batch_length: int, leader_epoch: int) -> bytes:
-    """Encode the first 16 header bytes, which the CRC does not cover, for a batch in a read-only buffer."""
-    return _OFFSET_LENGTH_EPOCH.pack(base_offset, batch_length, leader_epoch)
-
-
-def patch_header_prefix(
-    buffer: bytearray | memoryview, position: int, base_offset: int, batch_length: int, leader_epoch: int
-) -> None:
-    """Set a batch's base offset and leader epoch with a single write. The CRC remains valid.
-
-    Args:
-        buffer: Writable data that contains the batch.
-        position: Position of the batch in `buffer`.
-        base_offset: New base offset.
-        batch_length: The batch's existing length field, which is rewritten too.
-        leader_epoch: New partition leader epoch.
-    """
-    _OFFSET_LENGTH_EPOCH.pack_into(buffer, position, base_offset, batch_length, leader_epoch)
-
-
 def patch_offset_and_epoch(buffer: bytearray | memoryview, position: int, base_offset: int, leader_epoch: int) -> None:
     """Set the base offset and leader epoch of the batch at `position`. The CRC remains valid."""
     _INT64.pack_into(buffer, position, base_offset)
@@ -266,5 +245,5 @@ def patch_timestamps(
     _INT16.pack_into(buffer, position + _ATTRIBUTES_OFFSET, attributes)
     _INT64.pack_into(buffer, position + _MAX_TIMESTAMP_OFFSET, max_timestamp)
     crc = compute_crc(buffer, position, header.size_bytes)
-    _UINT32.pack_into(buffer, position + _CRC_OFFSET, crc)
+    _UINT32.pack_into(buffer, position + CRC_OFFSET, crc)
     return header._replace(attributes=attributes, max_timestamp=max_timestamp, crc=crc)

@@ -6,6 +6,7 @@ from struct import Struct
 
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
+    CRC_OFFSET,
     CRC_START,
     HEADER,
     HEADER_SIZE,
@@ -34,7 +35,6 @@ RecordTuple = (
 """(key, value[, headers[, timestamp]]). The defaults are no headers and the batch's timestamp."""
 
 _UINT32 = Struct(">I")
-_CRC_OFFSET = 17
 _NULL = encode_varint(-1)
 
 
@@ -159,7 +159,7 @@ def build_key_value_batch(
         len(pairs),
     )
     HEADER.pack_into(batch, 0, 0, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *header_fields)
-    _UINT32.pack_into(batch, _CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
+    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
     return batch
 
 
@@ -178,7 +178,7 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     batch = bytearray(size)
     HEADER.pack_into(batch, 0, *header._replace(batch_length=size - LOG_OVERHEAD, crc=0))
     batch[HEADER_SIZE:] = payload
-    _UINT32.pack_into(batch, _CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
+    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
     return batch
 
 

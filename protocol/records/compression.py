@@ -15,9 +15,8 @@ from enum import IntEnum
 from struct import Struct
 from typing import Any
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
-
-Buffer = bytes | bytearray | memoryview
 
 MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
@@ -25,7 +24,6 @@ MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 _MAX_BOUNDED_BLOCKS = 64
 """Block limit for BoundedDecompressor. With normal block sizes the size limit is reached first."""
 _ZSTD_MIN_OUTPUT_SIZE = 1024
-_LZ4_HEADER_SIZE = 7
 _LZ4_MAX_BLOCK_DESCRIPTOR = 0x5F
 """Allows blocks of up to 256 KiB. LZ4 decompresses a whole block regardless of the output limit."""
 
@@ -174,11 +172,11 @@ def _compress_snappy(data: Buffer, level: int | None) -> bytes:
 
 
 def _decompress_snappy(data: Buffer, max_size: int) -> Iterator[bytes]:
-    for block in iter_snappy_blocks(memoryview(data)):
-        yield decompress_snappy_block(block, max_size)
+    for block in _iter_snappy_blocks(memoryview(data)):
+        yield _decompress_snappy_block(block, max_size)
 
 
-def iter_snappy_blocks(view: memoryview) -> Iterator[memoryview]:
+def _iter_snappy_blocks(view: memoryview) -> Iterator[memoryview]:
     """Yield the raw blocks of a xerial stream, or the whole payload if it is raw snappy."""
     if view[: len(XERIAL_MAGIC)] != XERIAL_MAGIC:
         yield view
@@ -197,7 +195,7 @@ def iter_snappy_blocks(view: memoryview) -> Iterator[memoryview]:
         position += size
 
 
-def decompress_snappy_block(block: memoryview, max_size: int) -> bytes:
+def _decompress_snappy_block(block: memoryview, max_size: int) -> bytes:
     """Decompress a raw snappy block, checking its declared size before allocating."""
     import snappy
 
@@ -240,7 +238,7 @@ def _decompress_lz4(data: Buffer, max_size: int) -> Iterator[bytes]:
     view = memoryview(data)
     if len(view) < _LZ4_MIN_HEADER_SIZE or view[:4] != _LZ4_MAGIC:
         raise CorruptBatch("lz4 payload does not begin with a frame")
-    if not is_supported_lz4_frame(view):
+    if not _is_supported_lz4_frame(view):
         raise CorruptBatch("lz4 frame needs version 1, independent blocks, no dictionary and clear reserved bits")
     chunk_size = _output_chunk_size(data, max_size)
     decoder = lz4.frame.LZ4FrameDecompressor()
@@ -258,7 +256,7 @@ def _decompress_lz4(data: Buffer, max_size: int) -> Iterator[bytes]:
         raise CorruptBatch("lz4 frame is followed by other bytes")
 
 
-def is_supported_lz4_frame(view: bytes | memoryview) -> bool:
+def _is_supported_lz4_frame(view: bytes | memoryview) -> bool:
     """Return whether the payload starts with an LZ4 frame header that Java consumers accept."""
     return (
         len(view) >= _LZ4_MIN_HEADER_SIZE
@@ -335,14 +333,14 @@ def _iter_zstd_frames(view: memoryview) -> Iterator[tuple[memoryview, int]]:
     """Yield (frame, block count) for each frame in the payload."""
     position = 0
     while True:
-        end, blocks = scan_zstd_frame(view, position)
+        end, blocks = _scan_zstd_frame(view, position)
         yield view[position:end], blocks
         if end == len(view):
             return
         position = end
 
 
-def scan_zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) -> tuple[int, int]:
+def _scan_zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) -> tuple[int, int]:
     """Find the end of a zstd frame by scanning its block headers (RFC 8878, section 3.1.1).
 
     This detects truncation, which the streaming decoder does not report. It also bounds the output size in advance,
@@ -449,10 +447,10 @@ class BoundedDecompressor:
         chunks: list[bytes] = []
         remaining_bytes = max_size
         try:
-            for block in iter_snappy_blocks(data):
+            for block in _iter_snappy_blocks(data):
                 if len(chunks) == _MAX_BOUNDED_BLOCKS:
                     return None
-                chunk = decompress_snappy_block(block, remaining_bytes)
+                chunk = _decompress_snappy_block(block, remaining_bytes)
                 remaining_bytes -= len(chunk)
                 chunks.append(chunk)
         except (CorruptBatch, DecompressedTooLarge):
@@ -460,8 +458,8 @@ class BoundedDecompressor:
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def _try_lz4(self, data: memoryview, max_size: int) -> bytes | None:
-        header = data[:_LZ4_HEADER_SIZE].tobytes()
-        if not is_supported_lz4_frame(header) or header[5] > _LZ4_MAX_BLOCK_DESCRIPTOR:
+        header = data[:_LZ4_MIN_HEADER_SIZE].tobytes()
+        if not _is_supported_lz4_frame(header) or header[5] > _LZ4_MAX_BLOCK_DESCRIPTOR:
             return None
         if self._lz4 is None:
             import lz4.frame
@@ -485,7 +483,7 @@ class BoundedDecompressor:
             self._zstd = zstandard
             self._zstd_decoder = zstandard.ZstdDecompressor()
         try:
-            end, blocks = scan_zstd_frame(data, 0, _MAX_BOUNDED_BLOCKS)
+            end, blocks = _scan_zstd_frame(data, 0, _MAX_BOUNDED_BLOCKS)
             if end != len(data) or self._zstd.frame_content_size(data) > max_size:
                 return None
             size = max(min(blocks * ZSTD_MAX_BLOCK_SIZE, max_size), _ZSTD_MIN_OUTPUT_SIZE)

@@ -8,12 +8,11 @@ from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
 from odradek.protocol.records.builder import RecordTuple, build_batch
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.record import iter_records
-
-Buffer = bytes | bytearray | memoryview
 
 _KEY = Struct(">hh")
 _MARKER_VALUE = Struct(">hi")

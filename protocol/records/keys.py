@@ -1,14 +1,19 @@
 """Extraction of record keys and positions for log compaction. Values and headers are skipped."""
 
+from typing import Final
+
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.varint import read_varint, read_varlong
 
 KeyedRecord = tuple[int, int, int, int, int, bytes | None, bool]
-"""(start, offset delta position, end, timestamp delta, offset delta, key, has value).
-
-The first three are byte positions. The bytes from the offset delta to the end do not depend on the base timestamp. A
-NamedTuple would slow the scan by about a sixth.
-"""
+"""A record's location and key, indexed by the constants below. A NamedTuple would slow the scan by about a sixth."""
+START: Final = 0  # byte position of the record
+TAIL_START: Final = 1  # byte position of the offset delta; the rest does not depend on the base timestamp
+END: Final = 2  # byte position after the record
+TIMESTAMP_DELTA: Final = 3
+OFFSET_DELTA: Final = 4
+KEY: Final = 5
+HAS_VALUE: Final = 6
 
 
 def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[KeyedRecord]:

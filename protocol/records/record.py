@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, parse_header
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, decompress
 from odradek.protocol.records.errors import CorruptBatch, InvalidBatch, RecordBodyTooLarge
 from odradek.protocol.records.varint import read_varint, read_varlong
 
-Buffer = bytes | bytearray | memoryview
 Headers = tuple[tuple[str, bytes | None], ...]
 
 

@@ -12,11 +12,9 @@ all that parsing would establish. The general path resumes at the first mismatch
 from struct import unpack
 from typing import Final
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.varint import read_varint, read_varlong
-
-Buffer = bytes | bytearray | memoryview
-
 
 RecordScan = tuple[int, int, int]
 """(min timestamp delta, max timestamp delta, index of the first null key or -1).

@@ -2,9 +2,8 @@
 
 from typing import Final
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import InvalidBatch
-
-Buffer = bytes | bytearray | memoryview
 
 MAX_VARINT_SIZE: Final = 5
 MAX_VARLONG_SIZE: Final = 10
@@ -56,10 +55,10 @@ def _read_unsigned(buffer: Buffer, position: int, max_size: int) -> tuple[int, i
 
 def encode_varint(value: int) -> bytes:
     """Encode a value of up to 64 bits in zig-zag form."""
-    return encode_unsigned_varint((value << 1) ^ (value >> 63))
+    return encode_uvarint((value << 1) ^ (value >> 63))
 
 
-def encode_unsigned_varint(value: int) -> bytes:
+def encode_uvarint(value: int) -> bytes:
     """Encode a non-negative value in base 128."""
     if value < 0x80:
         return _ONE_BYTE[value]

@@ -12,9 +12,9 @@ from struct import Struct
 from typing import Any, TypeVar
 
 from odradek.protocol.codec.compiler import read_uvarint
-from odradek.protocol.codec.primitives import encode_uvarint
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.varint import encode_uvarint
 from odradek.protocol.stored.cluster import RECORDS
 
 M = TypeVar("M")

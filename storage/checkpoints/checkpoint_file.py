@@ -34,15 +34,15 @@ def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
     fs.sync_dir(os.path.dirname(path))
 
 
-def format_checkpoint(entries: Iterable[str]) -> bytes:
+def _format_checkpoint(entries: Iterable[str]) -> bytes:
     """Serialize entries in the checkpoint file format."""
     lines = list(entries)
     return "\n".join((VERSION, str(len(lines)), *lines, "")).encode("ascii")
 
 
-def write_entries(fs: FileSystem, path: str, entries: Iterable[str]) -> None:
+def _write_entries(fs: FileSystem, path: str, entries: Iterable[str]) -> None:
     """Atomically replace a checkpoint file with the given entries."""
-    replace_file(fs, path, format_checkpoint(entries))
+    replace_file(fs, path, _format_checkpoint(entries))
 
 
 def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
@@ -110,7 +110,7 @@ def write_leader_epochs(
         should_commit: Called just before the rename; if it returns False, the write is discarded.
     """
     tmp_path = path + suffix
-    fs.write_file(tmp_path, format_checkpoint(f"{epoch} {start_offset}" for epoch, start_offset in entries))
+    fs.write_file(tmp_path, _format_checkpoint(f"{epoch} {start_offset}" for epoch, start_offset in entries))
     if should_commit():
         fs.rename(tmp_path, path)
     else:
@@ -138,4 +138,4 @@ def read_offsets(fs: FileSystem, path: str) -> dict[TopicPartition, int]:
 
 def write_offsets(fs: FileSystem, path: str, offsets: Mapping[TopicPartition, int]) -> None:
     """Atomically and durably replace the offset checkpoint file at `path`. Blocks on disk I/O."""
-    write_entries(fs, path, (f"{tp.topic} {tp.partition} {offset}" for tp, offset in offsets.items()))
+    _write_entries(fs, path, (f"{tp.topic} {tp.partition} {offset}" for tp, offset in offsets.items()))

@@ -74,10 +74,7 @@ def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
         CorruptCheckpoint: The file is malformed or has an unknown version.
     """
     path = os.path.join(directory, PARTITION_METADATA)
-    try:
-        content = fs.read_file(path)
-    except FileNotFoundError:
-        return None
+    content = _read_if_exists(fs, path)
     if not content.strip():
         return None
     try:
@@ -124,10 +121,7 @@ def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | Non
         CorruptCheckpoint: The file is malformed or lacks a required key.
     """
     path = os.path.join(directory, META_PROPERTIES)
-    try:
-        content = fs.read_file(path)
-    except FileNotFoundError:
-        return None
+    content = _read_if_exists(fs, path)
     if not content.strip():
         return None
     try:
@@ -148,6 +142,13 @@ def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProper
         lines.append(f"directory.id={format_uuid(properties.directory_id)}")
     lines += [f"node.id={properties.node_id}", "version=1", ""]
     replace_file(fs, os.path.join(directory, META_PROPERTIES), "\n".join(lines).encode("ascii"))
+
+
+def _read_if_exists(fs: FileSystem, path: str) -> bytes:
+    try:
+        return fs.read_file(path)
+    except FileNotFoundError:
+        return b""
 
 
 def _parse_properties(content: str) -> dict[str, str]:

@@ -19,7 +19,13 @@ from odradek.protocol.records.batch import (
 )
 from odradek.protocol.records.builder import assemble_batch
 from odradek.protocol.records.compression import compress
-from odradek.protocol.records.keys import KeyedRecord
+from odradek.protocol.records.keys import (
+    END,
+    START,
+    TAIL_START,
+    TIMESTAMP_DELTA,
+    KeyedRecord,
+)
 from odradek.protocol.records.varint import encode_varint
 
 UNCHANGED: Final = b""
@@ -67,12 +73,12 @@ def rebuild_batch(
     elif has_append_time:
         base_timestamp = header.max_timestamp
     else:
-        base_timestamp = header.base_timestamp + retained[0][3]
+        base_timestamp = header.base_timestamp + retained[0][TIMESTAMP_DELTA]
     if has_append_time:
         max_timestamp = header.max_timestamp
         payload = _join_with_fixed_delta(records_buffer, retained, max_timestamp - base_timestamp)
     else:
-        max_timestamp_delta = max([record[3] for record in retained])
+        max_timestamp_delta = max([record[TIMESTAMP_DELTA] for record in retained])
         max_timestamp = max(header.base_timestamp + max_timestamp_delta, NO_TIMESTAMP)
         shift = header.base_timestamp - base_timestamp
         payload = (
@@ -95,12 +101,12 @@ def rebuild_batch(
 def _join_records(records_buffer: bytes, retained: Sequence[KeyedRecord]) -> bytes:
     """Concatenate records unchanged, copying adjacent ones as a single slice."""
     chunks = []
-    start = end = retained[0][0]
+    start = end = retained[0][START]
     for record in retained:
-        if record[0] != end:
+        if record[START] != end:
             chunks.append(records_buffer[start:end])
-            start = record[0]
-        end = record[2]
+            start = record[START]
+        end = record[END]
     chunks.append(records_buffer[start:end])
     return b"".join(chunks)
 
@@ -109,8 +115,8 @@ def _join_with_shifted_deltas(records_buffer: bytes, retained: Sequence[KeyedRec
     """Concatenate records, adding `shift` to each timestamp delta."""
     chunks: list[bytes] = []
     for record in retained:
-        delta = encode_varint(record[3] + shift)
-        remaining_fields = records_buffer[record[1] : record[2]]
+        delta = encode_varint(record[TIMESTAMP_DELTA] + shift)
+        remaining_fields = records_buffer[record[TAIL_START] : record[END]]
         chunks += (encode_varint(1 + len(delta) + len(remaining_fields)), _RECORD_ATTRIBUTES, delta, remaining_fields)
     return b"".join(chunks)
 
@@ -120,6 +126,6 @@ def _join_with_fixed_delta(records_buffer: bytes, retained: Sequence[KeyedRecord
     prefix = _RECORD_ATTRIBUTES + encode_varint(timestamp_delta)
     chunks: list[bytes] = []
     for record in retained:
-        remaining_fields = records_buffer[record[1] : record[2]]
+        remaining_fields = records_buffer[record[TAIL_START] : record[END]]
         chunks += (encode_varint(len(prefix) + len(remaining_fields)), prefix, remaining_fields)
     return b"".join(chunks)

@@ -11,13 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from struct import Struct
 from zlib import crc32
 
-from odradek.protocol.records.batch import CODEC_MASK, LOG_APPEND_TIME_BIT
+from odradek.protocol.records.batch import CODEC_MASK, LOG_APPEND_TIME_BIT, MAGIC_OFFSET
 from odradek.protocol.records.compression import compress
 from odradek.protocol.records.legacy import iter_legacy_records
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.batches import UNCHANGED
 
-_MAGIC_OFFSET = 16
 _ATTRIBUTES_OFFSET = 17
 _TIMESTAMP_OFFSET = 18
 _HEADER = Struct(">qiI")
@@ -55,7 +54,7 @@ def filter_legacy(
 
 
 def _build_wrapper(message: bytes, retained: Sequence[Record], compression_levels: Mapping[int, int]) -> bytes:
-    magic, attributes = message[_MAGIC_OFFSET], message[_ATTRIBUTES_OFFSET]
+    magic, attributes = message[MAGIC_OFFSET], message[_ATTRIBUTES_OFFSET]
     codec = attributes & CODEC_MASK
     first_offset = retained[0].offset if magic else 0
     inner_attributes = attributes & LOG_APPEND_TIME_BIT if magic else 0

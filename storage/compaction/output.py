@@ -9,9 +9,10 @@ from __future__ import annotations
 import os.path
 from typing import Final
 
+from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.compaction.task import CleanedSegment, CleaningTask
 from odradek.storage.env.fs import Buffer, FileSystem
-from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, NO_TIMESTAMP, OFFSET_ENTRY, TIME_ENTRY
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.names import (
     CLEANED_SUFFIX,
     INDEX_SUFFIX,

@@ -27,7 +27,13 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import parse_control_type
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.keys import KeyedRecord, scan_record_keys
+from odradek.protocol.records.keys import (
+    HAS_VALUE,
+    KEY,
+    OFFSET_DELTA,
+    KeyedRecord,
+    scan_record_keys,
+)
 from odradek.protocol.records.scan import max_record_body_size
 from odradek.storage.compaction.batch_filter import (
     BatchFilter,
@@ -260,9 +266,9 @@ class _Cleaner:
         records = self._parse_records(header, buffer, batch_start, batch_end)[1]
         min_offset_delta = start_offset - base_offset
         return [
-            (base_offset + record[4], record[5])
+            (base_offset + record[OFFSET_DELTA], record[KEY])
             for record in records
-            if record[5] is not None and record[4] >= min_offset_delta
+            if record[KEY] is not None and record[OFFSET_DELTA] >= min_offset_delta
         ]
 
     def _on_map_bytes_read(self, size: int) -> None:
@@ -395,19 +401,19 @@ class _Cleaner:
             offset_map, base_offset = self._offset_map, header.base_offset
             latest_offset, retain_tombstones = offset_map.latest_offset, decision.retain_tombstones
             for record in records:
-                offset, key = base_offset + record[4], record[5]
+                offset, key = base_offset + record[OFFSET_DELTA], record[KEY]
                 if offset > latest_offset:
                     retained.append(record)
                 elif key is None:
                     self._invalid_records += 1
-                elif offset >= offset_map.get(key) and (record[6] or retain_tombstones):
+                elif offset >= offset_map.get(key) and (record[HAS_VALUE] or retain_tombstones):
                     retained.append(record)
         if not retained:
             return None
         self._records_written += len(retained)
         has_horizon = header.attributes & DELETE_HORIZON_BIT
         needs_horizon = not has_horizon and (
-            decision.needs_delete_horizon or not all([record[6] for record in retained])
+            decision.needs_delete_horizon or not all([record[HAS_VALUE] for record in retained])
         )
         if len(retained) == len(records) and not needs_horizon:
             return UNCHANGED
@@ -457,4 +463,4 @@ class _Cleaner:
     def _control_type(self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int) -> int | None:
         if not header.record_count:
             return None
-        return parse_control_type(self._parse_records(header, buffer, batch_start, batch_end)[1][0][5])
+        return parse_control_type(self._parse_records(header, buffer, batch_start, batch_end)[1][0][KEY])

@@ -60,17 +60,17 @@ class SourceSegmentReader:
                 if read_size - start < HEADER_SIZE and position + read_size < self._size:
                     break
                 header = parse_any_header(buffer, start)
-                end = start + header[1] + LOG_OVERHEAD
+                end = start + header.batch_length + LOG_OVERHEAD
                 if end > read_size:
                     buffer_size = max(buffer_size, end - start)
                     break
                 if not has_valid_crc(header, view[start:end]):
                     raise CorruptBatch(f"wrong checksum of the batch at {position + start} of {self.path}")
-                if not last_offset < header[0] + header[6] < end_offset:
+                if not last_offset < header.base_offset + header.last_offset_delta < end_offset:
                     raise CorruptBatch(
                         f"the batch at {position + start} of {self.path} ends at offset {header.last_offset}"
                     )
-                last_offset = header[0] + header[6]
+                last_offset = header.base_offset + header.last_offset_delta
                 yield buffer, start, end, header
                 start = end
             if start == 0 and (buffer_size <= read_size or position + buffer_size > self._size):

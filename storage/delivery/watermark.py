@@ -34,7 +34,6 @@ from odradek.storage.delivery.timestamp_scan import (
 from odradek.storage.errors import CorruptIndex, InvalidTimestamp
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.segment import LogSegment, TimestampTrust
-from odradek.storage.types import TopicPartition
 
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
@@ -59,22 +58,11 @@ _INDEX_LOOKUP_STEPS: Final = 32
 _INDEX_LOAD_STEPS: Final = 96  # reads the last entries of two indexes and a few headers
 
 
-def format_delivery_time(time_ms: int) -> str:
+def _format_delivery_time(time_ms: int) -> str:
     """Format a timestamp as epoch milliseconds, followed by the UTC date if it is representable."""
     if not 0 <= time_ms < _YEAR_10000_MS:
         return str(time_ms)
     return f"{time_ms} ({strftime('%Y-%m-%d %H:%M:%S', gmtime(time_ms // 1000))} UTC)"
-
-
-def warn_expired_batch(tp: TopicPartition, time_ms: int, retention_ms: int) -> None:
-    """Warn that a produced batch is already past retention, and suggest likely causes."""
-    logger.warning(
-        "delivery time is past retention, records may be deleted unread; check that the timestamp is in epoch "
-        "milliseconds, not in seconds or a relative delay partition=%s time=%s retention_ms=%d",
-        tp,
-        format_delivery_time(time_ms),
-        retention_ms,
-    )
 
 
 class ScanBudget:
@@ -289,11 +277,8 @@ class DeliveryTracker:
         self._log.segments.mark_used(segment)
         bounds = ScanBounds(cutoff_ms, self._log.segment_end_offset(segment))
         scan = scan_until_pending(segment.log, position, self.watermark, bounds, steps, released_timestamps)
-        self._cursor, self.watermark, self.pending_timestamp = (
-            (segment, scan.position),
-            scan.next_offset,
-            scan.pending_timestamp,
-        )
+        self._cursor = (segment, scan.position)
+        self.watermark, self.pending_timestamp = scan.next_offset, scan.pending_timestamp
         if scan.pending_timestamp is not None or scan.failure is not None:
             self._cache_watermark_position()
         return scan
@@ -348,11 +333,8 @@ class DeliveryTracker:
         if log.is_closed or not search.is_valid(log) or result.offset < previous_watermark:
             return False
         if result.offset > previous_watermark or self.pending_timestamp is None:
-            self._cursor, self.watermark, self.pending_timestamp = (
-                result.cursor,
-                result.offset,
-                result.pending_timestamp,
-            )
+            self._cursor = result.cursor
+            self.watermark, self.pending_timestamp = result.offset, result.pending_timestamp
             self._pending_since_ms = search.now_ms
             self._cache_watermark_position()
             if result.failure is None:
@@ -401,9 +383,8 @@ class DeliveryTracker:
         max_delay_ms = config.delivery_max_delay_ms
         if 0 <= max_delay_ms < max_timestamp - now_ms:
             raise InvalidTimestamp(
-                f"The batch is to be delivered at {format_delivery_time(max_timestamp)}, which is "
-                f"{max_timestamp - now_ms} ms "
-                f"from now; delivery.max.delay.ms allows {max_delay_ms} ms"
+                f"The batch is to be delivered at {_format_delivery_time(max_timestamp)}, which is "
+                f"{max_timestamp - now_ms} ms from now; delivery.max.delay.ms allows {max_delay_ms} ms"
             )
         if config.delivery_schedule_monotonic:
             largest = self._largest_timestamp
@@ -413,9 +394,9 @@ class DeliveryTracker:
                 )
             if largest > max_timestamp:
                 raise InvalidTimestamp(
-                    f"The batch is to be delivered at {format_delivery_time(max_timestamp)}, before one in the log "
-                    f"that is to be "
-                    f"delivered at {format_delivery_time(largest)}; delivery.schedule.monotonic forbids that"
+                    f"The batch is to be delivered at {_format_delivery_time(max_timestamp)}, before one in the log "
+                    f"that is to be delivered at {_format_delivery_time(largest)}; "
+                    "delivery.schedule.monotonic forbids that"
                 )
         if 0 <= config.retention_ms < now_ms - max_timestamp:
             self._maybe_warn_expired(max_timestamp, now_ms)
@@ -425,7 +406,13 @@ class DeliveryTracker:
         config = self._log.config
         if max_timestamp >= 0 and config.is_delete and now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + WARNING_INTERVAL_MS
-            warn_expired_batch(self._log.tp, max_timestamp, config.retention_ms)
+            logger.warning(
+                "delivery time is past retention, records may be deleted unread; check that the timestamp is in "
+                "epoch milliseconds, not in seconds or a relative delay partition=%s time=%s retention_ms=%d",
+                self._log.tp,
+                _format_delivery_time(max_timestamp),
+                config.retention_ms,
+            )
 
     def preload_largest_timestamp(self) -> None:
         """Compute the largest timestamp in advance if delivery.schedule.monotonic is enabled.

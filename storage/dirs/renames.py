@@ -64,7 +64,7 @@ class LogDeletionQueue:
         Raises:
             StorageFailure: An fsync or unlink failed. Unlink errors are raised after trying the other logs.
         """
-        due = [item for item in list(self._pending) if item[0] <= now_ms]
+        due = [(due_ms, log_dir, path) for due_ms, log_dir, path in list(self._pending) if due_ms <= now_ms]
         self._sync_renamed()  # must come first, or a crash could restore a partially deleted log
         first_failure: StorageFailure | None = None
         for item in due:

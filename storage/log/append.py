@@ -18,7 +18,6 @@ Source: Kafka's UnifiedLog.append, LocalLog.roll.
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final, NamedTuple
 
 from odradek.config.views import LogConfig
@@ -31,6 +30,7 @@ from odradek.protocol.records.batch import (
     LOG_OVERHEAD,
     MAGIC_V2,
     MIN_BATCH_LENGTH,
+    NO_TIMESTAMP,
     PARTIAL_HEADER,
     PREFIX_SIZE,
     TRANSACTIONAL_BIT,
@@ -59,13 +59,12 @@ from odradek.storage.log.validator import ValidatedBatch, validate
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
-from odradek.storage.segment.log_file import has_valid_crc, parse_any_header
+from odradek.storage.segment.log_file import RecentHeaders, has_valid_crc, parse_any_header
 from odradek.storage.segment.segment import LogSegment, check_index_size
-from odradek.storage.types import BATCHES_TO_RETAIN, AppendOrigin
+from odradek.storage.types import AppendOrigin
 
 NO_LIMIT: Final = 1 << 62
 
-NO_TIMESTAMP: Final = -1
 _CLIENT: Final = AppendOrigin.CLIENT
 _RAFT: Final = AppendOrigin.RAFT
 _REPLICATION: Final = AppendOrigin.REPLICATION
@@ -80,16 +79,7 @@ class BatchSet:
     the log nor the buffer is modified.
     """
 
-    __slots__ = (
-        "_recent_headers",
-        "batches",
-        "end_offset",
-        "epochs",
-        "first_offset",
-        "max_timestamp",
-        "producer_updates",
-        "size",
-    )
+    __slots__ = ("batches", "end_offset", "epochs", "first_offset", "max_timestamp", "producer_updates", "size")
 
     def __init__(self, end_offset: int) -> None:
         self.batches: list[BatchLocation] = []  # (position, last offset, max timestamp)
@@ -99,9 +89,6 @@ class BatchSet:
         self.max_timestamp = -1
         self.epochs: list[tuple[int, int]] = []  # (leader epoch, start offset)
         self.producer_updates: list[tuple[BatchHeader, EndTxnMarker | None]] = []
-        # The most recent headers of each producer whose first batch is already recorded. The key is the producer ID,
-        # bitwise inverted for transactional batches.
-        self._recent_headers: dict[int, deque[tuple[int, ...]]] = {}
 
     @property
     def last_offset(self) -> int:
@@ -115,10 +102,10 @@ class BatchSet:
             CorruptRecord: A batch has an invalid size or CRC.
             InvalidRecord: The offsets do not increase, or a control batch is malformed.
         """
-        position = 0
+        position, recent_headers = 0, RecentHeaders(self._add_producer_update)
         try:
             while len(self.batches) < max_batches:
-                position = self._parse_v2_batches(data, position, max_batches)
+                position = self._parse_v2_batches(data, position, max_batches, recent_headers)
                 batch_end = self._parse_legacy_batch(data, position) if len(self.batches) < max_batches else position
                 if batch_end == position:
                     break
@@ -128,10 +115,9 @@ class BatchSet:
         except InvalidBatch as invalid_batch:
             raise InvalidRecord(f"malformed control batch: {invalid_batch}") from invalid_batch
         self.size = position
-        for key in tuple(self._recent_headers):
-            self._drain_recent_headers(key)
+        recent_headers.drain_all()
         if self.batches:
-            self.max_timestamp = max([batch[2] for batch in self.batches])
+            self.max_timestamp = max([timestamp for _, _, timestamp in self.batches])
             self.first_offset = self._first_offset(data)
 
     def _first_offset(self, data: memoryview) -> int:
@@ -157,20 +143,14 @@ class BatchSet:
         self.end_offset = header.next_offset
         return batch_end
 
-    def _add_producer_update(self, key: int, header: BatchHeader, batch: memoryview) -> None:
-        """Record a batch after the earlier batches of the same producer."""
-        self._drain_recent_headers(key)
-        self._drain_recent_headers(~key)
+    def _add_producer_update(self, header: BatchHeader, batch: memoryview) -> None:
         self.producer_updates.append((header, read_txn_marker(header, batch)))
-        if not header.is_control:
-            self._recent_headers[key] = deque(maxlen=BATCHES_TO_RETAIN)
 
-    def _drain_recent_headers(self, key: int) -> None:
-        self.producer_updates += [(header_from_fields(fields), None) for fields in self._recent_headers.pop(key, ())]
-
-    def _parse_v2_batches(self, data: memoryview, position: int, max_batches: int) -> int:
+    def _parse_v2_batches(
+        self, data: memoryview, position: int, max_batches: int, recent_headers: RecentHeaders
+    ) -> int:
         """Parse until a partial batch, a legacy batch or `max_batches`, and return the position reached."""
-        unpack, unpack_header, recent_headers = PARTIAL_HEADER.unpack_from, HEADER.unpack_from, self._recent_headers
+        unpack, unpack_header, buffers = PARTIAL_HEADER.unpack_from, HEADER.unpack_from, recent_headers.buffers
         batches, add_batch = self.batches, self.batches.append
         end_offset = self.end_offset
         latest_epoch = self.epochs[-1][0] if self.epochs else None
@@ -190,13 +170,11 @@ class BatchSet:
                 latest_epoch = epoch
             if producer_id >= 0:
                 key = producer_id if not attributes & TRANSACTIONAL_BIT else ~producer_id
-                headers = recent_headers.get(key)
+                headers = buffers.get(key)
                 if headers is not None and not attributes & CONTROL_BIT:
                     headers.append(unpack_header(data, position))
                 else:
-                    self._add_producer_update(
-                        key, header_from_fields(unpack_header(data, position)), data[position:batch_end]
-                    )
+                    recent_headers.emit(header_from_fields(unpack_header(data, position)), data[position:batch_end])
             end_offset = base_offset + delta + 1
             add_batch((position, end_offset - 1, timestamp))
             remaining -= 1

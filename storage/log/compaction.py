@@ -7,7 +7,7 @@ from odradek.storage.compaction.output import remove_cleaned
 from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task
 from odradek.storage.compaction.task import CleanedGroup, CleaningResult, CleaningTask
 from odradek.storage.log.state import LogState
-from odradek.storage.log.swap import SegmentSwap, install
+from odradek.storage.log.swap import SegmentSwap
 
 
 class LogCompaction:
@@ -89,4 +89,4 @@ class LogCompaction:
         """
         if self._state.is_closed:
             return False
-        return all([install(self._state, group, result.truncation_count) for group in result.groups])
+        return all([SegmentSwap(self._state, group, result.truncation_count).run() for group in result.groups])

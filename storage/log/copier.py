@@ -22,8 +22,6 @@ from odradek.protocol.records.batch import PREFIX_SIZE, parse_prefix
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageFailure
 from odradek.storage.log.append import LogAppender
-from odradek.storage.log.direct_writes import get_written_end_offset
-from odradek.storage.log.durability import needs_flush
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import complete_deletion, detach_segments_below_log_start
 from odradek.storage.log.state import LogState, ignore_truncation
@@ -36,7 +34,7 @@ FLUSH_INTERVAL_BYTES = 8 * 1024 * 1024
 """Bytes between flushes of the future log. Bounds dirty pages and recovery work after a restart."""
 
 
-def find_divergence_offset(source: LogState, future: LogState) -> int:
+def _find_divergence_offset(source: LogState, future: LogState) -> int:
     """Return the offset below which both logs are identical according to their leader epochs.
 
     Epochs unknown to the source are skipped, newest first. Without a common epoch the result is capped at the future
@@ -224,7 +222,7 @@ class LogCopier:
         return (
             self._is_divergence_checked
             and self._truncation_offset is None
-            and self._target_state.offsets.log_end_offset == end_offset == get_written_end_offset(self._source)
+            and self._target_state.offsets.log_end_offset == end_offset == self._source.written_end_offset
         )
 
     @property
@@ -233,7 +231,7 @@ class LogCopier:
         state = self._target_state
         return (
             self.is_caught_up
-            and not needs_flush(state)
+            and not self.target.durability.has_unflushed_data
             and state.offsets.log_start_offset == self._source.offsets.log_start_offset
         )
 
@@ -296,7 +294,7 @@ class LogCopier:
         truncation_offset, self._truncation_offset = self._truncation_offset, None
         if not self._is_divergence_checked:
             self._is_divergence_checked = True
-            common_offset = find_divergence_offset(self._source, self._target_state)
+            common_offset = _find_divergence_offset(self._source, self._target_state)
             if self._target_state.first_unverified_offset is not None:
                 common_offset = min(common_offset, self._target_state.first_unverified_offset)
             truncation_offset = common_offset if truncation_offset is None else min(truncation_offset, common_offset)
@@ -305,7 +303,7 @@ class LogCopier:
     def _plan_append(self, step: CopyStep, offset: int, max_bytes: int) -> None:
         cursor = self._find_cursor(offset)
         if cursor is None:
-            if get_written_end_offset(self._source) == self._source.offsets.log_end_offset:
+            if self._source.written_end_offset == self._source.offsets.log_end_offset:
                 step.end_offset = self._source.offsets.log_end_offset
             return
         file = cursor.segment.log

@@ -46,64 +46,8 @@ class DirectWritePlan:
         self._write.release()
 
 
-def plan_write(state: LogState) -> DirectWritePlan | None:
-    """Return the next write, or None if nothing is buffered or a write is in progress."""
-    files = state.write_queue.files
-    if not files:
-        return None
-    file = files[0]
-    write = file.direct_appender.plan() if file.direct_appender is not None else None
-    return None if write is None else DirectWritePlan(file, write, _file_end_offset(state, file))
-
-
-def _file_end_offset(state: LogState, file: LogFile) -> int:
-    """Return the offset after a file's last batch, including buffered batches."""
-    end_offset = state.offsets.log_end_offset
-    for segment in reversed(list(state.segments)):
-        if segment.log is file:
-            break
-        end_offset = segment.base_offset
-    return end_offset
-
-
-def complete_write(state: LogState, plan: DirectWritePlan) -> None:
-    """Advance the written end offset, which allows the high watermark to advance."""
-    plan.complete()
-    state.write_queue.written_end_offset = min(plan.target_offset, state.offsets.log_end_offset)
-
-
-def truncate_written_end_offset(state: LogState, offset: int) -> None:
-    """Lower the written end offset after a truncation to `offset`."""
-    queue = state.write_queue
-    queue.written_end_offset = min(queue.written_end_offset, offset)
-
-
-def get_written_end_offset(state: LogState) -> int:
-    """Return the offset below which all batches have been written to the segment files."""
-    queue = state.write_queue
-    return queue.written_end_offset if queue.files else state.offsets.log_end_offset
-
-
-def drain_writes(state: LogState) -> None:
-    """Write all buffered appends synchronously.
-
-    Raises:
-        StorageFailure: A write failed, or another write is in progress.
-    """
-    while state.write_queue.files:
-        plan = plan_write(state)
-        if plan is None:
-            raise StorageFailure("a write is still running", state.path)
-        try:
-            plan.run()
-        except StorageFailure:
-            plan.release()
-            raise
-        complete_write(state, plan)
-
-
 class LogDirectWriter:
-    """The interface for running a log's direct writes outside the owner thread."""
+    """Plans and completes the direct writes of one log. Owner thread only."""
 
     __slots__ = ("_queue", "_state")
 
@@ -129,16 +73,52 @@ class LogDirectWriter:
     @property
     def written_end_offset(self) -> int:
         """The offset below which all batches have been written to the segment files."""
-        return get_written_end_offset(self._state)
+        return self._state.written_end_offset
 
     def plan(self) -> DirectWritePlan | None:
         """Return the next write, or None if nothing is buffered, one is in progress or the log is closed."""
-        return None if self._state.is_closed else plan_write(self._state)
+        return None if self._state.is_closed else self._plan()
+
+    def _plan(self) -> DirectWritePlan | None:
+        files = self._queue.files
+        if not files:
+            return None
+        file = files[0]
+        write = file.direct_appender.plan() if file.direct_appender is not None else None
+        return None if write is None else DirectWritePlan(file, write, _file_end_offset(self._state, file))
 
     def on_write_completed(self, plan: DirectWritePlan) -> None:
         """Complete a successful write, allowing its records to become visible."""
-        complete_write(self._state, plan)
+        plan.complete()
+        self._queue.written_end_offset = min(plan.target_offset, self._state.offsets.log_end_offset)
 
     def on_write_failed(self, plan: DirectWritePlan) -> None:
         """Release a failed write. The log is unusable afterwards."""
         plan.release()
+
+    def drain(self) -> None:
+        """Write all buffered appends synchronously.
+
+        Raises:
+            StorageFailure: A write failed, or another write is in progress.
+        """
+        while self._queue.files:
+            plan = self._plan()
+            if plan is None:
+                raise StorageFailure("a write is still running", self._state.path)
+            try:
+                plan.run()
+            except StorageFailure:
+                plan.release()
+                raise
+            self.on_write_completed(plan)
+
+
+def _file_end_offset(state: LogState, file: LogFile) -> int:
+    """Return the offset after a file's last batch, including buffered batches."""
+    end_offset = state.offsets.log_end_offset
+    for segment in reversed(list(state.segments)):
+        if segment.log is file:
+            break
+        end_offset = segment.base_offset
+    return end_offset

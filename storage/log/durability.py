@@ -4,7 +4,7 @@ Both are planned on the owner thread, run in any thread and completed on the own
 its files, so the log stays usable while it runs.
 
 A flush makes batches, indexes, the leader epoch checkpoint and directory entries durable. Only then does
-`complete_flush` advance the recovery point.
+the recovery point advance.
 
 A writeback fsyncs the active `.log` after each window of appended bytes, so that dirty pages do not build up. It does
 not cover indexes or directory entries and so does not move the recovery point. It is not used with direct I/O or for
@@ -18,31 +18,13 @@ from __future__ import annotations
 import os.path
 from collections.abc import Callable
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.views import LONG_MAX
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.direct_writes import drain_writes, get_written_end_offset
+from odradek.storage.log.direct_writes import LogDirectWriter
 from odradek.storage.log.leader_epoch_cache import EpochCheckpointWrite
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.segment import LogSegment
-
-NEVER = LONG_MAX
-
-
-def is_flush_due(config: LogConfig, unflushed_count: int) -> bool:
-    """Return whether an append that leaves `unflushed_count` offsets unflushed must wait for a flush."""
-    return config.flush_on_append or unflushed_count >= config.flush_messages
-
-
-def ms_until_flush(state: LogState, now_ms: int) -> int | None:
-    """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required.
-
-    The result is capped at flush.ms in case the wall clock was set back.
-    """
-    interval_ms = state.config.flush_ms
-    if interval_ms >= NEVER or state.offsets.recovery_point >= state.offsets.log_end_offset:
-        return None
-    return min(max(state.last_flush_ms + interval_ms - now_ms, 0), interval_ms)
 
 
 class FlushPlan:
@@ -57,6 +39,7 @@ class FlushPlan:
     def __init__(
         self,
         fs: FileSystem,
+        *,
         files: list[File],
         sealed_paths: list[str],
         directories: tuple[str, ...],
@@ -127,91 +110,6 @@ class FlushPlan:
             file.unpin()
 
 
-def needs_flush(state: LogState) -> bool:
-    """Return whether any data, leader epochs or directory entries need a flush."""
-    offsets = state.offsets
-    return (
-        offsets.recovery_point < offsets.log_end_offset
-        or state.is_dir_dirty
-        or state.epochs.needs_flush(offsets.log_end_offset)
-    )
-
-
-def plan_flush(state: LogState, up_to_offset: int | None = None) -> FlushPlan | None:
-    """Plan a flush, or return None if nothing is dirty. See `LogDurability.plan_flush`."""
-    start, target = state.offsets.recovery_point, get_written_end_offset(state)
-    if up_to_offset is not None and up_to_offset <= state.segments.active.base_offset < target:
-        target = state.segments.active.base_offset
-    has_unsaved_epochs = state.epochs.needs_flush(target)
-    if start >= target and not state.is_dir_dirty and not has_unsaved_epochs:
-        return None
-    files: list[File] = []
-    sealed_paths = list(state.unsynced_files)
-    segment_sizes = []
-    try:
-        for segment in state.segments.overlapping(start, target):
-            segment_sizes.append((segment, segment.log.size))
-            if segment.is_active:
-                files = segment.files_to_flush()
-            else:
-                sealed_paths += segment.file_paths()
-    except OSError as error:
-        raise StorageFailure(f"cannot open files to flush: {error}", state.path) from error
-    sealed_paths = list(dict.fromkeys(sealed_paths))
-    epoch_checkpoint = None
-    if has_unsaved_epochs:
-        epoch_checkpoint, state.is_dir_dirty = state.epochs.plan_save(), True
-    plan = FlushPlan(state.fs, files, sealed_paths, _dirty_directories(state), target, segment_sizes, epoch_checkpoint)
-    state.unsynced_files.clear()
-    # Files created from now on belong to the next plan.
-    state.is_dir_dirty = state.is_parent_dir_dirty = False
-    return plan
-
-
-def _dirty_directories(state: LogState) -> tuple[str, ...]:
-    """Return the directories to fsync: the partition directory and, the first time, its parent."""
-    if not state.is_dir_dirty:
-        return ()
-    return (state.path, os.path.dirname(state.path)) if state.is_parent_dir_dirty else (state.path,)
-
-
-def complete_flush(state: LogState, plan: FlushPlan) -> None:
-    """Advance the recovery point after a successful flush, allowing for a concurrent truncation."""
-    plan.release()
-    if plan.epoch_checkpoint is not None:
-        state.epochs.on_saved(plan.epoch_checkpoint)
-    state.offsets.advance_recovery_point(min(plan.target_offset, state.offsets.log_end_offset))
-    state.last_flush_ms = state.clock.now_ms()
-    state.stats.flushes += 1
-    for segment, size in plan.segment_sizes:
-        state.track_synced_pages(segment, size)
-
-
-def abort_flush(state: LogState, plan: FlushPlan) -> None:
-    """Release a failed flush and restore the dirty flags."""
-    plan.release()
-    if plan.epoch_checkpoint is not None:
-        state.epochs.on_save_failed(plan.epoch_checkpoint)
-    state.is_dir_dirty = state.is_dir_dirty or plan.syncs_directory
-    state.is_parent_dir_dirty = state.is_parent_dir_dirty or plan.syncs_parent_directory
-
-
-def flush_now(state: LogState) -> None:
-    """Plan, run and complete a flush synchronously. Raises StorageFailure on an I/O error."""
-    drain_writes(state)
-    plan = plan_flush(state)
-    if plan is None:
-        return
-    start_ns = state.clock.monotonic_ns()
-    try:
-        plan.run()
-    except StorageFailure:
-        abort_flush(state, plan)
-        raise
-    complete_flush(state, plan)
-    state.stats.flush_ns += state.clock.monotonic_ns() - start_ns
-
-
 class WritebackPlan:
     """An fsync of one pinned `.log` file, covering the bytes below position `end`."""
 
@@ -239,34 +137,8 @@ class WritebackPlan:
         self._file.unpin()
 
 
-def plan_writeback(state: LogState) -> WritebackPlan | None:
-    """Plan the fsync of a full writeback window and start the next one. Return None if not full.
-
-    Raises:
-        StorageFailure: The file cannot be opened.
-    """
-    segment = state.segments.active
-    if segment.log.size < segment.writeback_threshold:
-        return None
-    if segment.log.is_direct:
-        segment.start_writeback_window()
-        return None
-    try:
-        plan = WritebackPlan(segment)
-    except OSError as error:
-        raise StorageFailure(f"cannot open a file to write back: {error}", segment.log.path) from error
-    segment.start_writeback_window()
-    return plan
-
-
-def complete_writeback(state: LogState, plan: WritebackPlan) -> None:
-    """Release a successful writeback and add its pages to the page cache budget."""
-    plan.release()
-    state.track_synced_pages(plan.segment, plan.end)
-
-
 class LogDurability:
-    """The interface for running a log's flushes and writebacks outside the owner thread."""
+    """Plans and completes the flushes and writebacks of one log. Owner thread only."""
 
     __slots__ = ("_state",)
 
@@ -287,7 +159,13 @@ class LogDurability:
     @property
     def has_unflushed_data(self) -> bool:
         """Whether any data, leader epochs or directory entries need a flush."""
-        return needs_flush(self._state)
+        state = self._state
+        offsets = state.offsets
+        return (
+            offsets.recovery_point < offsets.log_end_offset
+            or state.is_dir_dirty
+            or state.epochs.needs_flush(offsets.log_end_offset)
+        )
 
     @property
     def sealed_end_offset(self) -> int:
@@ -300,11 +178,16 @@ class LogDurability:
         Args:
             flushed_offset: Offset below which all records count as flushed.
         """
-        return is_flush_due(self._state.config, self._state.offsets.log_end_offset - flushed_offset)
+        config = self._state.config
+        return config.flush_on_append or self._state.offsets.log_end_offset - flushed_offset >= config.flush_messages
 
     def ms_until_flush(self, now_ms: int) -> int | None:
         """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required."""
-        return ms_until_flush(self._state, now_ms)
+        state = self._state
+        interval_ms = state.config.flush_ms
+        if interval_ms >= LONG_MAX or state.offsets.recovery_point >= state.offsets.log_end_offset:
+            return None
+        return min(max(state.last_flush_ms + interval_ms - now_ms, 0), interval_ms)  # the clock may be set back
 
     def plan_flush(self, up_to_offset: int | None = None) -> FlushPlan | None:
         """Plan a flush.
@@ -319,26 +202,115 @@ class LogDurability:
         Raises:
             StorageFailure: A file cannot be opened.
         """
-        return plan_flush(self._state, up_to_offset)
+        state = self._state
+        start, target = state.offsets.recovery_point, state.written_end_offset
+        if up_to_offset is not None and up_to_offset <= state.segments.active.base_offset < target:
+            target = state.segments.active.base_offset
+        has_unsaved_epochs = state.epochs.needs_flush(target)
+        if start >= target and not state.is_dir_dirty and not has_unsaved_epochs:
+            return None
+        files: list[File] = []
+        sealed_paths = list(state.unsynced_files)
+        segment_sizes = []
+        try:
+            for segment in state.segments.overlapping(start, target):
+                segment_sizes.append((segment, segment.log.size))
+                if segment.is_active:
+                    files = segment.files_to_flush()
+                else:
+                    sealed_paths += segment.file_paths()
+        except OSError as error:
+            raise StorageFailure(f"cannot open files to flush: {error}", state.path) from error
+        sealed_paths = list(dict.fromkeys(sealed_paths))
+        epoch_checkpoint = None
+        if has_unsaved_epochs:
+            epoch_checkpoint, state.is_dir_dirty = state.epochs.plan_save(), True
+        plan = FlushPlan(
+            state.fs,
+            files=files,
+            sealed_paths=sealed_paths,
+            directories=_dirty_directories(state),
+            target_offset=target,
+            segment_sizes=segment_sizes,
+            epoch_checkpoint=epoch_checkpoint,
+        )
+        state.unsynced_files.clear()
+        # Files created from now on belong to the next plan.
+        state.is_dir_dirty = state.is_parent_dir_dirty = False
+        return plan
 
     def on_flush_completed(self, plan: FlushPlan) -> None:
         """Release a successful flush and advance the recovery point, unless the log has been closed."""
         if self._state.is_closed:
             plan.release()
         else:
-            complete_flush(self._state, plan)
+            self._complete_flush(plan)
+
+    def _complete_flush(self, plan: FlushPlan) -> None:
+        """Advance the recovery point, allowing for a concurrent truncation."""
+        state = self._state
+        plan.release()
+        if plan.epoch_checkpoint is not None:
+            state.epochs.on_saved(plan.epoch_checkpoint)
+        state.offsets.advance_recovery_point(min(plan.target_offset, state.offsets.log_end_offset))
+        state.last_flush_ms = state.clock.now_ms()
+        state.stats.flushes += 1
+        for segment, size in plan.segment_sizes:
+            state.track_synced_pages(segment, size)
 
     def on_flush_failed(self, plan: FlushPlan) -> None:
         """Release a failed flush without advancing the recovery point."""
-        abort_flush(self._state, plan)
+        state = self._state
+        plan.release()
+        if plan.epoch_checkpoint is not None:
+            state.epochs.on_save_failed(plan.epoch_checkpoint)
+        state.is_dir_dirty = state.is_dir_dirty or plan.syncs_directory
+        state.is_parent_dir_dirty = state.is_parent_dir_dirty or plan.syncs_parent_directory
+
+    def flush(self) -> None:
+        """Plan, run and complete a flush synchronously. Raises StorageFailure on an I/O error."""
+        state = self._state
+        LogDirectWriter(state).drain()
+        plan = self.plan_flush()
+        if plan is None:
+            return
+        start_ns = state.clock.monotonic_ns()
+        try:
+            plan.run()
+        except StorageFailure:
+            self.on_flush_failed(plan)
+            raise
+        self._complete_flush(plan)
+        state.stats.flush_ns += state.clock.monotonic_ns() - start_ns
 
     def plan_writeback(self) -> WritebackPlan | None:
-        """Plan the fsync of a full writeback window and start the next one. Return None if not full."""
-        return plan_writeback(self._state)
+        """Plan the fsync of a full writeback window and start the next one. Return None if not full.
+
+        Raises:
+            StorageFailure: The file cannot be opened.
+        """
+        segment = self._state.segments.active
+        if segment.log.size < segment.writeback_threshold:
+            return None
+        if segment.log.is_direct:
+            segment.start_writeback_window()
+            return None
+        try:
+            plan = WritebackPlan(segment)
+        except OSError as error:
+            raise StorageFailure(f"cannot open a file to write back: {error}", segment.log.path) from error
+        segment.start_writeback_window()
+        return plan
 
     def on_writeback_completed(self, plan: WritebackPlan) -> None:
         """Release a successful writeback and update the page cache budget, unless the log has been closed."""
-        if self._state.is_closed:
-            plan.release()
-        else:
-            complete_writeback(self._state, plan)
+        plan.release()
+        if not self._state.is_closed:
+            self._state.track_synced_pages(plan.segment, plan.end)
+
+
+def _dirty_directories(state: LogState) -> tuple[str, ...]:
+    """Return the directories to fsync: the partition directory and, the first time, its parent."""
+    if not state.is_dir_dirty:
+        return ()
+    return (state.path, os.path.dirname(state.path)) if state.is_parent_dir_dirty else (state.path,)

@@ -22,9 +22,9 @@ from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, read_l
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT
+from odradek.storage.types import NO_OFFSET
 
 NO_EPOCH: Final = -1
-NO_OFFSET: Final = -1
 _NO_UNSAVED_OFFSET: Final = 1 << 63
 
 logger: Final = logging.getLogger(__name__)

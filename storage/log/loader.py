@@ -76,7 +76,7 @@ MAX_EPOCH = (1 << 31) - 1
 """The largest possible leader epoch."""
 
 
-def split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None:
+def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None:
     """Split a segment before the first batch whose relative offset does not fit the indexes.
 
     Old brokers could write such segments. The split uses the log cleaner's swap protocol, so a crash leaves either the
@@ -204,7 +204,7 @@ def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress
         try:
             return _load(state, parameters, progress)
         except OffsetOverflow as overflow:  # pass 10; each iteration removes one overflow
-            split_overflowed_segment(state, overflow)
+            _split_overflowed_segment(state, overflow)
             state.reset()
 
 
@@ -390,8 +390,8 @@ def _recover_and_replay(
     aborted: list[AbortedTxn] = []
 
     def on_batch(header: BatchHeader, batch: memoryview) -> None:
-        if header[2] > epochs.latest_epoch:
-            epochs.assign_recovered(header[2], header[0])
+        if header.partition_leader_epoch > epochs.latest_epoch:
+            epochs.assign_recovered(header.partition_leader_epoch, header.base_offset)
         completed = replay_batch(producers, header, batch)
         if completed is not None and completed.is_aborted:
             aborted.append(to_aborted_txn(completed))

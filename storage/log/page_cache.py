@@ -65,7 +65,7 @@ class PageCacheBudget:
         Returns:
             The `start` for the next call.
         """
-        first, last = page_floor(start), page_floor(end)
+        first, last = _page_floor(start), _page_floor(end)
         budget = self.default_bytes if budget_bytes is None else budget_bytes
         if budget == UNLIMITED_BUDGET or last <= first:
             return max(first, last)
@@ -98,7 +98,7 @@ class PageCacheBudget:
     def _trim(self, budget_bytes: int) -> None:
         while self.size_bytes > budget_bytes:
             range_id, (file, start, end) = next(iter(self._ranges.items()))
-            evict_end = min(end, start + page_floor(self.size_bytes - budget_bytes + PAGESIZE - 1))
+            evict_end = min(end, start + _page_floor(self.size_bytes - budget_bytes + PAGESIZE - 1))
             if evict_end < end:
                 self._ranges[range_id] = (file, evict_end, end)
             else:
@@ -115,6 +115,6 @@ class PageCacheBudget:
         return f"PageCacheBudget({self.size_bytes} bytes in {len(self._ranges)} ranges, dropped={self.dropped_bytes})"
 
 
-def page_floor(position: int) -> int:
+def _page_floor(position: int) -> int:
     """Return the page boundary at or below a position."""
     return position - position % PAGESIZE

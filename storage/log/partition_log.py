@@ -21,8 +21,8 @@ from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange
 from odradek.storage.log.append import AppendResult, LogAppender, roll
 from odradek.storage.log.compaction import LogCompaction
 from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
-from odradek.storage.log.direct_writes import LogDirectWriter, drain_writes
-from odradek.storage.log.durability import LogDurability, flush_now
+from odradek.storage.log.direct_writes import LogDirectWriter
+from odradek.storage.log.durability import LogDurability
 from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load_log, write_topic_id
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.reader import FetchSlice, LogReader
@@ -484,7 +484,7 @@ class PartitionLog:
 
     def truncate_to(self, offset: int) -> bool:
         """Truncate the log to end at `offset` and return whether it shrank. Blocks on disk I/O."""
-        self._reader.clear_position_cache()
+        self._state.position_cache.clear()
         return self._state.with_storage_errors("truncate", lambda: truncate_to(self._state, offset))
 
     def truncate_fully_and_start_at(self, offset: int, log_start_offset: int | None = None) -> None:
@@ -494,7 +494,7 @@ class PartitionLog:
             offset: The new log end offset.
             log_start_offset: The new log start offset, or None to use `offset`.
         """
-        self._reader.clear_position_cache()
+        self._state.position_cache.clear()
         self._state.with_storage_errors("truncate", lambda: truncate_fully(self._state, offset, log_start_offset))
 
     def roll(self) -> None:
@@ -537,7 +537,7 @@ class PartitionLog:
         Raises:
             StorageFailure: A write or fsync failed.
         """
-        flush_now(self._state)
+        self.durability.flush()
 
     def close(self) -> None:
         """Flush, trim the active segment and write a producer snapshot. Idempotent; blocks on disk I/O.
@@ -555,13 +555,13 @@ class PartitionLog:
 
     def _close(self) -> None:
         state = self._state
-        drain_writes(state)
+        self.direct_writes.drain()
         active = state.segments.active
         active.write_final_time_entry()
         if state.epochs.needs_save_on_close(state.offsets.log_end_offset):
             state.epochs.plan_save().run()
             state.is_dir_dirty = True
-        flush_now(state)
+        self.durability.flush()
         active.seal()
         state.producers.map_end_offset = state.offsets.log_end_offset
         if take_snapshot(state.fs, state.path, state.producers):

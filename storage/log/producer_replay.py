@@ -39,10 +39,10 @@ def apply_appended_batch(
 
 def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Buffer) -> CompletedTxn | None:
     """Apply a stored batch to the producer state and return the transaction it completes, if any."""
-    if header[9] < 0:
+    if header.producer_id < 0:
         producers.map_end_offset = header.next_offset
         return None
-    if not header[5] & CONTROL_BIT:
+    if not header.attributes & CONTROL_BIT:
         return producers.append(header)
     try:
         marker = read_txn_marker(header, batch)

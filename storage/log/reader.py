@@ -37,10 +37,6 @@ class LogReader:
         self._state = state
         self._position_cache = state.position_cache
 
-    def clear_position_cache(self) -> None:
-        """Clear cached positions after a truncation or segment deletion."""
-        self._position_cache.clear()
-
     def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchSlice:
         """Locate complete batches without reading them. See `PartitionLog.read`."""
         state = self._state

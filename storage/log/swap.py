@@ -168,25 +168,19 @@ class SegmentSwap:
         except OSError as error:
             raise StorageFailure(f"cannot remove cleaned segments: {error}", self._directory) from error
 
+    def run(self) -> bool:
+        """Run all steps synchronously. Return False if the group was stale and has been removed."""
+        self.stage()
+        if not self.switch():
+            self.abort()
+            return False
+        self.mark_sources_deleted()
+        self.commit()
+        self.sync()
+        return True
+
     def _path(self, base_offset: int, extension: str, suffix: str) -> str:
         return os.path.join(self._directory, segment_file_name(base_offset, extension, suffix))
-
-
-def install(state: LogState, group: CleanedGroup, truncation_count: int) -> bool:
-    """Run all swap steps synchronously; return False if the group was stale and has been removed.
-
-    Raises:
-        StorageFailure: An I/O error occurred.
-    """
-    swap = SegmentSwap(state, group, truncation_count)
-    swap.stage()
-    if not swap.switch():
-        swap.abort()
-        return False
-    swap.mark_sources_deleted()
-    swap.commit()
-    swap.sync()
-    return True
 
 
 # --- recovery ---

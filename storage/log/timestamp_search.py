@@ -278,7 +278,7 @@ class TimestampSearch:
         config = self._config
         file = self._fs.open(view.path(LOG_SUFFIX), writable=False)
         try:
-            yield from iter_matching_batches(
+            yield from _iter_matching_batches(
                 file,
                 position,
                 view.log_bytes,
@@ -302,7 +302,7 @@ class TimestampSearch:
         return find_by_timestamp(header, section, timestamp, start_offset, max_body_bytes=limit)
 
 
-def iter_matching_batches(
+def _iter_matching_batches(
     file: File,
     position: int,
     end: int,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 
-from odradek.storage.log.direct_writes import drain_writes, truncate_written_end_offset
+from odradek.storage.log.direct_writes import LogDirectWriter
 from odradek.storage.log.producer_replay import rebuild_producer_state
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.snapshot import delete_snapshots_before, take_snapshot
@@ -31,7 +31,7 @@ def truncate_to(state: LogState, offset: int) -> bool:
         truncate_fully(state, offset)
         return True
     state.truncate_delivery_state(offset)  # first, so that a failure cannot leave the watermark too high
-    drain_writes(state)
+    LogDirectWriter(state).drain()
     later_segments = [segment for segment in state.segments if segment.base_offset > offset]
     for segment in reversed(later_segments):
         state.segments.remove(segment)
@@ -45,7 +45,7 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if not active.is_active:
         active.activate()
         active.apply_config(state.config)
-    truncate_written_end_offset(state, offset)
+    state.write_queue.written_end_offset = min(state.write_queue.written_end_offset, offset)
     state.epochs.truncate_from_end(offset)
     offsets.truncate(offset)
     producers = state.producers
@@ -88,7 +88,7 @@ def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = 
     state.segments.replace_all(segment)
     if not is_new:
         state.fs.sync_dir(state.path)  # before the log start checkpoint relies on the segment file names
-    truncate_written_end_offset(state, offset)
+    state.write_queue.written_end_offset = min(state.write_queue.written_end_offset, offset)
     start = offset if log_start_offset is None else log_start_offset
     state.epochs.clear()
     state.offsets.reset(start, offset)

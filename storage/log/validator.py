@@ -20,6 +20,7 @@ Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for 
 from typing import Final, NamedTuple, NoReturn
 
 from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
@@ -28,6 +29,7 @@ from odradek.protocol.records.batch import (
     HEADER_SIZE,
     LOG_APPEND_TIME_BIT,
     LOG_OVERHEAD,
+    MAGIC_OFFSET,
     MAGIC_V2,
     MIN_BATCH_LENGTH,
     NO_TIMESTAMP,
@@ -56,8 +58,6 @@ from odradek.storage.errors import (
 )
 from odradek.storage.types import AppendOrigin
 
-Buffer = bytes | bytearray | memoryview
-
 LATEST_REQUEST_VERSION: Final = 99
 _ZSTD_SINCE_VERSION: Final = 7
 _MAX_INT64: Final = (1 << 63) - 1
@@ -77,7 +77,6 @@ _CODECS: Final = {
     "zstd": CompressionType.ZSTD,
 }
 _LENGTH_OFFSET: Final = 8
-_MAGIC_OFFSET: Final = 16
 _CLIENT: Final = AppendOrigin.CLIENT
 _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATION))
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
@@ -213,7 +212,7 @@ def _reject_partial_header(records: Buffer) -> NoReturn:
         raise InvalidRecord("Record batch set contains no batch")
     prefix = bytes(records[:PREFIX_SIZE])
     _reject_framing(
-        prefix[_MAGIC_OFFSET], int.from_bytes(prefix[_LENGTH_OFFSET : _LENGTH_OFFSET + 4], "big", signed=True), size
+        prefix[MAGIC_OFFSET], int.from_bytes(prefix[_LENGTH_OFFSET : _LENGTH_OFFSET + 4], "big", signed=True), size
     )
 
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
     MAX_SEQUENCE,
@@ -29,14 +30,12 @@ from odradek.storage.errors import (
     TransactionCoordinatorFenced,
 )
 from odradek.storage.producers.verification import VerificationTracker
-from odradek.storage.types import BATCHES_TO_RETAIN, AppendOrigin, TopicPartition
+from odradek.storage.types import BATCHES_TO_RETAIN, NO_OFFSET, AppendOrigin, TopicPartition
 
 NO_COORDINATOR_EPOCH: Final = -1
-NO_OFFSET: Final = -1
 
 logger: Final = logging.getLogger(__name__)
 
-Buffer = bytes | bytearray | memoryview
 
 DEFAULT_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
@@ -122,7 +121,7 @@ class ProducerStateEntry:
         """Return the retained batch with this epoch and sequence range, or None."""
         if producer_epoch == self.producer_epoch:
             for batch in self.batches:
-                if batch[0] == first_sequence and batch[1] == last_sequence:
+                if batch.first_sequence == first_sequence and batch.last_sequence == last_sequence:
                     return batch
         return None
 
@@ -207,11 +206,11 @@ class ProducerStateManager:
             InvalidTxnState: The transaction is unverified, or a non-transactional batch arrived during one.
             TransactionCoordinatorFenced: The marker's coordinator epoch is stale.
         """
-        producer_id, producer_epoch, first_sequence = header[9:12]
+        producer_id, producer_epoch, first_sequence = header.producer_id, header.producer_epoch, header.base_sequence
         if producer_id < 0:
             return None
         entry = self.producers.get(producer_id)
-        if header[5] & _TRANSACTIONAL_OR_CONTROL == TRANSACTIONAL_BIT and origin in (_CLIENT, _COORDINATOR):
+        if header.attributes & _TRANSACTIONAL_OR_CONTROL == TRANSACTIONAL_BIT and origin in (_CLIENT, _COORDINATOR):
             duplicate = self._check_transactional(entry, header, origin)
             if duplicate is not None:
                 return duplicate
@@ -219,9 +218,9 @@ class ProducerStateManager:
             return None  # the state may have been lost to retention or expiry, so accept any sequence
         if origin is _CLIENT:
             if producer_epoch == entry.producer_epoch:
-                expected_sequence = (entry.batches[-1][1] + 1) & MAX_SEQUENCE if entry.batches else 0
+                expected_sequence = (entry.batches[-1].last_sequence + 1) & MAX_SEQUENCE if entry.batches else 0
                 if first_sequence != expected_sequence:
-                    last_sequence = (first_sequence + header[6]) & MAX_SEQUENCE
+                    last_sequence = (first_sequence + header.last_offset_delta) & MAX_SEQUENCE
                     duplicate = entry.find_duplicate(producer_epoch, first_sequence, last_sequence)
                     if duplicate is not None:
                         return duplicate
@@ -230,10 +229,14 @@ class ProducerStateManager:
                 self._check_new_epoch(entry, header)
         elif producer_epoch < entry.producer_epoch:
             self._reject_producer_epoch(entry, header, origin)
-        if header[5] & CONTROL_BIT:
+        if header.attributes & CONTROL_BIT:
             if marker is not None and marker.coordinator_epoch < entry.coordinator_epoch:
                 self._reject_coordinator_epoch(entry, marker, origin)
-        elif entry.current_txn_first_offset >= 0 and not header[5] & TRANSACTIONAL_BIT and origin is not _REPLICATION:
+        elif (
+            entry.current_txn_first_offset >= 0
+            and not header.attributes & TRANSACTIONAL_BIT
+            and origin is not _REPLICATION
+        ):
             raise InvalidTxnState(
                 f"Expected a transactional write from producer {producer_id} in {self.topic_partition}, "
                 f"its transaction is open since offset {entry.current_txn_first_offset}"
@@ -289,10 +292,10 @@ class ProducerStateManager:
         Returns:
             The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
-        base_offset = header[0]
-        attributes, last_delta = header[5:7]
+        base_offset = header.base_offset
+        attributes, last_delta = header.attributes, header.last_offset_delta
         self.map_end_offset = base_offset + last_delta + 1
-        producer_id = header[9]
+        producer_id = header.producer_id
         if producer_id < 0:
             return None
         if attributes & CONTROL_BIT:
@@ -300,7 +303,7 @@ class ProducerStateManager:
         entry = self.producers.get(producer_id)
         if entry is None:
             entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
-        timestamp, _, producer_epoch, first_sequence = header[8:12]
+        timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)
         last_sequence = (first_sequence + last_delta) & MAX_SEQUENCE if first_sequence >= 0 else first_sequence

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
+from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptIndex
 from odradek.storage.segment.open_files import OpenSegmentHandle
@@ -39,7 +40,6 @@ BatchLocation = tuple[int, int, int]
 TIME_ENTRY: Final = Struct(">qi")
 _INT64: Final = Struct(">q")
 _OFFSET_FIELD_START: Final = 8
-NO_TIMESTAMP: Final = -1
 
 
 class IndexFile:

@@ -140,6 +140,11 @@ class LocalLog:
         # Offset -> location of the first batch that ends at or above it. Written by reads; cleared on segment deletion.
         self.position_cache: dict[int, tuple[LogSegment, int]] = {}
 
+    @property
+    def written_end_offset(self) -> int:
+        """The offset below which all batches have been written to the segment files."""
+        return self.write_queue.written_end_offset if self.write_queue.files else self.offsets.log_end_offset
+
     def ensure_open(self) -> None:
         """Raise LogClosed if the log is closed."""
         if self.is_closed:

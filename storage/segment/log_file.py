@@ -10,7 +10,8 @@ A preallocated file reserves space before its first append and uses direct I/O i
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final, NamedTuple, Protocol
 from zlib import crc32
@@ -35,6 +36,7 @@ from odradek.storage.errors import DISK_FAILURE_ERRNOS
 from odradek.storage.segment.direct_io import DirectAppender, DirectWrite, try_reserve
 from odradek.storage.segment.open_files import OpenSegmentHandle
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
+from odradek.storage.types import BATCHES_TO_RETAIN
 
 HEADER_WINDOW_BYTES: Final = 8192  # two index intervals, so a scan from an index entry usually needs one read
 BATCH_WINDOW_BYTES: Final = 1 << 20  # recovery and replay read whole batches
@@ -47,6 +49,11 @@ _INT64: Final = Struct(">q")
 _LEGACY_TIMESTAMP_OFFSET: Final = 18
 _LEGACY_CRC_START: Final = 16
 MIN_LEGACY_SIZE: Final = LOG_OVERHEAD + MIN_LEGACY_LENGTH
+
+BatchCallback = Callable[[BatchHeader, memoryview], None]
+"""Receives batches in log order per producer. The bytes are valid only for control batches and only during the call."""
+
+_NO_BYTES: Final = memoryview(b"")
 
 
 class Preallocation(NamedTuple):
@@ -360,7 +367,7 @@ class LogFile:
                 if limit - window_pos < HEADER_SIZE and position + limit < end:
                     break
                 header = parse_any_header(window, window_pos)
-                batch_end = window_pos + header[1] + LOG_OVERHEAD
+                batch_end = window_pos + header.batch_length + LOG_OVERHEAD
                 if batch_end > limit:
                     if position + batch_end > end:
                         return
@@ -411,6 +418,39 @@ class LogFile:
 ScannedBatch = tuple[int, BatchHeader, memoryview]
 
 
+class RecentHeaders:
+    """Reduces a scan to the batches that affect producer state.
+
+    After a producer's first batch, only its most recent data batches matter. A scan appends their unpacked headers to
+    `buffers` directly and calls `emit` for any other batch.
+    """
+
+    __slots__ = ("_on_batch", "buffers")
+
+    def __init__(self, on_batch: BatchCallback) -> None:
+        self._on_batch = on_batch
+        # The key is the producer ID, bitwise inverted for transactional batches.
+        self.buffers: dict[int, deque[tuple[int, ...]]] = {}
+
+    def emit(self, header: BatchHeader, batch: memoryview) -> None:
+        """Pass a batch to the callback after its producer's buffered headers."""
+        key = ~header.producer_id if header.is_transactional else header.producer_id
+        self._drain(key)
+        self._drain(~key)
+        self._on_batch(header, batch)
+        if header.producer_id >= 0 and not header.is_control:
+            self.buffers[key] = deque(maxlen=BATCHES_TO_RETAIN)
+
+    def drain_all(self) -> None:
+        """Pass all buffered headers to the callback."""
+        for key in tuple(self.buffers):
+            self._drain(key)
+
+    def _drain(self, key: int) -> None:
+        for fields in self.buffers.pop(key, ()):
+            self._on_batch(header_from_fields(fields), _NO_BYTES)
+
+
 def parse_any_header(buffer: Buffer, position: int) -> BatchHeader:
     """Parse a batch header. A legacy message is returned with its last offset as the base offset.
 
@@ -419,7 +459,7 @@ def parse_any_header(buffer: Buffer, position: int) -> BatchHeader:
     """
     if len(buffer) - position >= HEADER_SIZE:
         header = header_from_fields(HEADER.unpack_from(buffer, position))
-        if header[3] == MAGIC_V2 and header[1] >= MIN_BATCH_LENGTH:
+        if header.magic == MAGIC_V2 and header.batch_length >= MIN_BATCH_LENGTH:
             return header
     if len(buffer) - position < MIN_LEGACY_SIZE:
         raise CorruptBatch(f"{len(buffer) - position} bytes are too few for a batch")
@@ -435,6 +475,6 @@ def parse_any_header(buffer: Buffer, position: int) -> BatchHeader:
 
 def has_valid_crc(header: BatchHeader, batch: memoryview) -> bool:
     """Return whether the CRC of a complete batch or legacy message matches its header."""
-    if header[3] == MAGIC_V2:
-        return crc32c(batch[CRC_START:]) == header[4]
+    if header.magic == MAGIC_V2:
+        return crc32c(batch[CRC_START:]) == header.crc
     return crc32(batch[_LEGACY_CRC_START:]) == header.crc

@@ -9,7 +9,8 @@ from contextlib import suppress
 from odradek.protocol.records.batch import NO_LEADER_EPOCH
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import File
-from odradek.storage.segment.scan import WINDOW_BYTES, BatchCallback, SegmentScanResult, scan_segment
+from odradek.storage.segment.log_file import BatchCallback
+from odradek.storage.segment.scan import WINDOW_BYTES, SegmentScanResult, scan_segment
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.stats import LoadProgress
 

@@ -7,8 +7,6 @@ batches of each idempotent producer.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import (
@@ -19,6 +17,7 @@ from odradek.protocol.records.batch import (
     LOG_OVERHEAD,
     MAGIC_V2,
     MIN_BATCH_LENGTH,
+    NO_TIMESTAMP,
     PARTIAL_HEADER,
     TRANSACTIONAL_BIT,
     BatchHeader,
@@ -27,24 +26,11 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import File
-from odradek.storage.segment.indexes import (
-    MAX_RELATIVE_OFFSET,
-    NO_TIMESTAMP,
-    OFFSET_ENTRY,
-    TIME_ENTRY,
-    OffsetIndex,
-    TimeIndex,
-)
-from odradek.storage.segment.log_file import LogFile, has_valid_crc, parse_any_header
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY, OffsetIndex, TimeIndex
+from odradek.storage.segment.log_file import BatchCallback, LogFile, RecentHeaders, has_valid_crc, parse_any_header
 from odradek.storage.stats import LoadProgress
-from odradek.storage.types import BATCHES_TO_RETAIN
 
 WINDOW_BYTES = 1 << 20  # a window larger than the CPU caches gains nothing
-
-BatchCallback = Callable[[BatchHeader, memoryview], None]
-"""Receives batches in log order per producer. The bytes are valid only for control batches and only during the call."""
-
-_NO_BYTES = memoryview(b"")
 
 
 class OffsetOverflow(Exception):
@@ -144,7 +130,6 @@ class _SegmentScanner:
         "_last_offset",
         "_latest_epoch",
         "_log",
-        "_on_batch",
         "_progress",
         "_recent_headers",
         "_reported_bytes",
@@ -164,14 +149,11 @@ class _SegmentScanner:
         self._buffer = memoryview(bytearray(min(WINDOW_BYTES, log.size)))
         self._index_builder = index_builder
         self._base_offset = index_builder.offset_of_largest_timestamp
-        self._on_batch = on_batch
         self._progress = progress
         self._reported_bytes = 0  # already added to the progress counter
         self._latest_epoch = latest_epoch
         self._last_offset = self._base_offset - 1
-        # The most recent headers of each producer whose first batch is already emitted. The key is the producer ID,
-        # bitwise inverted for transactional batches.
-        self._recent_headers: dict[int, deque[tuple[int, ...]]] = {}
+        self._recent_headers = RecentHeaders(on_batch)
 
     def run(self) -> SegmentScanResult:
         position, corruption = 0, ""
@@ -188,8 +170,7 @@ class _SegmentScanner:
                 window_pos, corruption = self._scan_window(window, window_pos + size, position)
             position += window_pos
             self._report_progress(position)
-        for headers in self._recent_headers.values():
-            self._emit_headers(headers)
+        self._recent_headers.drain_all()
         return SegmentScanResult(position, self._last_offset + 1, corruption)
 
     def _report_progress(self, end: int) -> None:
@@ -203,18 +184,12 @@ class _SegmentScanner:
 
         Stops without an error at a partial or legacy batch.
         """
-        unpack, unpack_header, index_builder, recent_headers = (
-            PARTIAL_HEADER.unpack_from,
-            HEADER.unpack_from,
-            self._index_builder,
-            self._recent_headers,
-        )
+        unpack, unpack_header = PARTIAL_HEADER.unpack_from, HEADER.unpack_from
+        index_builder, recent_headers = self._index_builder, self._recent_headers.buffers
         last_offset, latest_epoch = self._last_offset, self._latest_epoch
         max_offset = self._base_offset + MAX_RELATIVE_OFFSET
-        largest_timestamp, next_entry_position = (
-            index_builder.largest_timestamp,
-            index_builder.next_entry_position - window_start,
-        )
+        largest_timestamp = index_builder.largest_timestamp
+        next_entry_position = index_builder.next_entry_position - window_start
         size, corruption = len(window), ""
         limit = size - HEADER_SIZE
         while window_pos <= limit:
@@ -252,19 +227,9 @@ class _SegmentScanner:
 
     def _emit_batch(self, header: BatchHeader, batch: memoryview) -> int:
         """Pass a batch to the callback after its producer's buffered headers. Return the latest epoch."""
-        producer_id = header.producer_id
-        key = producer_id if not header.is_transactional else ~producer_id
-        for buffer_key in (key, ~key):
-            self._emit_headers(self._recent_headers.pop(buffer_key, ()))
-        self._on_batch(header, batch)
-        if producer_id >= 0 and not header.is_control:
-            self._recent_headers[key] = deque(maxlen=BATCHES_TO_RETAIN)
+        self._recent_headers.emit(header, batch)
         self._latest_epoch = max(self._latest_epoch, header.partition_leader_epoch)
         return self._latest_epoch
-
-    def _emit_headers(self, headers: Iterable[tuple[int, ...]]) -> None:
-        for fields in headers:
-            self._on_batch(header_from_fields(fields), _NO_BYTES)
 
     def _describe_invalid_offset(self, offset: int, position: int) -> str:
         """Return the error message for an out-of-order offset, or raise OffsetOverflow if it is too large."""

@@ -21,12 +21,12 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from odradek.config.views import LONG_MAX, LogConfig
+from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import Buffer, File, FileSystem
 from odradek.storage.errors import CorruptIndex, IndexTooSmall
 from odradek.storage.segment.indexes import (
     MAX_RELATIVE_OFFSET,
-    NO_TIMESTAMP,
     OFFSET_ENTRY,
     TIME_ENTRY,
     BatchLocation,
@@ -47,7 +47,6 @@ from odradek.storage.segment.open_files import OpenSegmentCache, OpenSegmentHand
 from odradek.storage.segment.scan import IndexBuilder, OffsetOverflow
 from odradek.storage.segment.txn_index import TransactionIndex
 
-NEVER: Final = LONG_MAX
 MIN_BATCH_BYTES: Final = 26  # the smallest legacy message; no index has more entries than its log has batches
 
 logger: Final = logging.getLogger(__name__)
@@ -165,7 +164,7 @@ class LogSegment:
         self.offset_of_largest_timestamp = base_offset  # last offset of the batch that holds it
         self.timestamp_trust = TimestampTrust.VERIFIED  # also updated by delivery.timestamp_scan
         self.bytes_since_index = 0  # bytes appended after the newest offset index entry
-        self.writeback_threshold = NEVER  # `.log` size at which the next writeback is due
+        self.writeback_threshold = LONG_MAX  # `.log` size at which the next writeback is due
         self.page_cache_position = 0  # where page cache accounting resumes; updated by LogState
 
     def track_open_files(self, open_files: OpenSegmentCache) -> None:
@@ -263,7 +262,7 @@ class LogSegment:
         config = self._config
         window_bytes = config.writeback_window_bytes
         self.writeback_threshold = (
-            self.log.size + window_bytes if window_bytes and not config.flush_on_append else NEVER
+            self.log.size + window_bytes if window_bytes and not config.flush_on_append else LONG_MAX
         )
 
     def seal(self) -> None:
@@ -275,7 +274,7 @@ class LogSegment:
         self.time_index.file.close()
         self.log.trim()
         self.is_active = False
-        self.writeback_threshold = NEVER
+        self.writeback_threshold = LONG_MAX
 
     def apply_config(self, config: LogConfig) -> None:
         """Apply a config change. Only preallocation is affected. May raise OSError."""

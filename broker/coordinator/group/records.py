@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH, VERSION_SIZE, prefix_version
-from odradek.protocol.codec.primitives import encode_uvarint
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.varint import encode_uvarint
 from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID
 

@@ -7,10 +7,8 @@ from odradek.protocol.records.batch import (
     TimestampType,
     has_valid_crc,
     iter_batches,
-    pack_header_prefix,
     parse_header,
     parse_prefix,
-    patch_header_prefix,
     patch_offset_and_epoch,
     patch_timestamps,
 )
@@ -143,8 +141,6 @@ def test_offset_and_epoch_are_patched_outside_the_crc():
     assert (header.base_offset, header.partition_leader_epoch) == (99, 12)
     assert has_valid_crc(batch, 70, header)
     assert batch[:70] == ONE_RECORD
-    patch_header_prefix(batch, 0, 99, 58, 12)
-    assert batch[:70] == batch[70:] and batch[:16] == pack_header_prefix(99, 58, 12)
 
 
 def test_timestamps_are_patched_with_a_new_crc():
