@@ -45,7 +45,7 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     metadata.InvalidTopic: ErrorCode.INVALID_TOPIC_EXCEPTION,
     metadata.TopicAlreadyExists: ErrorCode.TOPIC_ALREADY_EXISTS,
     metadata.UnknownTopicOrPartition: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
-    metadata.UnknownTopicId: ErrorCode.UNKNOWN_TOPIC_ID,
+    metadata.TopicIdNotFound: ErrorCode.UNKNOWN_TOPIC_ID,
     metadata.InvalidPartitions: ErrorCode.INVALID_PARTITIONS,
     metadata.InvalidReplicationFactor: ErrorCode.INVALID_REPLICATION_FACTOR,
     metadata.InvalidReplicaAssignment: ErrorCode.INVALID_REPLICA_ASSIGNMENT,

@@ -28,7 +28,7 @@ class UnknownTopicOrPartition(MetadataError):
     """The topic or partition does not exist (UNKNOWN_TOPIC_OR_PARTITION)."""
 
 
-class UnknownTopicId(MetadataError):
+class TopicIdNotFound(MetadataError):
     """No topic has this id (UNKNOWN_TOPIC_ID)."""
 
 

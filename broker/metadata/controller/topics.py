@@ -28,7 +28,7 @@ from odradek.broker.metadata.errors import (
     PolicyViolation,
     ThrottlingQuotaExceeded,
     TopicAlreadyExists,
-    UnknownTopicId,
+    TopicIdNotFound,
     UnknownTopicOrPartition,
 )
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
@@ -301,7 +301,7 @@ def _resolve_topic_to_delete(
         raise InvalidRequest("Duplicate topic id.")
     topic = image.topics_by_id.get(entry.topic_id)
     if topic is None:
-        raise UnknownTopicId("This server does not host this topic ID.")
+        raise TopicIdNotFound("This server does not host this topic ID.")
     if names[topic.name]:
         raise InvalidRequest("The provided topic name maps to an ID that was already supplied.")
     return topic

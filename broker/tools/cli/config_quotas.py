@@ -16,6 +16,7 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.errors import raise_for_error
+from odradek.broker.tools.offline.dump.json_converter import format_java_double
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
@@ -192,12 +193,3 @@ def _parse_quota_value(key: str, text: str) -> float:
         return float(text)
     except ValueError as error:
         raise CommandError(f"Cannot parse quota configuration value for {key}: {text}") from error
-
-
-def format_java_double(value: float) -> str:
-    """Format a number like Java's Double.toString, e.g. 1024.0, 1.048576E7 or 1.0E-4."""
-    if value == 0 or 1e-3 <= abs(value) < 1e7:
-        return repr(float(value))
-    digits = re.sub(r"[-.]|e.*", "", repr(float(value))).strip("0")
-    exponent = int(f"{value:.17e}".partition("e")[2])
-    return f"{'-' if value < 0 else ''}{digits[0]}.{digits[1:] or '0'}E{exponent}"

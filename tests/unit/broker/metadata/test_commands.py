@@ -29,7 +29,7 @@ from odradek.broker.metadata.errors import (
     InvalidTopic,
     PolicyViolation,
     TopicAlreadyExists,
-    UnknownTopicId,
+    TopicIdNotFound,
     UnknownTopicOrPartition,
     UnsupportedMetadataVersion,
 )
@@ -199,7 +199,7 @@ def test_invalid_deletions_are_rejected() -> None:
         return [type(result.error) for result in plan.result]
 
     assert errors(TopicToDelete("no")) == [UnknownTopicOrPartition]
-    assert errors(TopicToDelete(None, unknown)) == [UnknownTopicId]
+    assert errors(TopicToDelete(None, unknown)) == [TopicIdNotFound]
     assert errors(TopicToDelete("a", a)) == [InvalidRequest]
     assert errors(TopicToDelete(None)) == [InvalidRequest]
     assert errors(TopicToDelete("a"), TopicToDelete("a")) == [InvalidRequest]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.tools.cli.config_quotas import format_java_double
 from odradek.broker.tools.cli.configs import parse_configs
 from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.offline.dump.json_converter import format_java_double
 from tests.support import cli
 
 
