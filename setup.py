@@ -19,6 +19,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from setuptools import Extension, setup
+from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 loader = SimpleNamespace(**runpy.run_path("src/odradek/_compiled.py"))
@@ -36,6 +37,16 @@ def can_compile() -> bool:
         print(f"odradek: using pure Python: C compiler ({compiler[0]}) or Python.h not found", file=sys.stderr)
         return False
     return True
+
+
+class CleanBuild(build):
+    """Starts from an empty build directory; otherwise a wheel would include modules deleted since the last build."""
+
+    def run(self) -> None:
+        """Remove the previous output and build."""
+        for directory in (self.build_purelib, self.build_platlib):
+            shutil.rmtree(directory, ignore_errors=True)
+        super().run()
 
 
 class MypycBuild(build_ext):
@@ -87,4 +98,7 @@ class MypycBuild(build_ext):
 
 
 # The placeholder gives the wheel its platform tag. mypyc runs only when extensions are built, not for metadata.
-setup(ext_modules=[Extension(loader.LIBRARY, [])] if can_compile() else [], cmdclass={"build_ext": MypycBuild})
+setup(
+    ext_modules=[Extension(loader.LIBRARY, [])] if can_compile() else [],
+    cmdclass={"build": CleanBuild, "build_ext": MypycBuild},
+)
