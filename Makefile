@@ -1,4 +1,4 @@
-# The verbs of the project. Everything needs only git, make and Python >= 3.11; the JVM checks also need Java and Maven.
+# Requires make and Python 3.11 or newer. CONTRIBUTING.md lists the additional tools for `make test-all`.
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
 
@@ -11,57 +11,68 @@ DEV_STAMP := $(VENV)/.dev-installed
 CLASSPATH := build/jvm-classpath.txt
 JVM_CLASSES := build/jvm-classes.jsa
 
-# The first interpreter that is new enough; `make PYTHON=/path/to/python3.12 setup` overrides it.
-PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
+# The first supported interpreter on PATH. Override with `make PYTHON=/path/to/python3.12 setup`.
+PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo $$p; break; }; done)
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 PYTEST := $(BIN)/python -m pytest
 T ?= tests
-# Tests wait for brokers, clients and timers more than they compute, so there are more workers than a small machine has cores.
+# Tests spend much of their time waiting for brokers and timers, so use more workers than cores.
 WORKERS ?= 3
-SPREAD := -n $(WORKERS)
+PARALLEL := -n $(WORKERS)
+# Markers of the tests that `make test` omits.
+EXTENDED := slow or jvm or browser or image or external
+ROUNDS ?= 1
 PACKAGES := broker protocol storage config src
 BUILDER ?= docker
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 
-# `make PURE=1 ...` runs the sources and compiles nothing.
 ifdef PURE
 export ODRADEK_PURE := 1
 endif
 
-.PHONY: help setup compile dev run fmt lint test test-one test-pure test-crash test-conformance test-jvm test-all jvm bench bench-kafka docs image ci clean
+.PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
+	bench-kafka docs image clean
 
 help:
-	@echo "make setup             create $(VENV) from requirements.lock, with the odradek command in it"
-	@echo "make compile           compile the hot modules anew if a source has changed; PURE=1 with any verb: run the sources"
-	@echo "make run [ARGS=...]    start the broker in the foreground (127.0.0.1:9092, data in ./data)"
-	@echo "make fmt | lint        format | check format, lint, types and import contracts"
-	@echo "make test              the whole suite but the JVM checks"
-	@echo "make test-one T=...    one file or test, from source, with SEED=... to replay a random one"
-	@echo "make test-crash        SIGKILL under load; make test-conformance: stock Python and C clients"
-	@echo "make test-jvm          Apache Kafka's own tools against the broker (needs Java and Maven); make test-all: both"
-	@echo "make bench             ratios to bare loops, beside the stored ones (a minute; ARGS=--record, ARGS=--all)"
-	@echo "make bench-kafka       side by side with Apache Kafka, into docs/reference/benchmarks.md (half an hour; ARGS=--help)"
-	@echo "make docs | image | ci | clean (all that was built; the data stays)"
+	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
+	@echo "make setup             create $(VENV) with the odradek command and compile the hot modules"
+	@echo "make dev               install the development tools"
+	@echo "make compile           recompile the hot modules if a source file has changed"
+	@echo "make fmt               format the code and apply automatic fixes"
+	@echo "make lint              check formatting, lint rules, types and import contracts"
+	@echo "make test              run the tests that need only Python (about 5 minutes)"
+	@echo "make test-one T=...    run one directory, file or test without compiling; SEED=... sets the seed"
+	@echo "make test-extended     run the slow tests and those that need Java, Chromium, root or other tools"
+	@echo "make test-pure         run the unit and property tests without the compiled modules"
+	@echo "make test-all          run test, test-pure and test-extended"
+	@echo "make soak [ROUNDS=n]   run the randomised tests with new random seeds"
+	@echo "make coverage [T=...]  measure the coverage of make test and write build/coverage/index.html"
+	@echo "make bench [ARGS=...]  compare throughput with the stored results (about a minute)"
+	@echo "make bench-kafka       benchmark against Apache Kafka (about 30 minutes; see ARGS=--help)"
+	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
+	@echo "make image             build the container image"
+	@echo "make clean             remove $(VENV) and all build output, but keep ./data"
+	@echo "Add PURE=1 to any target to use pure Python instead of the compiled modules."
 
 # --- set-up ---------------------------------------------------------------------------------------------------------
 
-# A changed lock gives a new environment, so nothing unpinned survives in it.
+# Recreate the environment when a lock file changes, so that no unpinned package remains.
 $(RUNTIME_STAMP): requirements.lock requirements-build.lock
-	@test -n "$(PYTHON)" || { echo "no Python >= 3.11 found; say which: make PYTHON=/path/to/python3" >&2; exit 1; }
-	@echo "setting up $(VENV), once"
+	@test -n "$(PYTHON)" || { echo "Python 3.11 or newer not found; use make PYTHON=/path/to/python3" >&2; exit 1; }
+	@echo "creating $(VENV)"
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
 		rm -rf $(VENV); \
 		$(PYTHON) -m venv --without-pip $(VENV) && $(PYTHON) -m pip --python $(BIN)/python install --quiet pip; \
 	} || { \
 		rm -rf $(VENV); \
-		echo "$(PYTHON) can neither make a virtual environment with pip in it nor lend its own pip:" \
+		echo "$(PYTHON) cannot create a virtual environment with pip:" \
 			"install its venv package (Debian: python3-venv)" >&2; exit 1; }
 	@$(PIP) install --quiet --no-deps -r requirements.lock
 	@touch $@
 
-# compat mode: one .pth line, so start-up pays for no import hook; setuptools warns that it may go one day.
+# The compat mode installs a .pth file instead of an import hook, which would slow down startup.
 $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
 	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP) install --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
 	@$(BIN)/python -m compileall -q $(PACKAGES)
@@ -101,40 +112,43 @@ lint: dev
 	$(BIN)/lint-imports
 
 test: setup dev
-	$(PYTEST) $(SPREAD) -m "not jvm" tests
+	$(PYTEST) $(PARALLEL) -m "not ($(EXTENDED))" tests
 
-# Who edits a compiled module does not wait for a compiler here; ODRADEK_PURE=0 takes what is compiled and current.
+test-extended: setup dev jvm
+	$(PYTEST) $(PARALLEL) -m "$(EXTENDED)" tests
+
+test-all: test test-pure test-extended
+
+# Set ODRADEK_PURE=0 to use the compiled modules if they are up to date.
 test-one: dev
 	ODRADEK_PURE=$${ODRADEK_PURE-1} $(PYTEST) $(T)
 
-# What the compiled modules do, done by their sources; and what only these can be asked. Tests that load no compiled
-# module are the same in both forms, so the long ones of them are left to the other run.
+# These long files import no compiled module, so there is no need to run them twice.
 SAME_IN_BOTH_FORMS := tests/property/test_messages.py tests/property/test_messages_interop.py
 test-pure: dev
-	ODRADEK_PURE=1 $(PYTEST) $(SPREAD) $(SAME_IN_BOTH_FORMS:%=--ignore=%) \
-		tests/unit tests/property tests/unit/project tests/crash/test_swap_crashes.py
+	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) $(SAME_IN_BOTH_FORMS:%=--ignore=%) \
+		tests/unit tests/property tests/crash/test_swap_crashes.py
 
-test-crash: setup dev
-	$(PYTEST) $(SPREAD) tests/crash
+soak: setup dev
+	@for round in $$(seq $(ROUNDS)); do \
+		seed=$$($(BIN)/python -c 'import random; print(random.getrandbits(31))'); \
+		echo "round $$round of $(ROUNDS): SEED=$$seed"; \
+		SEED=$$seed $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
+	done
 
-test-conformance: setup dev
-	$(PYTEST) $(SPREAD) -m "not jvm" tests/conformance
+# Includes broker subprocesses. Compiled modules cannot be traced, so this uses pure Python.
+coverage: dev
+	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) -m "not ($(EXTENDED))" --cov --cov-report=term --cov-report=html $(T)
 
 $(CLASSPATH): tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@
 
-# JVMs of the tests start in half the time with it; those that are too old to make one do without.
+# A class data sharing archive halves JVM startup time. It is optional, because old JVMs cannot create one.
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 	@$(BIN)/python -m tests.support.java_archive >/dev/null 2>&1 || true
 
 jvm: $(CLASSPATH) $(JVM_CLASSES)
-
-test-jvm: setup dev jvm
-	$(PYTEST) $(SPREAD) -m jvm tests
-
-test-all: setup dev jvm
-	$(PYTEST) $(SPREAD) tests
 
 bench: setup dev
 	$(BIN)/python -m tests.bench $(ARGS)
@@ -154,12 +168,11 @@ docs: dev
 	$(BIN)/python docker/grafana/generator
 	$(BIN)/mkdocs build --strict
 
-# `make image BUILDER=buildah` needs no container engine; its own format would lose the health check.
+# `make image BUILDER=buildah` needs no container engine. Its default OCI format would drop the health check.
 image:
 	$(BUILDER) build $(if $(findstring buildah,$(BUILDER)),--format docker) --file docker/Dockerfile \
 		--build-arg VERSION=$(VERSION) --tag odradek:dev $(IMAGE_OPTIONS) .
 
-ci: lint test
-
 clean:
-	rm -rf $(VENV) build site src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache *.egg-info
+	rm -rf $(VENV) build site src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis \
+		.import_linter_cache

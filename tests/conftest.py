@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import is_hypothesis_test, settings
 
 from odradek import _compiled
 from tests.support import java
@@ -20,10 +20,28 @@ from tests.support.prerequisites import is_ci, require_program
 # Slow suites run first and small files last, so that all workers finish at about the same time.
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
 DEFAULT_SEED = 1
+FIXTURE_MARKERS = {"kcat": "external", "client_host": "jvm", "seed": "randomised"}
+"""Markers that a test gets by using a fixture."""
 
-# Examples are fixed unless SEED is set; `make soak` also passes it as --hypothesis-seed.
 settings.register_profile("odradek", deadline=None, print_blob=True, derandomize=not os.environ.get("SEED"))
 settings.load_profile("odradek")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Make SEED apply to Hypothesis too."""
+    if os.environ.get("SEED"):
+        config.option.hypothesis_seed = os.environ["SEED"]
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Add the markers implied by a test's fixtures and directory."""
+    for name in FIXTURE_MARKERS.keys() & item.fixturenames:
+        item.add_marker(FIXTURE_MARKERS[name])
+    if item.nodeid.startswith(("tests/property/", "tests/crash/")) or is_hypothesis_test(item.obj):
+        item.add_marker("randomised")
+    if item.nodeid.startswith("tests/crash/disk_faults/"):
+        item.add_marker("external")
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -38,8 +38,8 @@ _PERIOD: Final = 8192
 _THREE_BYTE_LIMIT: Final = 1 << 20
 _SINGLE_BYTE_COLUMN: Final = bytes(range(0, 128, 2))
 _FIRST_BYTE_COLUMN: Final = bytes(range(128, 256, 2)) * 128
-_SECOND_BYTE_FINAL_COLUMN: Final = b"".join(bytes((value,)) * 64 for value in range(128))
-_SECOND_BYTE_CONTINUED_COLUMN: Final = b"".join(bytes((value,)) * 64 for value in range(128, 256))
+_SECOND_BYTE_FINAL_COLUMN: Final = b"".join([bytes((value,)) * 64 for value in range(128)])
+_SECOND_BYTE_CONTINUED_COLUMN: Final = b"".join([bytes((value,)) * 64 for value in range(128, 256)])
 
 _CONTINUATION_BYTES: Final = bytes(range(128, 256))
 _FINAL_BYTES: Final = bytes(range(128))
@@ -316,7 +316,7 @@ def _scan_timestamp_deltas(data: bytes, position: int, width: int, stride: int, 
         zigzag_values = {word >> 8 << 7 | word & 0x7F for word in words}
     else:
         zigzag_values = {
-            _combine_varint_bytes(digits) for digits in set(zip(*(column[:rows] for column in columns), strict=True))
+            _combine_varint_bytes(digits) for digits in set(zip(*[column[:rows] for column in columns], strict=True))
         }
     deltas = [(raw >> 1) ^ -(raw & 1) for raw in zigzag_values]
     return rows, min(deltas), max(deltas)

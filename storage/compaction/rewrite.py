@@ -207,7 +207,7 @@ class _Cleaner:
         if max_entries < 1:
             raise UncleanableLog(f"offset map of {task.dedupe_buffer_bytes} bytes cannot hold one key")
         start_offset = task.first_dirty_offset
-        transactions = CleanedTransactionMetadata(txn for txn in self._aborted if txn.last_offset >= start_offset)
+        transactions = CleanedTransactionMetadata([txn for txn in self._aborted if txn.last_offset >= start_offset])
         dirty = [source for source in task.sources if self._end_offsets[source.base_offset] > start_offset]
         self._bytes_to_read = sum(source.log_bytes for source in (*dirty, *task.sources))  # map and copy
         for source in dirty:

@@ -517,7 +517,7 @@ class LogSegment:
             self.time_index.file.prepare_flush(),
             self.txn_index.prepare_flush(),
         )
-        return [self.log.open(), *(file for file in indexes if file is not None)]
+        return [self.log.open(), *[file for file in indexes if file is not None]]
 
     def file_paths(self) -> list[str]:
         """Return the paths of the files that a flush of a sealed segment must sync; some may not exist."""

@@ -152,6 +152,7 @@ def test_topic_series_are_removed_on_deletion_and_reset_on_recreation(
         assert ParsedScrape(broker.http_get("/metrics")).value(name) >= total, "the sum keeps what was counted"
 
 
+@pytest.mark.external
 def test_output_is_valid_for_openmetrics_and_promtool(broker: BrokerProcess) -> None:
     request = urllib.request.Request(
         f"http://{broker.host}:{broker.http_port}/metrics", headers={"Accept": OPENMETRICS}

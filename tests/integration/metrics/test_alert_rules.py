@@ -23,6 +23,7 @@ BLOCKS = {found[1]: found[0] for found in re.finditer(r"- alert: (\w+)\n(?:(?! *
 FIRING = 'sum by (alertname) (ALERTS{alertstate="firing"})'
 
 
+@pytest.mark.external
 def test_promtool_accepts_rules_and_configuration() -> None:
     assert f"{len(BLOCKS)} rules found" in promtool("check", "rules", str(RULES))
     promtool("check", "config", str(DIRECTORY / "prometheus.yml"))
@@ -52,6 +53,7 @@ def test_runbook_has_no_stale_entries() -> None:
     assert set(re.findall(r"^### (\w+)$", RUNBOOK, re.MULTILINE)) == BLOCKS.keys()
 
 
+@pytest.mark.external
 def test_rules_fire_only_when_expected(tmp_path: Path) -> None:
     tests = [_healthy_case(), *(_case(case) for case in CASES)]
     path = tmp_path / "tests.json"  # JSON is YAML
