@@ -20,7 +20,7 @@ from tests.support.prerequisites import is_ci, require_program
 # Slow suites run first and small files last, so that all workers finish at about the same time.
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
 DEFAULT_SEED = 1
-FIXTURE_MARKERS = {"kcat": "external", "client_host": "jvm", "seed": "randomised"}
+FIXTURE_MARKERS = {"kcat": "external", "small_disk": "external", "seed": "randomised"}
 """Markers that a test gets by using a fixture."""
 
 settings.register_profile("odradek", deadline=None, print_blob=True, derandomize=not os.environ.get("SEED"))

@@ -68,6 +68,12 @@ def fill(broker: BrokerProcess, name: str, first_due_ms: int) -> Topic:
 
 
 @pytest.fixture
+def java_host(request: pytest.FixtureRequest) -> ClientHost | None:
+    """The JVM for Java clients, started only for tests marked `jvm`."""
+    return request.getfixturevalue("client_host") if request.node.get_closest_marker("jvm") else None
+
+
+@pytest.fixture
 def topic(shared_broker: BrokerProcess, unique: str) -> Topic:
     """A topic whose pending records do not come due during the test."""
     return fill(shared_broker, unique, int(now_ms()) + MAX_DELAY_MS // 2)
@@ -148,14 +154,14 @@ async def consume_with_aiokafka(bootstrap: str, topic: Topic) -> ConsumerState:
 
 @pytest.mark.parametrize("client", CLIENTS)
 async def test_consumer_stops_at_delivery_watermark_and_counts_pending_as_lag(
-    client: str, bootstrap: str, topic: Topic, client_host: ClientHost | None
+    client: str, bootstrap: str, topic: Topic, java_host: ClientHost | None
 ) -> None:
     """The end offset is the delivery watermark, whereas lag is measured against the high watermark."""
     if client == "aiokafka":
         state = await consume_with_aiokafka(bootstrap, topic)
     elif client == "java":
-        assert client_host is not None
-        state = consume_with_java(client_host, bootstrap, topic)
+        assert java_host is not None
+        state = consume_with_java(java_host, bootstrap, topic)
     else:
         state = {"librdkafka": consume_with_librdkafka, "kafka-python": consume_with_kafka_python}[client](
             bootstrap, topic
@@ -197,11 +203,9 @@ def test_admin_client_lists_offsets_and_deletes_up_to_delivery_watermark(bootstr
 
 
 @pytest.fixture
-def make_sender(bootstrap: str, client_host: ClientHost | None) -> Callable[..., SyncProducer]:
+def make_sender(bootstrap: str, java_host: ClientHost | None) -> Callable[..., SyncProducer]:
     """Return a producer factory that takes a client name, an optional transactional ID and options."""
-    return lambda client, *arguments, **options: producer_factories(client_host)[client](
-        bootstrap, *arguments, **options
-    )
+    return lambda client, *arguments, **options: producer_factories(java_host)[client](bootstrap, *arguments, **options)
 
 
 def send_expecting_error(sender: SyncProducer, topic: str, timestamp_ms: int) -> str:
@@ -253,9 +257,9 @@ def test_broker_error_message_reaches_client(topic: Topic, make_sender: Callable
     sender.close()
 
 
-@pytest.mark.parametrize("client", [*CLIENTS, "kcat"])
+@pytest.mark.parametrize("client", [*CLIENTS, pytest.param("kcat", marks=pytest.mark.external)])
 def test_switching_to_immediate_mode_releases_pending_records(
-    client: str, shared_broker: BrokerProcess, unique: str, client_host: ClientHost | None, kcat: str
+    client: str, shared_broker: BrokerProcess, unique: str, java_host: ClientHost | None, request: pytest.FixtureRequest
 ) -> None:
     with contextlib.ExitStack() as stack:
         raw = stack.enter_context(RawClient((shared_broker.host, shared_broker.port)))
@@ -267,7 +271,8 @@ def test_switching_to_immediate_mode_releases_pending_records(
         send("visible", -1_000)
         send("pending", MAX_DELAY_MS)
         send("behind it", -1_000)
-        reader = consumer_factories(client_host, kcat)[client](shared_broker.bootstrap, ConsumerSpec(unique, 1))
+        kcat = request.getfixturevalue("kcat") if client == "kcat" else None
+        reader = consumer_factories(java_host, kcat)[client](shared_broker.bootstrap, ConsumerSpec(unique, 1))
         stack.callback(reader.stop)
         expect(reader, "visible")
         set_configs(raw, unique, delivery_mode="immediate")

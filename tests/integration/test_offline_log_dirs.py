@@ -28,6 +28,7 @@ from tests.support.log_dirs import (
     snapshot_tree,
     wait_for_leaders,
 )
+from tests.support.prerequisites import skip_or_fail
 from tests.support.raw_client import RawClient, eventually
 
 PROPERTIES = {
@@ -178,7 +179,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         ["mount", "-t", "tmpfs", "-o", f"size={FULL_AFTER_MIB}m", "tmpfs", str(disk)], check=False, capture_output=True
     )
     if result.returncode != 0:
-        pytest.skip(f"no file system can be mounted here: {result.stderr.decode().strip()}")
+        skip_or_fail(f"cannot mount a tmpfs: {result.stderr.decode().strip()}")
     yield disk
     subprocess.run(["umount", str(disk)], check=True)
 

@@ -11,16 +11,15 @@ from tests.crash.disk_faults.harness import DiskFaultHarness
 from tests.support import mounts
 from tests.support.broker import is_reference_run
 from tests.support.mounts import LoopDisk
+from tests.support.prerequisites import skip_or_fail
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip these tests if file systems cannot be mounted."""
-    local_items = [item for item in items if Path(__file__).parent in item.path.parents]
-    reason = local_items and (
-        mounts.unavailable_reason() or (is_reference_run() and "inspects Odradek's own process and directories")
-    )
-    for item in local_items if reason else ():
-        item.add_marker(pytest.mark.skip(reason=reason))
+@pytest.fixture(scope="session", autouse=True)
+def _require_mounts() -> None:
+    if is_reference_run():
+        pytest.skip("inspects Odradek's own process and directories")
+    if reason := mounts.unavailable_reason():
+        skip_or_fail(reason)
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.support.log_dirs import create_in, log_dirs, new_directories
 from tests.support.prometheus_server import Prometheus, promtool
 from tests.support.raw_client import RawClient
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")
+pytestmark = [pytest.mark.external, pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")]
 
 RATE_S = 5
 VALUES = {"__rate_interval": f"{RATE_S}s", "instance": ".+", "topic": ".+", "group": ".+", "request": ".+"}
