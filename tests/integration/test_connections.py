@@ -179,7 +179,7 @@ def test_forged_collection_length_closes_connection(
     _, data = bad_client.frame(api, version, body=body)
     assert len(data) < 60
     bad_client.socket.sendall(data)
-    bad_client.expect_close(within_s=READ_WITHIN_S)
+    bad_client.expect_close(timeout_s=READ_WITHIN_S)
     if not is_reference:
         assert broker.resident_bytes() - before < 50 * MEBIBYTE
 

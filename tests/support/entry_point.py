@@ -50,7 +50,7 @@ class EntryPointBroker(BrokerProcess):
         programs = self.directory / "bin"
         programs.mkdir(exist_ok=True)
         program = programs / "odradek"
-        program.write_text(f'#!/bin/sh\nexec {sys.executable} -m broker "$@"\n', encoding="utf-8")
+        program.write_text(f'#!/bin/sh\nexec {sys.executable} -m odradek "$@"\n', encoding="utf-8")
         program.chmod(0o755)
         path = f"{programs}{os.pathsep}{os.environ['PATH']}"
         self.environment = {"PATH": path, **to_env_vars(self.properties), **self.extra_variables}
