@@ -386,6 +386,7 @@ class LogManager:
             is_new_path = not self._fs.exists(path)
             if not is_new_path:
                 self._check_topic_id(path, topic_id)
+                self._check_exact_name(path)
             try:
                 log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
                 log = self._log_factory.create(path, tp, config, topic_id)
@@ -408,6 +409,16 @@ class LogManager:
             stored_id = read_partition_metadata(self._fs, path)
             if topic_id is not None and stored_id is not None and stored_id != topic_id:
                 raise InconsistentTopicId(path, topic_id, stored_id)
+
+    def _check_exact_name(self, path: str) -> None:
+        """Reject a directory whose name differs in case. Its topic ID may be missing, so that check is not enough."""
+        parent, name = os.path.split(path)
+        try:
+            entries = self._fs.list_dir(parent)
+        except OSError as error:
+            raise StorageFailure(f"cannot list {parent}: {error}", parent) from error
+        if all(entry.name != name for entry in entries):
+            raise StorageFailure(f"{path} collides with a directory whose name differs only in case")
 
     def _undo_creation(self, path: str) -> None:
         """Remove a partially created log, ignoring errors."""

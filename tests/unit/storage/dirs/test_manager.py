@@ -8,7 +8,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.uuids import format_uuid
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.errors import DirLocked, InconsistentTopicId, StorageFailure
+from odradek.storage.errors import DirLocked, InconsistentTopicId, StorageError, StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append
 
@@ -378,3 +378,25 @@ def test_topic_differing_only_in_case_leaves_the_existing_log_untouched(start_ma
     with pytest.raises(InconsistentTopicId):
         manager.create(TopicPartition("Events", 0), TOPIC_ID[::-1], CONFIG)
     assert cleaner_output.exists()
+
+
+@pytest.mark.parametrize("topic_id", [TOPIC_ID, None], ids=["with topic id", "without topic id"])
+def test_case_collision_survives_deletion_and_restart(start_manager, tmp_path, fs, monkeypatch, topic_id):
+    lower, upper = TopicPartition("events", 0), TopicPartition("Events", 0)
+    manager = start_manager(tmp_path)
+    append(manager.create(lower, topic_id, CONFIG))
+    # On a case-insensitive file system, the other spelling resolves but is not listed.
+    (tmp_path / "Events-0").symlink_to("events-0")
+    list_dir = type(fs).list_dir
+    monkeypatch.setattr(
+        type(fs), "list_dir", lambda *args: [entry for entry in list_dir(*args) if entry.name != "Events-0"]
+    )
+    for remove in (LogManager.delete, LogManager.mark_stray):
+        with pytest.raises(StorageError):
+            manager.create(upper, TOPIC_ID[::-1], CONFIG)
+        remove(manager, upper)
+        manager.deleted_logs.purge(1 << 60)
+        assert manager.dirs[0].is_online and (tmp_path / "Events-0").exists()
+        kill(manager)
+        manager = start_manager(tmp_path)
+        assert [(tp, log.topic_id, log.log_end_offset) for tp, log in manager.logs.items()] == [(lower, topic_id, 1)]
