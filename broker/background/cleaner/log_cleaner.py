@@ -93,6 +93,7 @@ class LogCleaner:
         self._start_child = start_child
         self._after_pass = after_pass
         self._tasks = TaskOwner("cleaner")
+        self._last_scan_ms = -1
         self._wake = asyncio.Event()
         self.write_checkpoints = CoalescingJob(self._write_checkpoints)
         self.stats = CleanerStats(clock.monotonic_ns())
@@ -225,7 +226,7 @@ class LogCleaner:
     def backoff_ms(self) -> int:
         """Delay until the next scan: log.cleaner.backoff.ms, or less if a retry is due earlier."""
         backoff_ms = self._config().backoff_ms
-        retry_ms = self.failure_tracker.next_retry_ms()
+        retry_ms = self.failure_tracker.next_retry_ms(after_ms=self._last_scan_ms)
         if retry_ms is not None:
             backoff_ms = min(backoff_ms, retry_ms - self._now_ms())
         return max(backoff_ms, MIN_BACKOFF_MS)
@@ -237,6 +238,7 @@ class LogCleaner:
 
     async def scan(self) -> None:
         """Start passes on the dirtiest cleanable logs, up to log.cleaner.threads."""
+        self._last_scan_ms = self._now_ms()
         candidates = await self._find_cleanable_logs()
         config = self._config()
         now_ns = self._clock.monotonic_ns()

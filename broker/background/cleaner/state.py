@@ -150,9 +150,11 @@ class CleanerFailureTracker:
             if logs_by_partition.get(tp) is not retry.log:
                 del self._retries[tp]
 
-    def next_retry_ms(self) -> int | None:
-        """Return the time of the earliest scheduled retry, or None if there is none."""
-        return min((retry.retry_at_ms for retry in self._retries.values()), default=None)
+    def next_retry_ms(self, after_ms: int = -1) -> int | None:
+        """Return the time of the earliest retry scheduled after `after_ms`, or None if there is none."""
+        return min(
+            (retry.retry_at_ms for retry in self._retries.values() if retry.retry_at_ms > after_ms), default=None
+        )
 
 
 class CleaningPass:

@@ -278,6 +278,15 @@ async def test_transient_failure_is_retried_in_new_process_after_backoff(
     assert harness.cleaner.failure_tracker.next_retry_ms() is None
 
 
+async def test_expired_retry_triggers_only_one_scan(harness: CleanerHarness) -> None:
+    log = harness.create("t", config=LogConfig()).log
+    cleaner = harness.cleaner
+    harness.hosted.clock.wall_ms += cleaner.failure_tracker.schedule_retry(log, cleaner._now_ms(), 1_000)
+    assert cleaner.backoff_ms < harness.config.backoff_ms
+    await harness.scan()
+    assert cleaner.backoff_ms == harness.config.backoff_ms
+
+
 async def test_spawn_failure_is_retried(harness: CleanerHarness) -> None:
     harness.create("t")
     harness.spawn_error = OSError(errno.EMFILE, "Too many open files")
