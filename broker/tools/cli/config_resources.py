@@ -97,10 +97,11 @@ def alter(client: ClusterClient, entities: list[ConfigEntity], added: dict[str, 
     resource = AlterConfigsResource(
         resource_type=RESOURCE_KINDS[entity.type].resource_type, resource_name=entity.name, configs=changes
     )
+    broker = _target_broker(entity)
     request = IncrementalAlterConfigsRequest(resources=[resource])
     response = client.request_with_retries(
         request,
-        broker=_target_broker(entity) or client.find_controller(),
+        broker=client.find_controller() if broker is None else broker,
         get_error_codes=lambda response: [single_result(response.responses).error_code],
     )
     [row] = response.responses

@@ -226,6 +226,7 @@ class ConsoleConsumerConfig(NamedTuple):
     isolation_level: int
     auto_commit: bool
     formatter: Callable[[ConsumerRecord], bytes]
+    properties: Mapping[str, str]
 
 
 def build_parser() -> CommandParser:
@@ -298,6 +299,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
         _resolve_isolation_level(options, properties),
         properties.get("enable.auto.commit", "true").strip().lower() == "true",
         _create_formatter(options),
+        properties,
     )
     return options, config
 
@@ -380,7 +382,7 @@ def run(arguments: Sequence[str]) -> int:
     options, config = parse_options(arguments)
     with (
         ShutdownSignalHandler() as shutdown,
-        open_client(options, ClientConfig(client_id="console-consumer")) as client,
+        open_client(options, ClientConfig(client_id="console-consumer"), config.properties) as client,
     ):
         counter = MessageCounter()
         try:

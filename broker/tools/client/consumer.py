@@ -103,11 +103,17 @@ def fetch(
     """
     by_leader, results = _group_by_leader(client, positions)
     connections = [client.connection(leader) for leader in by_leader]
-    for connection, partitions in zip(connections, by_leader.values(), strict=True):
-        request = _build_fetch_request({tp: positions[tp] for tp in partitions}, max_wait_ms, isolation_level)
-        connection.send(request, max_version=MAX_FETCH_VERSION)
-    for connection in connections:
-        response = connection.receive(timeout_s=client.config.request_timeout_s + max_wait_ms / 1000)
+    timeout_s = client.config.request_timeout_s + max_wait_ms / 1000
+    try:
+        for connection, partitions in zip(connections, by_leader.values(), strict=True):
+            request = _build_fetch_request({tp: positions[tp] for tp in partitions}, max_wait_ms, isolation_level)
+            connection.send(request, max_version=MAX_FETCH_VERSION)
+        responses = [connection.receive(timeout_s=timeout_s) for connection in connections]
+    except ClientError:
+        for leader in by_leader:  # the healthy connections may have unread responses
+            client.disconnect(leader)
+        raise
+    for connection, response in zip(connections, responses, strict=True):
         for topic in response.responses:
             for row in topic.partitions:
                 partition = TopicPartition(topic.topic, row.partition_index)

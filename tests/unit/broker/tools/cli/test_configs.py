@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from odradek.broker.tools.cli.config_entities import BROKERS, ConfigEntity
+from odradek.broker.tools.cli.config_resources import alter
 from odradek.broker.tools.cli.configs import parse_configs
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.offline.dump.json_converter import format_java_double
@@ -68,3 +72,11 @@ def test_double_formatting_matches_java(value, text):
 )
 def test_invalid_arguments_are_rejected_before_connecting(arguments, reason):
     assert reason in cli.run_expecting_error("configs", *arguments, bootstrap="127.0.0.1:1")
+
+
+@pytest.mark.parametrize(("name", "target"), [("0", 0), ("2", 2), ("", 1)])
+def test_alter_targets_named_broker_or_controller(name, target):
+    client = Mock(find_controller=lambda: 1)
+    client.request_with_retries.return_value.responses = [Mock(error_code=0)]
+    alter(client, [ConfigEntity(BROKERS, name)], {"a": "1"}, [])
+    assert client.request_with_retries.call_args.kwargs["broker"] == target

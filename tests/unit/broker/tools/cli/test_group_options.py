@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from odradek.broker.tools.cli.consume import parse_options as parse_consume
+from odradek.broker.tools.cli.consume import run as run_consume
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.groups import parse_options as parse_groups
 from odradek.broker.tools.client.consumer import StartPosition
 from odradek.broker.tools.client.offsets import EARLIEST, LATEST
+from tests.support.scripted_broker import ScriptedBroker
 
 
 @pytest.mark.parametrize(
@@ -94,3 +96,10 @@ def test_consume_reads_group_and_auto_commit_from_properties():
     command_line = "--topic t --consumer-property group.id=g --consumer-property enable.auto.commit=false"
     config = parse_consume(command_line.split())[1]
     assert (config.group, config.auto_commit) == ("g", False)
+
+
+def test_consume_rejects_security_protocol_before_connecting():
+    arguments = ["--topic", "t", "--timeout-ms", "1", "--command-property", "security.protocol=SSL"]
+    with ScriptedBroker() as broker, pytest.raises(CommandError, match="SSL is not supported"):
+        run_consume(["--bootstrap-server", broker.address, *arguments])
+    assert broker.connections == 0

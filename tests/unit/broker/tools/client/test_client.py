@@ -360,3 +360,21 @@ def test_out_of_range_value_is_rejected_before_sending():
     out_of_range = pytest.raises(ClientError, match="out of range in FETCH")
     with ScriptedBroker() as broker, ClusterClient(broker.address) as client, out_of_range:
         client.request(FetchRequest(max_wait_ms=1 << 40, topics=[]))
+
+
+def test_failed_fetch_reconnects_to_every_leader():
+    with (
+        ScriptedBroker() as bootstrap,
+        ScriptedBroker({ApiKey.FETCH: respond_in_sequence(DISCONNECT, FetchResponse())}, node_id=2) as failing,
+        ScriptedBroker({ApiKey.FETCH: lambda _: FetchResponse()}, node_id=3) as healthy,
+        ClusterClient(bootstrap.address) as client,
+    ):
+        metadata = bootstrap.metadata([topic(2, partitions=2)])
+        metadata.topics[0].partitions[1].leader_id = 3
+        metadata.brokers += failing.metadata().brokers + healthy.metadata().brokers
+        bootstrap.handlers[ApiKey.METADATA] = lambda _: metadata
+        positions = {T0: 0, TopicPartition("t", 1): 0}
+        with pytest.raises(BrokerConnectionError):
+            fetch(client, positions, max_wait_ms=0)
+        assert fetch(client, positions, max_wait_ms=0) == []
+        assert (failing.connections, healthy.connections) == (2, 2)
