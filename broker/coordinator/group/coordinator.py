@@ -489,8 +489,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         deleted = frozenset(topics)
         if not deleted:
             return
-        for partition in self._runtime.active_partitions():
-            self._runtime.submit(partition, lambda shard: shard.delete_topic_offsets(deleted))
+        for partition in sorted(self._runtime.partitions()):
+            self._runtime.submit_when_loaded(partition, lambda shard: shard.delete_topic_offsets(deleted))
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""

@@ -171,6 +171,7 @@ class CoordinatorContext(Generic[S]):
         "is_busy",
         "is_lingering",
         "is_writing",
+        "load_callbacks",
         "partition",
         "queue",
         "remaining_unbatched_writes",
@@ -182,6 +183,7 @@ class CoordinatorContext(Generic[S]):
         self.partition = partition
         self.shard = shard
         self.state = CoordinatorState.LOADING
+        self.load_callbacks: deque[Callable[[], None]] = deque()
         self.queue: deque[CoordinatorOperation[S]] = deque()
         # True while operations are queued or being written. New operations must queue.
         self.is_busy = False
@@ -246,6 +248,8 @@ class CoordinatorLoader(Generic[S]):
             return
         context.state = CoordinatorState.ACTIVE
         context.shard.on_loaded()
+        while context.load_callbacks:
+            context.load_callbacks.popleft()()
         self._stats.load_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
         if replayed:
             logger.info(
@@ -648,6 +652,14 @@ class CoordinatorRuntime(Generic[S]):
             return
         if isinstance(result, asyncio.Future):
             result.add_done_callback(self._log_failure)
+
+    def submit_when_loaded(self, partition: int, command: Callable[[S], CoordinatorResult[None]]) -> None:
+        """Like `submit`, but a loading shard runs the command before its first request instead of dropping it."""
+        context = self._contexts.get(partition)
+        if context is not None and context.state is CoordinatorState.LOADING:
+            context.load_callbacks.append(lambda: self.submit(partition, command))
+        else:
+            self.submit(partition, command)
 
     def _log_failure(self, future: asyncio.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()

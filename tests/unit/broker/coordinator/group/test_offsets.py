@@ -174,3 +174,14 @@ async def test_offset_expiration_yields_between_partitions(
     await rig.coordinator.expire_offsets()
     counter_task.cancel()
     assert len(set(scan_iterations)) == 4
+
+
+async def test_topic_deleted_during_load_loses_its_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = GroupRig(partition_count=1)
+    await rig.commit("g", 1)
+    monkeypatch.setattr("odradek.broker.coordinator.runtime.runtime.LOAD_RECORDS_PER_YIELD", 1)
+    coordinator = rig.restarted().coordinator
+    assert coordinator._runtime.is_loading
+    coordinator.on_topics_deleted(["t"])
+    await settle()
+    assert coordinator._runtime.get_shard(0).offsets.group_ids() == []
