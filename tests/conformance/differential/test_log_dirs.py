@@ -282,9 +282,15 @@ def test_throttle_rate_validation(three_disks: BrokerPair) -> None:
 def test_placement_counts_logs(three_disks: BrokerPair, unique: str) -> None:
     """A new partition is placed in the directory with the fewest logs."""
 
-    def run(broker: BrokerProcess, client: RawClient) -> Any:
+    def count_logs(client: RawClient) -> list[int]:
+        return sorted(sum(len(topic.partitions) for topic in result.topics) for result in describe(client).values())
+
+    def run(broker: BrokerProcess, client: RawClient) -> None:
+        expected = count_logs(client)  # earlier tests may have left the directories unbalanced
+        for _ in range(9):
+            expected[0] += 1
+            expected.sort()
         client.create_topic(unique, 9)
-        found = [sum(len(topic.partitions) for topic in result.topics) for result in describe(client).values()]
-        return max(found) - min(found) <= 1 or found
+        eventually(lambda: count_logs(client) == expected, what=f"log counts of {expected}")
 
     three_disks.run_on_both(run)

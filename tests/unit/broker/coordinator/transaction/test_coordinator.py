@@ -410,6 +410,33 @@ async def test_only_idle_ids_expire_and_expiration_is_persisted() -> None:
             await rig_now.coordinator.add_partitions("idle", idle, [TopicPartition(*T0)])
 
 
+async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = TransactionRig(id_expiration_ms=1_000, expire_interval_ms=2_000)
+    ids = [f"id-{n}" for n in range(20)]
+    for transactional_id in ids:
+        await rig.begin(transactional_id)
+    append = rig.log.append
+
+    async def append_once(*args, **kwargs):
+        result = await append(*args, **kwargs)
+        rig.log.failure = StorageDown()
+        return result
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.coordinator._runtime._writer, "_max_batch_bytes", 1)
+        patch.setattr(rig.log, "append", append_once)
+        await rig.time.advance(2_500)
+    [key] = [bytes(record.key) for record in rig.log.records() if record.value is None]
+    [reused] = [name for name in ids if key.endswith(name.encode())]
+    rig.log.failure = None
+    producer = await rig.begin(reused, T0)
+    await rig.time.advance(2_000)
+    for is_restarted in (False, True):
+        current = rig.restarted() if is_restarted else rig
+        assert len(await current.coordinator.list_transactions(TransactionFilter(), None)) == 1
+        assert current.state(reused).producer == producer
+
+
 async def test_id_is_retained_when_tombstone_write_fails() -> None:
     rig = TransactionRig(id_expiration_ms=1_000, expire_interval_ms=2_000)
     await rig.begin("x")

@@ -109,7 +109,7 @@ async def test_static_member_restart_does_not_rebalance() -> None:
     a.start()
     b.start()
     await rig.time.advance(10_000)
-    generation, owned_by_b = b.generation_id, b.owned
+    generation, owned_by_b, errors_before = b.generation_id, b.owned, list(b.errors)
     old_id, owned_by_a = a.member_id, a.owned
     await a.leave()
     await rig.time.advance(5000)
@@ -119,7 +119,7 @@ async def test_static_member_restart_does_not_rebalance() -> None:
     assert restarted.owned == owned_by_a
     assert restarted.member_id not in ("", old_id)
     assert (b.generation_id, b.owned) == (generation, owned_by_b)
-    assert (restarted.generation_id, b.errors) == (generation, b.errors)
+    assert (restarted.generation_id, b.errors) == (generation, errors_before)
     assert all_owned_partitions([restarted, b]) == ALL
 
 
