@@ -48,6 +48,7 @@ nav:
           - how-to/unblock-scheduled-partition.md
   - Reference:
       - reference/compatibility.md
+      - reference/platforms.md
       - reference/cli.md
       - reference/config.md
       - reference/config-no-effect.md
