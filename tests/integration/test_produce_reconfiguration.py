@@ -40,7 +40,7 @@ class WarmProducer:
     def alter_config(self, name: str, value: str | None, *, resource: str = "", kind: int | None = None) -> None:
         """Set a topic or broker config, or delete it if the value is None."""
         row = (name, DELETE if value is None else SET, value)
-        kinds = {} if kind is None else {"kind": kind}
+        kinds = {} if kind is None else {"resource_type": kind}
         result = incremental_alter_configs(self._admin, self.topic if kind is None else resource, [row], **kinds)
         assert result.error_code == 0, result
 
