@@ -36,9 +36,9 @@ endif
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
-	@echo "make setup             create $(VENV) with the odradek command and compile the hot modules"
+	@echo "make setup             create $(VENV) with the odradek command and compile the performance-critical modules"
 	@echo "make dev               install the development tools"
-	@echo "make compile           recompile the hot modules if a source file has changed"
+	@echo "make compile           recompile the performance-critical modules if a source file has changed"
 	@echo "make fmt               format the code and apply automatic fixes"
 	@echo "make lint              check formatting, lint rules, types and import contracts"
 	@echo "make test              run the tests that need only Python (about 5 minutes)"
@@ -48,7 +48,7 @@ help:
 	@echo "make test-all          run test, test-pure and test-extended"
 	@echo "make soak [ROUNDS=n]   run the randomised tests with new random seeds"
 	@echo "make coverage [T=...]  measure the coverage of make test and write build/coverage/index.html"
-	@echo "make bench [ARGS=...]  compare throughput with the stored results (about a minute)"
+	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
 	@echo "make bench-kafka       benchmark against Apache Kafka (about 30 minutes; see ARGS=--help)"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"
@@ -72,7 +72,7 @@ $(RUNTIME_STAMP): requirements.lock requirements-build.lock
 	@$(PIP) install --quiet --no-deps -r requirements.lock
 	@touch $@
 
-# The compat mode installs a .pth file instead of an import hook, which would slow down startup.
+# editable_mode=compat installs a .pth file instead of an import hook, which would slow down startup.
 $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
 	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP) install --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
 	@$(BIN)/python -m compileall -q $(PACKAGES)
@@ -84,7 +84,7 @@ $(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
 
 # Compiled modules depend on the types of everything they import. Without a C compiler the broker runs as pure Python.
 $(COMPILE_STAMP): $(PROJECT_STAMP) setup.py $(shell find $(PACKAGES) -name '*.py')
-	@echo "compiling the hot modules (about a minute; skip with PURE=1)"
+	@echo "compiling the performance-critical modules (about a minute; skip with PURE=1)"
 	@$(PIP) install --quiet --no-deps -r requirements-build.lock
 	@ODRADEK_PURE=0 $(BIN)/python setup.py --quiet build_ext --build-lib src
 	@touch $@
@@ -123,10 +123,10 @@ test-all: test test-pure test-extended
 test-one: dev
 	ODRADEK_PURE=$${ODRADEK_PURE-1} $(PYTEST) $(T)
 
-# These long files import no compiled module, so there is no need to run them twice.
-SAME_IN_BOTH_FORMS := tests/property/test_messages.py tests/property/test_messages_interop.py
+# These slow test files import no compiled module, so there is no need to run them twice.
+PURE_RUN_EXCLUDES := tests/property/test_messages.py tests/property/test_messages_interop.py
 test-pure: dev
-	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) $(SAME_IN_BOTH_FORMS:%=--ignore=%) \
+	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) $(PURE_RUN_EXCLUDES:%=--ignore=%) \
 		tests/unit tests/property tests/crash/test_swap_crashes.py
 
 soak: setup dev

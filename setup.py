@@ -1,4 +1,4 @@
-"""Compile the hot modules with mypyc. The rest of the build is declared in pyproject.toml.
+"""Compile the performance-critical modules with mypyc. The rest of the build is declared in pyproject.toml.
 
 Without a working C compiler, or with ODRADEK_PURE=1, the result is a pure Python wheel. Editable installs are never
 compiled; `make compile` builds the extensions for a checkout.
@@ -81,7 +81,7 @@ class MypycBuild(build_ext):
             extension._needs_stub = False  # normally set by finalize_options, which saw only the placeholder
         self.parallel = True
         super().run()
-        # Written last: the loader ignores an interrupted build.
+        # Write the source hashes last. Without this file the extensions are not used, so an interrupted build is safe.
         (output / "stamp").write_text(stamp)
 
     def build_extensions(self) -> None:
@@ -97,7 +97,8 @@ class MypycBuild(build_ext):
             super().build_extensions()
 
 
-# The placeholder gives the wheel its platform tag. mypyc runs only when extensions are built, not for metadata.
+# The empty placeholder extension gives the wheel its platform tag. MypycBuild replaces it with the real extensions, so
+# that mypyc does not run when only the package metadata is requested.
 setup(
     ext_modules=[Extension(loader.LIBRARY, [])] if can_compile() else [],
     cmdclass={"build": CleanBuild, "build_ext": MypycBuild},

@@ -1,4 +1,8 @@
-"""Functions that build the broker-wide config views from a ConfigResolver."""
+"""Functions that build the broker-wide config views from a ConfigResolver.
+
+A config view is an immutable, typed snapshot of the values that one component needs (see `views.py`). It must be
+rebuilt to pick up a dynamic config change.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,14 @@ def build_network_config(
 
 
 def build_connection_limits(resolver: ConfigResolver) -> ConnectionLimits:
-    """Build the connection count and connection creation rate limits."""
+    """Build the connection count and connection creation rate limits.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The broker-wide limits with their per-IP and per-listener overrides.
+    """
     get = resolver.get
     return ConnectionLimits(
         max_connections=get("max.connections"),
@@ -80,7 +91,14 @@ def _build_listener_limits(resolver: ConfigResolver) -> tuple[tuple[str, Listene
 
 
 def build_quota_config(resolver: ConfigResolver) -> QuotaConfig:
-    """Build the quota sampling window config."""
+    """Build the quota sampling window config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The number and duration of the samples for client quotas and controller mutation quotas.
+    """
     get = resolver.get
     return QuotaConfig(
         window_num=get("quota.window.num"),
@@ -95,6 +113,9 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
 
     Args:
         resolver: Source of the effective values.
+
+    Returns:
+        The config, with absolute directory paths. The metadata log directory defaults to the first log directory.
 
     Raises:
         InvalidConfig: A log directory is listed more than once.
@@ -137,7 +158,14 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
 
 
 def build_metrics_config(resolver: ConfigResolver) -> MetricsConfig:
-    """Build the metrics endpoint config."""
+    """Build the metrics endpoint config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The metric naming schemes to expose, and whether to include per-partition series.
+    """
     return MetricsConfig(resolver.get("odradek.metrics.families"), resolver.get("odradek.metrics.per.partition"))
 
 
@@ -147,7 +175,14 @@ def _parse_logger_levels(elements: tuple[str, ...]) -> tuple[tuple[str, str], ..
 
 
 def build_log_manager_config(resolver: ConfigResolver) -> LogManagerConfig:
-    """Build the config for log recovery and periodic log maintenance."""
+    """Build the config for log recovery and periodic log maintenance.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The recovery thread count and the retention, flush, checkpoint and producer expiration intervals.
+    """
     get = resolver.get
     return LogManagerConfig(
         retention_check_interval_ms=get("log.retention.check.interval.ms"),
@@ -164,7 +199,14 @@ def build_log_manager_config(resolver: ConfigResolver) -> LogManagerConfig:
 
 
 def build_cleaner_config(resolver: ConfigResolver) -> CleanerConfig:
-    """Build the log cleaner config."""
+    """Build the log cleaner config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The `log.cleaner.*` values that topics cannot override.
+    """
     get = resolver.get
     return CleanerConfig(
         enable=get("log.cleaner.enable"),
@@ -178,7 +220,14 @@ def build_cleaner_config(resolver: ConfigResolver) -> CleanerConfig:
 
 
 def build_alter_log_dirs_config(resolver: ConfigResolver) -> AlterLogDirsConfig:
-    """Build the config for log directory moves."""
+    """Build the config for moving replicas between log directories (AlterReplicaLogDirs).
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The config. By default there is one thread per log directory and the rate is LONG_MAX (unlimited).
+    """
     get = resolver.get
     threads, rate = get("num.replica.alter.log.dirs.threads"), get("replica.alter.log.dirs.io.max.bytes.per.second")
     return AlterLogDirsConfig(
@@ -190,7 +239,14 @@ def build_alter_log_dirs_config(resolver: ConfigResolver) -> AlterLogDirsConfig:
 
 
 def build_group_coordinator_config(resolver: ConfigResolver) -> GroupCoordinatorConfig:
-    """Build the group coordinator and offsets topic config."""
+    """Build the group coordinator and offsets topic config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The config for classic groups and committed offsets, with the KIP-848 config in `consumer`.
+    """
     get = resolver.get
     return GroupCoordinatorConfig(
         initial_rebalance_delay_ms=get("group.initial.rebalance.delay.ms"),
@@ -212,7 +268,14 @@ def build_group_coordinator_config(resolver: ConfigResolver) -> GroupCoordinator
 
 
 def build_transaction_config(resolver: ConfigResolver) -> TransactionConfig:
-    """Build the transaction coordinator config."""
+    """Build the transaction coordinator config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The transaction timeouts, the cleanup intervals and the config of `__transaction_state`.
+    """
     get = resolver.get
     return TransactionConfig(
         max_timeout_ms=get("transaction.max.timeout.ms"),
@@ -225,7 +288,14 @@ def build_transaction_config(resolver: ConfigResolver) -> TransactionConfig:
 
 
 def build_verification_config(resolver: ConfigResolver) -> VerificationConfig:
-    """Build the transaction partition verification config."""
+    """Build the transaction partition verification config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        Whether verification is enabled, and the backoff for retrying to add a partition to a transaction.
+    """
     get = resolver.get
     return VerificationConfig(
         partition_verification_enable=get("transaction.partition.verification.enable"),
@@ -235,7 +305,14 @@ def build_verification_config(resolver: ConfigResolver) -> VerificationConfig:
 
 
 def build_consumer_group_config(resolver: ConfigResolver) -> ConsumerGroupConfig:
-    """Build the KIP-848 consumer group config, in which only the assignment interval is dynamic."""
+    """Build the KIP-848 consumer group config, in which only the assignment interval is dynamic.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The broker-level values, including the bounds for per-group overrides.
+    """
     get = resolver.get
     policy = get("group.consumer.migration.policy").lower()
     return ConsumerGroupConfig(
@@ -320,7 +397,11 @@ def _resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
 
 
 def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:
-    """Return the log directories that accept no new replicas, as normalized absolute paths."""
+    """Return the log directories that accept no new replicas, as normalized absolute paths.
+
+    Args:
+        resolver: Source of the effective broker config values.
+    """
     entries = resolver.get("cordoned.log.dirs")
     return frozenset(map(os.path.abspath, _log_dir_entries(resolver) if ALL_LOG_DIRS in entries else entries))
 

@@ -54,10 +54,10 @@ class Synonym(NamedTuple):
     name: str
     factor: int = 1
     floor: int | None = None
-    """Lower values are clamped to this; for example, any negative broker retention becomes -1."""
+    """Lower bound for the converted value, if any. For example, -1 maps every negative retention to unlimited."""
 
     def convert(self, value: Any) -> Any:
-        """Return the broker key's value in the unit of the topic key."""
+        """Convert the broker key's value to the unit of the key that inherits it, such as hours to milliseconds."""
         if self.factor != 1:
             value = value * self.factor
         if self.floor is not None and value < self.floor:

@@ -1,6 +1,7 @@
 """DescribeConfigs entries for topics, groups, client metrics subscriptions and brokers.
 
-Mirrors Kafka's ConfigHelper.
+A layer is one source of broker configs: static, dynamic cluster-wide or dynamic per-broker. Mirrors Kafka's
+ConfigHelper.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Rendering of the config reference and of a broker's effective config.
 
-Run this module to print the reference, or with --no-effect to list the unimplemented keys. A key is implemented if a
-config view reads it and it is not in UNIMPLEMENTED_KEYS. A test keeps that list in sync with the code.
+Run this module to print the reference, or with --no-effect to list the unimplemented keys. A key counts as implemented
+if it is read to build a config view (one of the typed config classes in `views.py`) and is not in UNIMPLEMENTED_KEYS. A
+test keeps that list in sync with the code.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from odradek.config.views import ListenerConfig
 
 SUPPORTED_PROTOCOLS = ("PLAINTEXT",)
 LOOPBACK_NAME = "localhost"
-"""Fallback host for a controller listener if the host name does not resolve. No other node depends on it."""
+"""Advertised host of a controller listener if the host name does not resolve. No other node connects to it."""
 WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 
 _ENDPOINT = re.compile(r"([^:/]+)://(?:\[([0-9a-zA-Z%._:\-]*)\]|([0-9a-zA-Z%._:\-]*)):([0-9]{1,5})")
@@ -81,22 +81,28 @@ def parse_listeners(
     protocols = _parse_protocol_map(resolver.get("listener.security.protocol.map"))
     if not resolver.is_set("listener.security.protocol.map"):
         protocols = {**dict.fromkeys(controllers, "PLAINTEXT"), **protocols}
-    result: dict[bool, list[ListenerConfig]] = {False: [], True: []}
+    by_is_controller: dict[bool, list[ListenerConfig]] = {False: [], True: []}
     for endpoint in endpoints:
         is_controller = endpoint.name in controllers
         get_default_host = (lambda: get_host_name() or LOOPBACK_NAME) if is_controller else get_host_name
         host, port = _resolve_advertised_address(endpoint, advertised, get_default_host)
         protocol = _resolve_security_protocol(endpoint.name, protocols)
-        result[is_controller].append(ListenerConfig(endpoint.name, protocol, endpoint.host, endpoint.port, host, port))
-    if not result[False]:
+        by_is_controller[is_controller].append(
+            ListenerConfig(endpoint.name, protocol, endpoint.host, endpoint.port, host, port)
+        )
+    if not by_is_controller[False]:
         raise invalid_value(
             "listeners", ",".join(resolver.get("listeners")), "at least one non-controller listener is required"
         )
-    return ConfiguredListeners(tuple(result[False]), tuple(result[True]))
+    return ConfiguredListeners(tuple(by_is_controller[False]), tuple(by_is_controller[True]))
 
 
 def inter_broker_listener(resolver: ConfigResolver, listeners: tuple[ListenerConfig, ...]) -> str:
-    """Return the inter-broker listener name: as configured, else by security protocol, else the first."""
+    """Return the name of the inter-broker listener.
+
+    This is inter.broker.listener.name if it is set, otherwise the listener named after security.inter.broker.protocol,
+    otherwise the first listener.
+    """
     configured_name = resolver.get("inter.broker.listener.name")
     if configured_name is not None and resolver.is_set("security.inter.broker.protocol"):
         raise invalid_value(

@@ -25,7 +25,7 @@ EMBEDDED_DEFAULTS: ConfigLayer = {
     "log.dirs": SourcedValue("./data", _EMBEDDED_ORIGIN),
 }
 _DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listeners", "node.id": "broker.id"}
-"""A key's default is not applied if the mapped key is set, because the two would conflict."""
+"""Maps a key to a related key. If the operator sets the related key, the first key's default is not applied."""
 
 _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 """Prefixes of plugin configs, which are not reported as unknown keys."""

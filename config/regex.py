@@ -1,6 +1,7 @@
 """Compilation of untrusted regular expressions with RE2.
 
-RE2 matches in linear time and limits the memory used by each pattern. Patterns over the limit are rejected. See ADR 10.
+RE2 matches in linear time and limits the memory used by each pattern. Patterns over the limit are rejected. See
+docs/design/adr/0010-re2-for-client-patterns.md.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Resolution of effective config values and their synonyms.
 
-Precedence, highest first: topic or group override, dynamic per-broker config, dynamic cluster-wide default, static
-config, built-in default. A topic key falls back to its broker synonyms in each layer. Within a layer the first synonym
-that is set wins, so log.retention.ms takes precedence over minutes, and minutes over hours. A broker key takes
-precedence over its own aliases.
+Values come from these layers, highest precedence first: topic or group override, dynamic per-broker config, dynamic
+cluster-wide default, static config, built-in default. A topic key falls back to its broker synonyms in each layer.
+Within a layer the first synonym that is set wins, so log.retention.ms takes precedence over log.retention.minutes and
+log.retention.hours. A broker key takes precedence over its own aliases.
 
-An unparsable stored dynamic value never stops the broker: it is logged and the next layer is used.
+An unparsable dynamic value in the metadata log never stops the broker: it is logged and the next layer is used.
 """
 
 from __future__ import annotations
@@ -170,20 +170,23 @@ class ConfigResolver:
     def _resolve_broker_key(self, name: str) -> EffectiveValue:
         config_key = find_broker_key(name)
         if config_key is None:
-            # Unknown keys are reported unparsed, since they were set explicitly.
+            # An unknown key has no type to parse it with, so its text is reported as it was set.
             chain = tuple(self._iter_synonyms((name,)))
             return EffectiveValue(name, chain[0].text, chain[0].text, chain[0].source, chain)
         names = (name, config_key.name) if config_key.name != name else SYNONYM_GROUPS.get(name, (name,))
         synonyms = [*self._iter_synonyms(names)]
         if not config_key.synonyms:
-            # Skip higher-precedence units: the synonyms of log.retention.hours start at hours.
+            # The list starts at the requested key: log.retention.hours does not list a preceding log.retention.ms.
             synonyms = [*dropwhile(lambda synonym: synonym.name != name, synonyms)]
         source = synonyms[0].source if synonyms else ConfigSource.DEFAULT
         value = self._broker_value(config_key) if name == config_key.name else config_key.parse(synonyms[0].text or "")
         return EffectiveValue(name, value, format_value(value), source, tuple(synonyms))
 
     def _iter_synonyms_from_primary(self, names: tuple[str, ...]) -> Iterator[ConfigSynonym]:
-        """Yield synonyms starting at the primary name. As in Kafka, hours alone are not listed for a ms key."""
+        """Yield the synonyms, starting at the first value of the primary key, `names[0]`.
+
+        As in Kafka, retention.ms therefore lists no synonyms if log.retention.hours is set but log.retention.ms is not.
+        """
         return dropwhile(lambda synonym: synonym.name != names[0], self._iter_synonyms(names))
 
     def _iter_synonyms(self, names: tuple[str, ...]) -> Iterator[ConfigSynonym]:

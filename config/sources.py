@@ -29,7 +29,7 @@ class SourcedValue(NamedTuple):
 
 ConfigLayer = Mapping[str, SourcedValue]
 
-_IMAGE_VARIABLES = frozenset(
+_NON_CONFIG_VARIABLES = frozenset(
     {
         "KAFKA_CLUSTER_ID",
         "KAFKA_DEBUG",
@@ -41,7 +41,7 @@ _IMAGE_VARIABLES = frozenset(
         "KAFKA_VERSION",
     }
 )
-_IMAGE_PREFIXES = ("KAFKA_JMX_", "KAFKA_LOG4J_", "KAFKA_TOOLS_")
+_NON_CONFIG_PREFIXES = ("KAFKA_JMX_", "KAFKA_LOG4J_", "KAFKA_TOOLS_")
 
 
 def read_properties(path: str) -> ConfigLayer:
@@ -93,10 +93,21 @@ def parse_properties(text: str, file_name: str) -> ConfigLayer:
 
 
 def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
-    """Convert KAFKA_ environment variables to config values."""
+    """Convert KAFKA_ environment variables to config values.
+
+    Args:
+        environ: Environment variables. Those without the prefix, and JVM and tool options, are ignored.
+
+    Returns:
+        Values by config key, each with its variable name as the origin.
+    """
     values = {}
     for variable in sorted(environ):
-        if not variable.startswith("KAFKA_") or variable in _IMAGE_VARIABLES or variable.startswith(_IMAGE_PREFIXES):
+        if (
+            not variable.startswith("KAFKA_")
+            or variable in _NON_CONFIG_VARIABLES
+            or variable.startswith(_NON_CONFIG_PREFIXES)
+        ):
             continue
         name = variable.removeprefix("KAFKA_").lower().replace("_", ".").replace("...", "-").replace("..", "_")
         values[name] = SourcedValue(environ[variable], f"environment {variable}")
@@ -104,7 +115,17 @@ def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
 
 
 def parse_overrides(overrides: Iterable[str]) -> ConfigLayer:
-    """Parse key=value command-line arguments. The last value for a key wins."""
+    """Parse key=value command-line arguments. The last value for a key wins.
+
+    Args:
+        overrides: The arguments of the --override options, in command-line order.
+
+    Returns:
+        Trimmed values by config key.
+
+    Raises:
+        InvalidConfig: An argument has no equals sign or an empty key.
+    """
     values = {}
     for override in overrides:
         name, equals, text = override.partition("=")

@@ -76,7 +76,7 @@ CLIENT_MATCH_SELECTORS = frozenset(
 """Client attributes that a subscription can match on."""
 
 MAX_PATTERN_MEMORY_BYTES = 64 * 1024
-"""Per-pattern limit, kept small because every new client is matched on the event loop."""
+"""Memory limit per regex, kept small because the patterns are evaluated on the event loop for each new client."""
 
 MIN_PUSH_INTERVAL_MS, MAX_PUSH_INTERVAL_MS = 100, 3_600_000
 
@@ -183,7 +183,11 @@ def check_cordoned_log_dirs(resolver: ConfigResolver) -> None:
 
 
 def is_scheduled(overrides: Overrides) -> bool:
-    """Return whether a topic uses scheduled delivery. There is no broker-level default for the mode."""
+    """Return whether a topic uses scheduled delivery, which hides records until their timestamp is reached.
+
+    Args:
+        overrides: Stored topic configs. They are sufficient because delivery.mode has no broker-level default.
+    """
     return overrides.get("delivery.mode", "").strip() == "scheduled"
 
 
@@ -230,7 +234,7 @@ def check_scheduled_topics(
     for name, overrides in topics:
         conflict = find_delivery_conflict(overrides, proposed)
         if conflict is not None and find_delivery_conflict(overrides, current) is None:
-            raise InvalidConfig(f"Topic {name} would inherit this: {conflict}")
+            raise InvalidConfig(f"Topic {name} would inherit a conflicting config: {conflict}")
 
 
 def validate_topic_configs(

@@ -1,7 +1,8 @@
-"""Typed, immutable config views, which other packages use instead of looking up keys by name.
+"""Config views: typed, immutable snapshots that other packages use instead of looking up keys by name.
 
-Views are built from a ConfigResolver and compare by value. Field names are key names with underscores for dots and
-without the prefix common to the view. Numbers follow Kafka's conventions: -1 means unlimited and 2^63-1 means never.
+Views are built from a ConfigResolver and compare by value. Most field names are key names with underscores for dots and
+without the prefix common to the view; `config/keys/` documents each key. Numbers follow Kafka's conventions: -1 means
+unlimited and 2^63-1 means never.
 
 Broker-wide views are NamedTuples because defining a frozen dataclass adds over a millisecond to startup.
 """
@@ -72,12 +73,12 @@ class LogConfig:
     remote_log_delete_on_disable: bool = False
     local_retention_ms: int = -2
     local_retention_bytes: int = -2
-    # Scheduled delivery.
+    # Scheduled delivery: an Odradek extension that hides records from consumers until their timestamp is reached.
     delivery_mode: str = "immediate"
     delivery_max_delay_ms: int = 604_800_000
     delivery_schedule_monotonic: bool = False
     delivery_clock_uncertainty_ms: int = 250
-    # File I/O tuning. These are static broker configs.
+    # File I/O tuning. These are the static odradek.log.* broker configs, described in config/keys/extensions.py.
     read_buffer_cap_bytes: int = 4 * 1024 * 1024
     read_ahead_max_bytes: int = 4 * 1024 * 1024
     timestamp_scan_window_bytes: int = 64 * 1024
@@ -111,13 +112,17 @@ class LogConfig:
 
     @property
     def max_segment_ms(self) -> int:
-        """The segment roll age, capped by max.compaction.lag.ms because only sealed segments are compacted."""
+        """The segment roll age, capped by max.compaction.lag.ms because the active segment is never compacted."""
         if self.is_compact and self.max_compaction_lag_ms > 0:
             return min(self.segment_ms, self.max_compaction_lag_ms)
         return self.segment_ms
 
     def compression_level(self, codec: str) -> int | None:
-        """Return the configured level for a codec name, or None if the codec has no levels."""
+        """Return the configured compression level, or None if the codec has no levels.
+
+        Args:
+            codec: Lowercase codec name, as in compression.type.
+        """
         if codec == "gzip":
             return self.compression_gzip_level
         if codec == "lz4":
@@ -155,7 +160,7 @@ class LogManagerConfig(NamedTuple):
 
 
 class AlterLogDirsConfig(NamedTuple):
-    """Config for log directory moves. Every field except `threads` may change at runtime."""
+    """Config for moving replicas between log directories. Only `max_bytes_per_second` is a dynamic config."""
 
     threads: int = 1
     max_bytes_per_second: int = LONG_MAX
@@ -194,7 +199,11 @@ class ConnectionLimits(NamedTuple):
     """Per-listener limits by lowercase listener name."""
 
     def for_listener(self, name: str) -> ListenerLimits:
-        """Return the named listener's limits, which default to the broker-wide limits."""
+        """Return the named listener's limits, which default to the broker-wide limits.
+
+        Args:
+            name: Listener name, compared case-insensitively.
+        """
         for listener, limits in self.listener_overrides:
             if listener == name.lower():
                 return limits
@@ -228,7 +237,7 @@ class NetworkConfig(NamedTuple):
 
 
 class BrokerConfig(NamedTuple):
-    """General broker config: identity, directories, topic defaults and request limits."""
+    """General broker config: node and cluster IDs, directories, topic defaults and request limits."""
 
     node_id: int = 1
     rack: str | None = None
@@ -361,6 +370,9 @@ def build_log_config(values: ConfigLookup, overrides: Mapping[str, str]) -> LogC
     Args:
         values: Broker config that the topic inherits from.
         overrides: Stored topic configs.
+
+    Returns:
+        The config, in which every key that the topic does not override has its inherited value.
     """
     inherited = LogConfig(
         **{name: values.get("odradek.log." + name.replace("_", ".")) for name in _BROKER_ONLY_FIELDS},

@@ -194,4 +194,4 @@ VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.LIST_CONFIG_RESOURCES: SchemaVersions(0, 1, 0),
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: SchemaVersions(0, 0, 0),
 }
-"""The versions that the schemas define. The broker's routes determine which of them are supported."""
+"""The versions that the schemas define. The broker's request handlers may support only some of them."""

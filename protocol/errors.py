@@ -1,7 +1,7 @@
 """Kafka error codes and the exception for malformed protocol data.
 
-Each member is declared as `NAME = code, retriable, text`. Clients silently retry retriable errors until they time out
-and report all others immediately. Mirrors org.apache.kafka.common.protocol.Errors.
+Each ErrorCode member is declared as `NAME = code, retriable, text`. An error is retriable if its exception in the Java
+client extends RetriableException. Mirrors org.apache.kafka.common.protocol.Errors.
 """
 
 from enum import IntEnum, unique

@@ -40,7 +40,13 @@ _KNOWN_VERSIONS: dict[tuple[int, int], tuple[ApiKey, bool]] = {
 
 
 class UnsupportedVersion(ProtocolError):
-    """The request uses an API key or version that the schemas do not define."""
+    """The request uses an API key or version that the schemas do not define.
+
+    Args:
+        api_key: API key from the request header.
+        api_version: API version from the request header.
+        correlation_id: ID from the request header, needed to respond to an unsupported ApiVersions request.
+    """
 
     def __init__(self, api_key: int, api_version: int, correlation_id: int) -> None:
         super().__init__(f"api key {api_key} version {api_version} is not supported")
@@ -107,6 +113,9 @@ def encode_request_header(api_key: int, version: int, correlation_id: int, clien
         version: API version, which determines the header version.
         correlation_id: ID that the broker echoes in its response.
         client_id: Name of the client.
+
+    Returns:
+        A v2 header with no tagged fields for a flexible version, otherwise a v1 header.
     """
     name = client_id.encode()
     header = _FIXED_FIELDS.pack(api_key, version, correlation_id, len(name)) + name
@@ -120,6 +129,9 @@ def encode_response_header(api_key: int, version: int, correlation_id: int) -> b
         api_key: Request type.
         version: API version, which determines the header version.
         correlation_id: ID from the request header.
+
+    Returns:
+        A v1 header with no tagged fields for a flexible version, otherwise a v0 header. ApiVersions always uses v0.
     """
     prefix = _CORRELATION_ID.pack(correlation_id)
     flexible_since = _FLEXIBLE_RESPONSE_SINCE.get(api_key)

@@ -15,7 +15,14 @@ RESERVED_UUID_COUNT = 100
 
 
 def format_uuid(uuid: bytes) -> str:
-    """Format a 16-byte UUID as the base64 string used by tools and `meta.properties`."""
+    """Format a 16-byte UUID as the base64 string used by tools and `meta.properties`.
+
+    Args:
+        uuid: The 16 raw bytes.
+
+    Returns:
+        22 characters of URL-safe base64, without padding.
+    """
     assert len(uuid) == UUID_SIZE
     return urlsafe_b64encode(uuid)[:22].decode("ascii")
 

@@ -22,7 +22,13 @@ class RecordError(NamedTuple):
 
 
 class OffsetOutOfRange(StorageError):
-    """A fetch offset or new log start offset is outside [log_start_offset, log_end_offset]."""
+    """A fetch offset or new log start offset is outside [log_start_offset, log_end_offset].
+
+    Args:
+        requested: The offset that is out of range.
+        log_start_offset: Lowest valid offset.
+        log_end_offset: Highest valid offset.
+    """
 
     def __init__(self, requested: int, log_start_offset: int, log_end_offset: int) -> None:
         super().__init__(f"offset {requested} is outside [{log_start_offset}, {log_end_offset}]")
@@ -32,7 +38,13 @@ class OffsetOutOfRange(StorageError):
 
 
 class StorageFailure(StorageError):
-    """A file operation failed, so the containing log directory can no longer be trusted."""
+    """A file operation failed, so the containing log directory can no longer be trusted.
+
+    Args:
+        message: The operation that failed and the reason.
+        path: The affected file or directory, which determines the log directory to take offline. None if the error
+            concerns no particular directory.
+    """
 
     def __init__(self, message: str, path: str | None = None) -> None:
         super().__init__(message)
@@ -40,7 +52,11 @@ class StorageFailure(StorageError):
 
 
 class DirLocked(StorageError):
-    """Another process holds the lock of a log directory."""
+    """Another process holds the lock of a log directory.
+
+    Args:
+        path: Path of the log directory.
+    """
 
     def __init__(self, path: str) -> None:
         super().__init__(f"log directory {path} is locked by another process")
@@ -48,7 +64,12 @@ class DirLocked(StorageError):
 
 
 class CorruptCheckpoint(StorageError):
-    """A checkpoint file has an unknown version, a wrong entry count or a malformed line."""
+    """A checkpoint file has an unknown version, a wrong entry count or a malformed line.
+
+    Args:
+        path: Path of the checkpoint file.
+        reason: Description of the defect, without the path.
+    """
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -57,7 +78,12 @@ class CorruptCheckpoint(StorageError):
 
 
 class CorruptIndex(StorageError):
-    """An index file is malformed or inconsistent with its segment and must be rebuilt."""
+    """An index file is malformed or inconsistent with its segment and must be rebuilt.
+
+    Args:
+        path: Path of the index file.
+        reason: Description of the defect, without the path.
+    """
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -66,7 +92,14 @@ class CorruptIndex(StorageError):
 
 
 class IndexTooSmall(StorageError):
-    """No segment can be created because segment.index.bytes is below one entry. Reads still work."""
+    """No segment can be created because segment.index.bytes is smaller than one index entry.
+
+    The log can still be read.
+
+    Args:
+        index_bytes: The configured segment.index.bytes.
+        needed_bytes: The smallest value that would work.
+    """
 
     def __init__(self, index_bytes: int, needed_bytes: int) -> None:
         super().__init__(f"segment.index.bytes={index_bytes} is too small for a new segment: {needed_bytes} are needed")
@@ -79,7 +112,13 @@ class CorruptSnapshot(StorageError):
 
 
 class InconsistentTopicId(StorageError):
-    """A partition directory belongs to another incarnation of the topic."""
+    """A partition directory belongs to a topic with a different topic ID.
+
+    Args:
+        path: Path of the partition directory.
+        expected: The topic ID that the caller supplied.
+        found: The topic ID in `partition.metadata`.
+    """
 
     def __init__(self, path: str, expected: bytes, found: bytes) -> None:
         super().__init__(f"{path} holds topic id {found.hex()}, expected {expected.hex()}")
@@ -101,7 +140,12 @@ class ChecksumMismatch(CorruptRecord):
 
 
 class RecordTooLarge(AppendRejected):
-    """A batch is larger than max.message.bytes (MESSAGE_TOO_LARGE)."""
+    """A batch is larger than max.message.bytes (MESSAGE_TOO_LARGE).
+
+    Args:
+        size_bytes: Size of the batch.
+        limit_bytes: The limit that it exceeds.
+    """
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(
@@ -112,7 +156,12 @@ class RecordTooLarge(AppendRejected):
 
 
 class RecordListTooLarge(AppendRejected):
-    """A batch does not fit into one segment (RECORD_LIST_TOO_LARGE)."""
+    """A batch does not fit into one segment (RECORD_LIST_TOO_LARGE).
+
+    Args:
+        size_bytes: Size of the batch.
+        limit_bytes: The log's segment.bytes.
+    """
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(
@@ -128,7 +177,12 @@ class UnsupportedCompression(AppendRejected):
 
 
 class RecordValidationError(AppendRejected):
-    """A batch failed validation. `record_errors` lists any individual records at fault."""
+    """A batch failed validation.
+
+    Args:
+        message: Error message for the batch as a whole.
+        record_errors: The invalid records; empty if the error is not specific to any record.
+    """
 
     def __init__(self, message: str, record_errors: Sequence[RecordError] = ()) -> None:
         super().__init__(message)
@@ -181,7 +235,11 @@ class LogClosed(StorageError):
 
 
 class UncleanableLog(StorageError):
-    """A log cannot be compacted and retrying will not help. Its data is left unchanged."""
+    """A log cannot be compacted and retrying will not help. Its data is left unchanged.
+
+    Args:
+        reason: Description of the corrupt data or the exceeded limit.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

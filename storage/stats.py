@@ -30,29 +30,39 @@ class StorageStats:
         self.duplicate_batches = 0
         self.rolled_segments = 0
         self.recovered_segments = 0
-        self.truncated_bytes = 0  # corrupt or partially written tails removed by recovery
+        self.truncated_bytes = 0  # corrupt or partially written data that recovery removed from the end of logs
         self.scanned_bytes = 0  # read by recovery
         self.truncations = 0
         self.deleted_segments: dict[str, int] = {}  # keyed by deletion reason
         self.deleted_bytes: dict[str, int] = {}
         self.flushes = 0
         self.flush_ns = 0
-        # Called with the lateness in ms when a batch that was observed as pending becomes visible. Set by monitoring.
-        self.on_batch_released: Callable[[int], None] = _ignore_lateness
+        # Set by monitoring to measure the delay of scheduled delivery. When a batch that had to wait for its delivery
+        # time becomes visible to consumers, this is called with the milliseconds elapsed since that time.
+        self.on_batch_released: Callable[[int], None] = _ignore_delivery_delay
 
     def record_load(self, progress: LoadProgress) -> None:
-        """Add the counters of a log loading thread that has finished."""
+        """Add the counters of a log loading thread that has finished.
+
+        Args:
+            progress: The thread's final counters.
+        """
         self.recovered_segments += progress.recovered_segments
         self.scanned_bytes += progress.scanned_bytes
         self.truncated_bytes += progress.truncated_bytes
 
     def record_segment_deletion(self, reason: str, size_bytes: int) -> None:
-        """Count a segment deleted by retention."""
+        """Count a segment deleted by retention.
+
+        Args:
+            reason: The retention rule that deleted the segment; each reason has its own counters.
+            size_bytes: Size of the segment's `.log` file.
+        """
         self.deleted_segments[reason] = self.deleted_segments.get(reason, 0) + 1
         self.deleted_bytes[reason] = self.deleted_bytes.get(reason, 0) + size_bytes
 
 
-def _ignore_lateness(lateness_ms: int) -> None:
+def _ignore_delivery_delay(delay_ms: int) -> None:
     """Do nothing. The default for `on_batch_released`."""
 
 

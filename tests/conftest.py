@@ -54,7 +54,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 def pytest_report_header() -> str:
     """Report whether the compiled or pure Python modules are under test."""
-    return f"odradek: {_compiled.description()}"
+    return f"odradek: {_compiled.describe_build()}"
 
 
 def _rank(item: pytest.Item) -> int:
@@ -71,7 +71,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     reason = java.unavailable_reason()
     for item in items:
         if _compiled.is_compiled() and item.get_closest_marker("pure"):
-            item.add_marker(pytest.mark.skip(reason="the modules are compiled; make test-pure runs it"))
+            item.add_marker(pytest.mark.skip(reason="requires the pure Python modules; run make test-pure"))
         if reason and item.get_closest_marker("jvm") and not is_ci():
             item.add_marker(pytest.mark.skip(reason=reason))
 

@@ -1,7 +1,8 @@
 """The APIs available on a controller listener: admin requests only (KIP-919).
 
-The controller runs in the broker process, so it shares the broker's handlers. Only DescribeCluster differs: it lists
-controllers. Inter-node APIs are not supported because there is only one node.
+The controller runs in the broker process, so it shares the broker's handlers. Only DescribeCluster and ApiVersions
+differ: they list the controllers and this listener's APIs. Inter-node APIs are not supported because there is only one
+node.
 
 See the `listeners` field of Kafka's request schemas, ControllerApis and AuthHelper.computeDescribeClusterResponse.
 """
@@ -13,7 +14,7 @@ from collections.abc import Callable, Mapping
 from odradek.broker.api.metadata import (
     AUTHORIZED_OPERATIONS_OMITTED,
     CLUSTER_AUTHORIZED_OPERATIONS,
-    CONTROLLER_ENDPOINTS,
+    CONTROLLER_ENDPOINT_TYPE,
     build_endpoint_type_error,
 )
 from odradek.broker.api.versions import ApiVersionsApi, build_handler_table
@@ -65,11 +66,11 @@ class DescribeControllersApi:
         self, request: DescribeClusterRequest, context: RequestContext
     ) -> DescribeClusterResponse:
         """Return this node as the only controller, with the advertised address of the request's listener."""
-        if request.endpoint_type != CONTROLLER_ENDPOINTS:
-            return build_endpoint_type_error(request.endpoint_type, CONTROLLER_ENDPOINTS, context.api_version)
+        if request.endpoint_type != CONTROLLER_ENDPOINT_TYPE:
+            return build_endpoint_type_error(request.endpoint_type, CONTROLLER_ENDPOINT_TYPE, context.api_version)
         listener = context.listener
         return DescribeClusterResponse(
-            endpoint_type=CONTROLLER_ENDPOINTS,
+            endpoint_type=CONTROLLER_ENDPOINT_TYPE,
             cluster_id=self._image().cluster_id,
             controller_id=self._node_id,
             brokers=[

@@ -3,6 +3,9 @@
 As in Kafka, a malformed request, unknown API key or unsupported version closes the connection without a response. The
 exception is an unsupported ApiVersions version, which gets a v0 response so that any client can discover the supported
 versions.
+
+Produce and Fetch also have a fast path, which serves their most common requests without building message objects or a
+coroutine. Every other request takes the general path: it is fully decoded and passed to the route's async handler.
 """
 
 from __future__ import annotations
@@ -54,11 +57,11 @@ class RequestChannel(Protocol):
 
 
 class _RouteEntry:
-    """A route with its cached request type, error finder and statistics."""
+    """A route with its statistics and two cached values: the request class and the error code collector."""
 
     __slots__ = (
         "api_key",
-        "find_errors",
+        "collect_error_codes",
         "handler",
         "is_quota_exempt",
         "max_version",
@@ -74,7 +77,7 @@ class _RouteEntry:
         self.handler = route.handler
         self.is_quota_exempt = route.is_quota_exempt
         self.request_type: type[Any] | None = None  # loaded on the first request
-        self.find_errors: ErrorCollector | None = None  # compiled on the first response
+        self.collect_error_codes: ErrorCollector | None = None  # compiled on the first response
         self.stats = stats
 
 
@@ -94,15 +97,15 @@ class RequestDispatcher:
         self._stats = stats
         self._quotas = quotas
         self.monotonic_ns = monotonic_ns
-        versions = routes[ApiKey.API_VERSIONS]
-        self._api_versions_range = versions.min_version, versions.max_version
+        api_versions_route = routes[ApiKey.API_VERSIONS]
+        self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
         self._routes = {int(key): _RouteEntry(route, stats.for_api(key.name.lower())) for key, route in routes.items()}
         self._fast_routes = {
             int(key): (route.fast_path, self._routes[key])
             for key, route in routes.items()
             if route.fast_path is not None
         }
-        """Looked up by the low byte of the API key, before anything is decoded."""
+        """Routes that have a fast path. Looked up by the low byte of the API key, before the header is decoded."""
 
     def execute(
         self, frame: memoryview, connection: RequestChannel
@@ -242,7 +245,7 @@ class RequestDispatcher:
         if context.meter is not None:
             return self._encode_metered_response(context.meter, entry, connection, response)
         if context.should_close:
-            raise CloseConnection("request failed and expects no response")
+            raise CloseConnection("request failed and has no response to carry the error (acks=0)")
         if response is None:
             return []
         prefix = SIZE_PLACEHOLDER + encode_response_header(entry.api_key, context.api_version, context.correlation_id)
@@ -252,12 +255,12 @@ class RequestDispatcher:
         return _write_size_prefix(encode(response, context.api_version, prefix))
 
     def _count_errors(self, entry: _RouteEntry, response: Any) -> None:
-        """Count a response's error codes. Responses encoded on the fast path never contain errors."""
-        find = entry.find_errors
-        if find is None:
-            find = entry.find_errors = compile_error_collector(type(response))
+        """Count a response's error codes in the API's statistics. Pre-encoded responses are not inspected."""
+        collect_error_codes = entry.collect_error_codes
+        if collect_error_codes is None:
+            collect_error_codes = entry.collect_error_codes = compile_error_collector(type(response))
         codes: list[int] = []
-        find(response, codes)
+        collect_error_codes(response, codes)
         if codes:
             entry.stats.count_errors(codes)
 
@@ -300,7 +303,7 @@ class RequestDispatcher:
     def _handle_unsupported_version(self, unsupported: UnsupportedVersion) -> list[Any]:
         self._stats.rejected_frames += 1
         if unsupported.api_key != ApiKey.API_VERSIONS:
-            raise CloseConnection(f"api key {unsupported.api_key} version {unsupported.api_version} is not served")
+            raise CloseConnection(f"api key {unsupported.api_key} version {unsupported.api_version} is not supported")
         self._stats.for_api(ApiKey.API_VERSIONS.name.lower()).count_errors([ErrorCode.UNSUPPORTED_VERSION])
         response = ApiVersionsResponse(
             error_code=ErrorCode.UNSUPPORTED_VERSION,

@@ -1,4 +1,4 @@
-"""Maps exceptions to Kafka error codes. Handlers use this table instead of choosing codes themselves.
+"""Maps exceptions to Kafka error codes, so that all handlers report an exception in the same way.
 
 Lookup follows the exception's MRO. An unmapped exception indicates a broker bug: it becomes UNKNOWN_SERVER_ERROR and is
 logged with its traceback.

@@ -14,7 +14,7 @@ DescribeCluster (key 60), versions 0 to 2: v1 adds the endpoint type and v2 fenc
 
 DescribeTopicPartitions (key 75), version 0: a paginated partition listing (KIP-966).
 
-All addresses refer to the listener that received the request. There is no authorizer, so all operations are authorized
+All addresses refer to the listener that received the request. ACLs are not enforced, so all operations are authorized
 and all topics are visible.
 
 See Kafka's KafkaApis.handleTopicMetadataRequest, DescribeTopicPartitionsRequestHandler and AutoTopicCreationManager.
@@ -62,7 +62,7 @@ from odradek.storage.segment.names import is_valid_topic_name
 
 AUTHORIZED_OPERATIONS_OMITTED = -(2**31)
 TOPIC_AUTHORIZED_OPERATIONS = 3576
-"""Read, write, create, delete, alter, describe, describe and alter configs: bit n for operation code n."""
+"""Bit mask of READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS."""
 
 logger = logging.getLogger(__name__)
 
@@ -71,14 +71,14 @@ FIRST_VERSION_WITH_ID_LOOKUP = 12
 FIRST_VERSION_WITH_THROTTLE = 3
 """From this version on, throttle_time_ms is the first field of the response."""
 CLUSTER_AUTHORIZED_OPERATIONS = 8096
-"""Create, alter, describe, cluster action, describe and alter configs, idempotent write: bit n for operation code n."""
+"""Bit mask of CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS and IDEMPOTENT_WRITE."""
 
 MAX_CACHED_RESPONSES = 8
 """Limit on cached all-topics responses. Each can be megabytes, and a cluster's clients use few versions."""
 
-BROKER_ENDPOINTS = 1
-CONTROLLER_ENDPOINTS = 2
-_ENDPOINT_TYPES = {BROKER_ENDPOINTS: "BROKER", CONTROLLER_ENDPOINTS: "CONTROLLER"}
+BROKER_ENDPOINT_TYPE = 1
+CONTROLLER_ENDPOINT_TYPE = 2
+_ENDPOINT_TYPE_NAMES = {BROKER_ENDPOINT_TYPE: "BROKER", CONTROLLER_ENDPOINT_TYPE: "CONTROLLER"}
 FIRST_VERSION_WITH_ENDPOINT_TYPES = 1
 
 
@@ -108,10 +108,10 @@ class TopicMetadataCache:
         cached = self._entries.get(topic.name)
         if cached is None or cached[0] is not topic:
             cached = self._entries[topic.name] = topic, self._build(image, topic)
-        struct = cached[1]
+        entry = cached[1]
         if include_operations:
-            return replace(struct, topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS)
-        return struct
+            return replace(entry, topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS)
+        return entry
 
     def _evict_stale(self, image: MetadataImage) -> None:
         """Evict all entries if the brokers changed, otherwise only those of changed or deleted topics."""
@@ -247,7 +247,12 @@ def _build_invalid_cursor_response(names: list[str]) -> DescribeTopicPartitionsR
 
 
 class MetadataApi:
-    """Handles Metadata (including topic auto-creation), DescribeCluster and DescribeTopicPartitions."""
+    """Handles Metadata (including topic auto-creation), DescribeCluster and DescribeTopicPartitions.
+
+    Args:
+        controller: Provides the metadata image and auto-creates topics.
+        config: Provides the node id, the auto-creation flag and the page size limit.
+    """
 
     def __init__(self, controller: Controller, config: BrokerConfig) -> None:
         self._controller = controller
@@ -296,8 +301,8 @@ class MetadataApi:
         self, request: DescribeClusterRequest, context: RequestContext
     ) -> DescribeClusterResponse:
         """List the brokers."""
-        if request.endpoint_type != BROKER_ENDPOINTS:
-            return build_endpoint_type_error(request.endpoint_type, BROKER_ENDPOINTS, context.api_version)
+        if request.endpoint_type != BROKER_ENDPOINT_TYPE:
+            return build_endpoint_type_error(request.endpoint_type, BROKER_ENDPOINT_TYPE, context.api_version)
         image = self._controller.image
         brokers = []
         for broker in sorted(image.brokers.values(), key=lambda broker: broker.broker_id):
@@ -313,7 +318,7 @@ class MetadataApi:
                 )
         includes_local_broker = any(broker.broker_id == self._config.node_id for broker in brokers)
         return DescribeClusterResponse(
-            endpoint_type=BROKER_ENDPOINTS,
+            endpoint_type=BROKER_ENDPOINT_TYPE,
             cluster_id=image.cluster_id,
             controller_id=self._config.node_id if includes_local_broker else NO_CONTROLLER,
             brokers=brokers,
@@ -420,17 +425,17 @@ class MetadataApi:
         if self._broker_cache_source is not image.brokers:
             self._broker_cache_source = image.brokers
             self._broker_cache = {}
-        structs = self._broker_cache.get(context.listener.name)
-        if structs is None:
-            structs = self._broker_cache[context.listener.name] = []
+        brokers = self._broker_cache.get(context.listener.name)
+        if brokers is None:
+            brokers = self._broker_cache[context.listener.name] = []
             for broker in image.active_brokers():
                 address = self._get_advertised_address(image, broker.broker_id, context)
                 if address is not None:
                     host, port = address
-                    structs.append(
+                    brokers.append(
                         MetadataResponseBroker(node_id=broker.broker_id, host=host, port=port, rack=broker.rack)
                     )
-        return structs
+        return brokers
 
     def _get_advertised_address(
         self, image: MetadataImage, broker_id: int, context: RequestContext
@@ -452,11 +457,11 @@ def _build_invalid_topic_entry(topic: MetadataRequestTopic) -> MetadataResponseT
 
 def build_endpoint_type_error(requested_type: int, listener_type: int, version: int) -> DescribeClusterResponse:
     """Build the DescribeCluster error for a mismatched or unknown endpoint type (INVALID_REQUEST in v0)."""
-    if requested_type in _ENDPOINT_TYPES:
+    if requested_type in _ENDPOINT_TYPE_NAMES:
         code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
         message = (
-            f"The request was sent to an endpoint of type {_ENDPOINT_TYPES[listener_type]}, "
-            f"but we wanted an endpoint of type {_ENDPOINT_TYPES[requested_type]}"
+            f"The request was sent to an endpoint of type {_ENDPOINT_TYPE_NAMES[listener_type]}, "
+            f"but we wanted an endpoint of type {_ENDPOINT_TYPE_NAMES[requested_type]}"
         )
     else:
         code = ErrorCode.UNSUPPORTED_ENDPOINT_TYPE

@@ -4,8 +4,8 @@
   adds features whose minimum level is 0.
 - The response header is always v0, and an unsupported version gets a v0 response. The dispatcher implements both,
   because they must work from the request header alone.
-- Every client gets the full handler table, in ascending key order.
-- See `finalized_features` for the features that are finalized.
+- The response lists every API in the listener's handler table, in ascending key order.
+- Finalized feature levels come from the metadata image and are capped at the levels that this broker supports.
 
 See KIP-35, KIP-511, KIP-584, KIP-1022 and Kafka's ApiVersionsResponse.
 """
@@ -30,14 +30,19 @@ from odradek.protocol.messages.api_versions import (
 )
 
 FIRST_VERSION_WITH_SOFTWARE_NAME = 3
-FIRST_VERSION_WITH_ZERO_MINIMUM = 4
+FIRST_VERSION_WITH_FEATURE_LEVEL_ZERO = 4
 """Older Java clients cannot read a supported feature whose lowest level is 0."""
 
 _SOFTWARE_NAME = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 
 
 class ApiVersionsApi:
-    """Handles ApiVersions."""
+    """Handles ApiVersions.
+
+    Args:
+        table: Returns the handler table to report. It is a callable because the table contains this handler.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, table: Callable[[], Mapping[ApiKey, Route]], image: Callable[[], MetadataImage]) -> None:
         self._table = table
@@ -66,7 +71,7 @@ class ApiVersionsApi:
             supported_features=[
                 SupportedFeatureKey(name=feature.name, min_version=feature.min_level, max_version=feature.max_level)
                 for feature in SUPPORTED_FEATURES
-                if feature.min_level > 0 or version >= FIRST_VERSION_WITH_ZERO_MINIMUM
+                if feature.min_level > 0 or version >= FIRST_VERSION_WITH_FEATURE_LEVEL_ZERO
             ],
             finalized_features_epoch=max(0, image.features_epoch),
             finalized_features=[

@@ -2,6 +2,8 @@
 
 Data is always flushed before the recovery point that covers it is written. Otherwise recovery after a power failure
 would skip data that never reached the disk.
+
+This module also schedules the purge, which unlinks deleted logs and segments once file.delete.delay.ms has expired.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ logger = logging.getLogger(__name__)
 CHECKPOINT_POOL = "checkpoints"
 
 PENDING_CHECKPOINT_INTERVAL_MS = 1_000
-"""Maximum delay before a flushed segment, a flushed future log or a completed move is checkpointed."""
+"""Maximum delay of the checkpoint after a segment or future log is flushed, or a log changes its directory."""
 
 PURGE_INTERVAL_MS = 1_000
 """Interval between checks for deleted files whose file.delete.delay.ms has expired."""
@@ -37,7 +39,7 @@ class CheckpointScheduler:
         logs: Log manager that writes the checkpoint files.
         partitions: Hosted partitions; notified when a log directory fails.
         flusher: Flushes logs before their recovery points are written.
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
         clock: Time source for deletion delays and producer expiration.
         config: Task intervals.
     """
@@ -47,13 +49,13 @@ class CheckpointScheduler:
         logs: LogManager,
         partitions: PartitionManager,
         flusher: LogFlusher,
-        pools: Executors,
+        executors: Executors,
         clock: Clock,
         config: LogManagerConfig,
     ) -> None:
         self._logs = logs
         self._partitions = partitions
-        self._pools = pools
+        self._executors = executors
         self._clock = clock
         self._config = config
         self._flusher = flusher
@@ -66,16 +68,20 @@ class CheckpointScheduler:
         self._has_moved_logs = False
 
     def start(self, scheduler: Scheduler) -> None:
-        """Register the periodic tasks with `scheduler`."""
+        """Register the periodic checkpoint, flush, purge and producer expiration tasks.
+
+        Args:
+            scheduler: Runs the tasks until shutdown.
+        """
         if not all(log_dir.had_clean_shutdown or log_dir.is_new for log_dir in self._logs.dirs):
-            self.on_log_moved()  # a crash right after a move may have left stale checkpoint entries
+            self.on_log_moved()  # A crash right after a log directory move may have left stale checkpoint entries.
         config = self._config
         initial_delay_ms = config.initial_task_delay_ms
         scheduler.schedule_periodic(
             "recovery-points", config.flush_offset_checkpoint_interval_ms, self.flush, initial_delay_ms=initial_delay_ms
         )
         scheduler.schedule_periodic(
-            "recovery-points-after-rolls", PENDING_CHECKPOINT_INTERVAL_MS, self.checkpoint_pending
+            "recovery-points-after-rolls", PENDING_CHECKPOINT_INTERVAL_MS, self.checkpoint_if_requested
         )
         if 0 < config.flush_scheduler_interval_ms < LONG_MAX:
             scheduler.schedule_periodic("flush.ms", config.flush_scheduler_interval_ms, self.flush_dirty_logs)
@@ -99,17 +105,18 @@ class CheckpointScheduler:
                 await self._flusher.flush(partition)
         await self._checkpoint_recovery_points()
 
-    async def checkpoint_pending(self) -> None:
-        """Checkpoint after rolls and moves, so that recovery can skip the segments flushed since.
+    async def checkpoint_if_requested(self) -> None:
+        """Write the checkpoints that segment rolls and log directory moves have requested since the last call.
 
-        All pending logs share one write, because a checkpoint of thousands of partitions is expensive.
+        An early checkpoint lets recovery skip the segments that were just flushed. The requests of all logs share one
+        write, because a checkpoint of thousands of partitions is expensive.
         """
-        has_flushed_sealed = self._flusher.poll_sealed_flushed()
+        has_flushed_sealed_segments = self._flusher.poll_sealed_segments_flushed()
         has_flushed_future_logs, self._has_flushed_future_logs = self._has_flushed_future_logs, False
         has_moved_logs, self._has_moved_logs = self._has_moved_logs, False
         if has_moved_logs:
             await self.checkpoint_all()
-        elif has_flushed_sealed or has_flushed_future_logs:
+        elif has_flushed_sealed_segments or has_flushed_future_logs:
             await self._checkpoint_recovery_points()
 
     def on_future_log_flushed(self) -> None:
@@ -143,10 +150,14 @@ class CheckpointScheduler:
         """
         for _ in self._logs.dirs:
             if await self._write(self._logs.checkpoint_log_start_offsets):
-                return  # on failure one directory went offline, so retry for the others
+                # A failed write takes one directory offline, and the next iteration retries for the remaining ones.
+                return
 
     async def after_retention_check(self) -> None:
-        """Purge expired files, and checkpoint log start offsets if they have no interval of their own."""
+        """Unlink the deleted files whose delay has expired.
+
+        If the periodic checkpoint of log start offsets is disabled (its interval is 0), also write that checkpoint.
+        """
         await self.purge()
         if not self._config.flush_start_offset_checkpoint_interval_ms:
             await self.checkpoint_log_start_offsets()
@@ -172,10 +183,11 @@ class CheckpointScheduler:
     async def _write(self, write: Callable[[], object], *, pool: str = CHECKPOINT_POOL) -> bool:
         """Run a storage write in an executor and return whether it succeeded.
 
-        On failure the log directory is taken offline here, on the event loop thread that owns the logs.
+        On failure the log directory is taken offline here, on the event loop thread, because no other thread may modify
+        the logs.
         """
         try:
-            await self._pools.run_io(pool, write)
+            await self._executors.run_io(pool, write)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
             return False

@@ -34,7 +34,11 @@ from odradek.storage.errors import StorageFailure
 logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL_MS = 2_000
-"""A check costs three system calls. Kafka detects failures when it checkpoints high watermarks, every five seconds."""
+"""Interval between checks of each log directory.
+
+A check costs only three system calls. For comparison, Kafka detects a failed directory when it checkpoints the high
+watermarks, every five seconds.
+"""
 
 
 class LogDirReporter:
@@ -66,7 +70,12 @@ class LogDirReporter:
         self._controller: Controller
 
     def attach(self, partitions: PartitionManager, controller: Controller) -> None:
-        """Set the partition manager and controller. Must be called before any event is reported."""
+        """Set the partition manager and controller. Must be called before any event is reported.
+
+        Args:
+            partitions: Provides the directory of each replica and takes the partitions of a failed directory offline.
+            controller: Records the reported events in the cluster metadata.
+        """
         self._partitions = partitions
         self._controller = controller
 
@@ -151,17 +160,22 @@ class LogDirMonitor:
     Args:
         logs: Log manager that owns the directories.
         reporter: Notified when a check fails.
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
     """
 
-    def __init__(self, logs: LogManager, reporter: LogDirReporter, pools: Executors) -> None:
+    def __init__(self, logs: LogManager, reporter: LogDirReporter, executors: Executors) -> None:
         self._logs = logs
         self._reporter = reporter
-        self._pools = pools
+        self._executors = executors
         self._disk_space: dict[LogDir, DiskSpace] = {}  # as of the last check
 
     def start(self, scheduler: Scheduler, metadata_dir: LogDir) -> None:
-        """Schedule periodic checks of every online log directory and of `metadata_dir`."""
+        """Schedule periodic checks of every online log directory and of `metadata_dir`.
+
+        Args:
+            scheduler: Runs the checks until shutdown.
+            metadata_dir: Directory of the cluster metadata log, which may also be in `log.dirs`.
+        """
         for log_dir in dict.fromkeys((*self._logs.dirs, metadata_dir)):
             if log_dir.is_online:
                 job = partial(self.check, log_dir)
@@ -179,7 +193,7 @@ class LogDirMonitor:
         if not log_dir.is_online:
             return
         try:
-            self._disk_space[log_dir] = await self._pools.run_io(log_dir.path, partial(_check_dir, log_dir))
+            self._disk_space[log_dir] = await self._executors.run_io(log_dir.path, partial(_check_dir, log_dir))
         except StorageFailure as failure:
             self._reporter.fail(log_dir, failure)
 

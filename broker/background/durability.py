@@ -1,8 +1,16 @@
 """Background disk I/O that makes partition data durable.
 
-DurabilityManager is the entry point. It combines flushes, direct writes for preallocated logs, incremental writeback
-and page cache eviction. Each operation is planned by the storage layer on the event loop, run in an executor, and
-applied on the event loop again. FsyncMetrics measures fsync latency per log directory.
+DurabilityManager is the entry point. It combines four operations:
+
+- A flush fsyncs a log's files and advances its recovery point.
+- A direct write writes the buffered appends of a preallocated log with O_DIRECT.
+- A writeback syncs a `.log` file ahead of the next flush, so that dirty pages do not accumulate.
+- An eviction removes synced data from the page cache when the broker-wide limit (PageCacheBudget) is exceeded.
+
+For the first three, the storage layer creates a plan on the event loop: an object that holds everything the I/O needs.
+An executor thread runs the plan, and the log's state is then updated on the event loop.
+
+FsyncMetrics measures fsync latency per log directory.
 """
 
 from __future__ import annotations
@@ -36,7 +44,7 @@ PAGE_CACHE_POOL = "page cache"
 DropCached = Callable[[str, int, int], None]
 
 MAX_OUTSTANDING_WRITEBACKS = 2
-"""Per partition: one being written and one queued. More would only mask a disk that cannot keep up."""
+"""Limit per partition: one writeback running and one queued. More would only mask a disk that cannot keep up."""
 
 MAX_SYNC_PATH_DEPTH = 3
 """Synced paths have at most three levels: log directory, partition directory and file."""
@@ -56,8 +64,8 @@ class IoPlanRunner:
     failed fsync is never retried, because the kernel may have dropped the dirty pages.
     """
 
-    def __init__(self, pools: Executors, monotonic_ns: Callable[[], int]) -> None:
-        self._pools = pools
+    def __init__(self, executors: Executors, monotonic_ns: Callable[[], int]) -> None:
+        self._executors = executors
         self._monotonic_ns = monotonic_ns
 
     async def run(self, partition: Partition, log: PartitionLog, plan: IoPlan, latency: Histogram) -> bool:
@@ -67,7 +75,7 @@ class IoPlanRunner:
         """
         path = log.path
         try:
-            seconds = await self._pools.run_io(os.path.dirname(path), partial(self._run_timed, plan))
+            seconds = await self._executors.run_io(os.path.dirname(path), partial(self._run_timed, plan))
         except StorageFailure as failure:
             is_closed_or_moved = log.is_closed or log.path != path
             if not (is_closed_or_moved and isinstance(failure.__cause__, FileNotFoundError)):
@@ -111,7 +119,7 @@ class DirectWriteScheduler:
                     return
                 log.direct_writes.on_write_completed(plan)
                 partition.durability.on_written()
-        except Exception as failure:  # job boundary: fail the waiters, since the write will never complete
+        except Exception as failure:  # The write will never complete, so fail the requests that are waiting for it.
             partition.stop(failure)
             raise
         finally:
@@ -160,7 +168,7 @@ class LogFlusher:
         self._tasks = TaskOwner("flushes")
         self._pending: dict[Partition, _PendingFlush] = {}
         self._timers: dict[Partition, _FlushTimer] = {}
-        self._has_flushed_sealed = False  # reset by poll_sealed_flushed
+        self._has_flushed_sealed_segments = False  # reset by poll_sealed_segments_flushed
         self.latency_seconds = Histogram()
 
     @property
@@ -217,9 +225,9 @@ class LogFlusher:
         if not log.is_closed and log.durability.ms_until_flush(self._now_ms()) == 0:
             self.request_flush(partition, log.log_end_offset)
 
-    def poll_sealed_flushed(self) -> bool:
-        """Return whether any sealed segment was flushed since the previous call."""
-        has_flushed, self._has_flushed_sealed = self._has_flushed_sealed, False
+    def poll_sealed_segments_flushed(self) -> bool:
+        """Return whether any sealed (non-active) segment was flushed since the previous call."""
+        has_flushed, self._has_flushed_sealed_segments = self._has_flushed_sealed_segments, False
         return has_flushed
 
     async def drain(self, partition: Partition) -> bool:
@@ -246,7 +254,7 @@ class LogFlusher:
                     for waiter in waiters:
                         if not waiter.done():
                             waiter.set_result(None)
-        except Exception as failure:  # job boundary: fail the waiters, since the flush will never complete
+        except Exception as failure:  # The flush will never complete, so fail the requests that are waiting for it.
             partition.stop(failure)
             raise
         finally:
@@ -271,7 +279,7 @@ class LogFlusher:
         partition.durability.on_flush_started(plan.target_offset)
         if await self._runner.run(partition, log, plan, self.latency_seconds):
             log.durability.on_flush_completed(plan)
-            self._has_flushed_sealed |= plan.has_sealed_segments
+            self._has_flushed_sealed_segments |= plan.has_sealed_segments
             partition.durability.on_flushed(plan.target_offset)
             self._on_synced()
         else:
@@ -284,9 +292,9 @@ class PageCacheEvictor:
     Eviction is advisory, so failures are ignored.
     """
 
-    def __init__(self, budget: PageCacheBudget, pools: Executors, drop_cached: DropCached) -> None:
+    def __init__(self, budget: PageCacheBudget, executors: Executors, drop_cached: DropCached) -> None:
         self._budget = budget
-        self._pools = pools
+        self._executors = executors
         self._drop_cached = drop_cached
         self._tasks = TaskOwner("page-cache")
 
@@ -294,7 +302,7 @@ class PageCacheEvictor:
         """Start evicting the ranges that exceed the budget."""
         evictions = self._budget.pop_evictions()
         if evictions:
-            self._tasks.spawn("drop", self._pools.run_io(PAGE_CACHE_POOL, partial(self._evict, evictions)))
+            self._tasks.spawn("drop", self._executors.run_io(PAGE_CACHE_POOL, partial(self._evict, evictions)))
 
     def _evict(self, evictions: Sequence[PageEviction]) -> None:
         for eviction in evictions:
@@ -309,10 +317,11 @@ class PageCacheEvictor:
 
 
 class WritebackScheduler:
-    """Syncs a partition's `.log` file each time a writeback window fills.
+    """Syncs a partition's `.log` file after every `odradek.log.writeback.window.bytes` of appended data.
 
-    At most two windows are in flight while a third fills. If the third fills too, appends are paused until a writeback
-    completes. This bounds the dirty data that a later flush or eviction has to write.
+    That amount of data is called a window. At most two writebacks per partition are in flight. If another window of
+    data is appended before either finishes, appends are paused until one does. This bounds the dirty data that a later
+    flush or eviction has to write.
     """
 
     def __init__(self, runner: IoPlanRunner, monotonic_ns: Callable[[], int], on_synced: Callable[[], None]) -> None:
@@ -321,7 +330,7 @@ class WritebackScheduler:
         self._on_synced = on_synced
         self._tasks = TaskOwner("write-back")
         self._outstanding: dict[Partition, int] = {}
-        self._paused_since_ns: dict[Partition, int] = {}  # partitions whose third window is full
+        self._paused_since_ns: dict[Partition, int] = {}  # partitions whose appends are paused
         self.latency_seconds = Histogram()
         self.wait_count = 0
         self.wait_seconds = 0.0
@@ -337,7 +346,7 @@ class WritebackScheduler:
         return len(self._paused_since_ns)
 
     def start(self, partition: Partition) -> None:
-        """Start syncing a full window, or pause appends if too many writebacks are in flight."""
+        """Start a writeback of the newly appended data, or pause appends if too many writebacks are in flight."""
         if partition in self._paused_since_ns:
             return
         if self._outstanding.get(partition, 0) >= MAX_OUTSTANDING_WRITEBACKS:
@@ -390,22 +399,24 @@ class DurabilityManager:
     """Runs direct writes, flushes, writeback and page cache eviction for all partitions.
 
     Args:
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
         clock: Time source for flush.ms and latency metrics.
         page_cache: Broker-wide limit on written data kept in the page cache.
         drop_cached: Evicts a (path, position, size) range from the page cache.
     """
 
-    def __init__(self, pools: Executors, clock: Clock, page_cache: PageCacheBudget, drop_cached: DropCached) -> None:
-        runner = IoPlanRunner(pools, clock.monotonic_ns)
+    def __init__(
+        self, executors: Executors, clock: Clock, page_cache: PageCacheBudget, drop_cached: DropCached
+    ) -> None:
+        runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
-        self._evictor = PageCacheEvictor(page_cache, pools, drop_cached)
+        self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
         self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.trim)
         self.writeback = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.trim)
         self.direct_writes = DirectWriteScheduler(runner)
         self.write = self.direct_writes.start
         self.flush = self.flusher.request_flush
-        self.flush_in_time = self.flusher.schedule_timed_flush
+        self.schedule_timed_flush = self.flusher.schedule_timed_flush
         self.write_back = self.writeback.start
 
     async def drain(self, partition: Partition) -> None:
@@ -436,7 +447,11 @@ class FsyncMetrics:
         self.by_dir: dict[str, Histogram] = {}
 
     def register_dirs(self, directories: Iterable[str]) -> None:
-        """Start recording fsync latency for `directories`, keeping any existing measurements."""
+        """Start recording fsync latency for `directories`, keeping any existing measurements.
+
+        Args:
+            directories: Log directory paths. An fsync of a file outside the registered directories is not recorded.
+        """
         for directory in map(normalize_path, directories):
             self.by_dir.setdefault(directory, Histogram())
 

@@ -1,7 +1,7 @@
 """Loads all logs at startup and closes them at shutdown, in parallel and with progress reports.
 
 All directories are processed concurrently with `num.recovery.threads.per.data.dir` threads each. Closing is I/O-bound
-and may use more. A dynamic change of the thread count applies the next time logs are loaded or closed.
+and may use more threads. A dynamic change of the thread count applies the next time logs are loaded or closed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class LogRecoveryManager:
 
     Args:
         logs: Log manager whose logs are loaded and closed.
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
         scheduler: Schedules the progress reports.
         thread_count: Threads per log directory.
         monotonic_ns: Monotonic clock.
@@ -41,13 +41,13 @@ class LogRecoveryManager:
     def __init__(
         self,
         logs: LogManager,
-        pools: Executors,
+        executors: Executors,
         scheduler: Scheduler,
         thread_count: int,
         monotonic_ns: Callable[[], int],
     ) -> None:
         self._logs = logs
-        self._pools = pools
+        self._executors = executors
         self._scheduler = scheduler
         self.thread_count = thread_count  # per directory; dynamically reconfigurable
         self._monotonic_ns = monotonic_ns
@@ -84,9 +84,9 @@ class LogRecoveryManager:
         """
         self._started_ns = self._monotonic_ns()
         loaders = self._logs.begin_loading(config_for)
-        await asyncio.gather(*(self._pools.run_io(loader.log_dir.path, loader.prepare) for loader in loaders))
+        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.prepare) for loader in loaders))
         self._logs.ensure_no_duplicate_logs()
-        await asyncio.gather(*(self._pools.run_io(loader.log_dir.path, loader.begin) for loader in loaders))
+        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.begin) for loader in loaders))
         self._timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
         try:
             await asyncio.gather(*map(self._load_dir, loaders))
@@ -98,12 +98,12 @@ class LogRecoveryManager:
     async def _load_dir(self, loader: LogDirLoader) -> None:
         workers = [loader.add_worker() for _ in range(self.thread_count)]
         path = loader.log_dir.path
-        await self._pools.run_parallel(
+        await self._executors.run_parallel(
             path, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]]
         )
         if loader.log_count and not loader.is_stopped:
             logger.info(
-                "logs loaded dir=%s count=%d clean=%s scanned_bytes=%d cut_bytes=%d took_s=%.3f",
+                "logs loaded dir=%s count=%d clean=%s scanned_bytes=%d truncated_bytes=%d took_s=%.3f",
                 *(path, loader.log_count, loader.is_clean),
                 *(loader.scanned_bytes, loader.truncated_bytes, self.elapsed_seconds),
             )
@@ -115,24 +115,29 @@ class LogRecoveryManager:
         self._timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
 
     async def close(self) -> None:
-        """Close all logs, then write checkpoints and clean shutdown files. Directory failures are not raised."""
+        """Close all logs, then write checkpoints and clean shutdown files.
+
+        An I/O error takes the affected directory offline instead of being raised.
+        """
         closers = self._logs.begin_closing()
         thread_count = max(self.thread_count, MIN_CLOSE_THREADS)
         await asyncio.gather(
             *(
-                self._pools.run_parallel(closer.log_dir.path, [closer.run_worker] * min(thread_count, closer.log_count))
+                self._executors.run_parallel(
+                    closer.log_dir.path, [closer.run_worker] * min(thread_count, closer.log_count)
+                )
                 for closer in closers
             )
         )
-        await self._pools.run_io(CLOSING_POOL, partial(self._logs.finish_closing, closers))
+        await self._executors.run_io(CLOSING_POOL, partial(self._logs.finish_closing, closers))
 
 
 def _format_progress(loader: LogDirLoader, seconds: float) -> str:
     scanned, total = loader.scanned_bytes, loader.bytes_to_scan
-    text = f"dir={loader.log_dir.path} left={loader.remaining_log_count} of={loader.log_count}"
+    text = f"dir={loader.log_dir.path} remaining_logs={loader.remaining_log_count} total_logs={loader.log_count}"
     if total:
         fraction_done = scanned / total
-        text += f" scanned_bytes={scanned} of_bytes={total} rate_bytes_per_s={int(scanned / max(seconds, 1e-3))}"
+        text += f" scanned_bytes={scanned} total_bytes={total} rate_bytes_per_s={int(scanned / max(seconds, 1e-3))}"
     else:
         fraction_done = 1 - loader.remaining_log_count / loader.log_count
-    return text + (f" estimate_s={int(seconds * (1 / fraction_done - 1))}" if 0 < fraction_done < 1 else "")
+    return text + (f" eta_s={int(seconds * (1 / fraction_done - 1))}" if 0 < fraction_done < 1 else "")

@@ -1,8 +1,8 @@
 """Periodically deletes segments that breach retention.ms, retention.bytes or the log start offset.
 
-Segments are detached on the event loop, then renamed and unlinked in the log directory's executor. Logs with
-`cleanup.policy=compact,delete` are skipped while being compacted; the log cleaner applies retention to them afterwards.
-Mirrors Kafka's LogManager.cleanupLogs.
+Segments are removed from the log on the event loop. Their files are then renamed to `.deleted` and unlinked in the log
+directory's executor. Logs with `cleanup.policy=compact,delete` are skipped while being compacted; the log cleaner
+applies retention to them afterwards. Mirrors Kafka's LogManager.cleanupLogs.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ class RetentionManager:
 
     Args:
         partitions: Hosted partitions.
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
         clock: Time source for retention.ms.
         config: Check interval and initial delay.
-        checkpoints: Purges deleted files after each check.
+        checkpoints: Called after each check to unlink the deleted files whose delay has expired.
         is_cleaning: Returns whether a partition is being compacted and must be skipped.
     """
 
     def __init__(
         self,
         partitions: PartitionManager,
-        pools: Executors,
+        executors: Executors,
         clock: Clock,
         config: LogManagerConfig,
         checkpoints: CheckpointScheduler,
@@ -55,7 +55,7 @@ class RetentionManager:
         is_cleaning: Callable[[TopicPartition], bool] = _never_cleaning,
     ) -> None:
         self._partitions = partitions
-        self._pools = pools
+        self._executors = executors
         self._clock = clock
         self._config = config
         self._checkpoints = checkpoints
@@ -66,7 +66,11 @@ class RetentionManager:
         self.total_count = 0
 
     def start(self, scheduler: Scheduler) -> None:
-        """Register the periodic retention check with `scheduler`."""
+        """Register the periodic retention check with `scheduler`.
+
+        Args:
+            scheduler: Runs the check every log.retention.check.interval.ms.
+        """
         config = self._config
         scheduler.schedule_periodic(
             "retention",
@@ -93,18 +97,22 @@ class RetentionManager:
 
         An I/O error takes the log directory offline. Other storage errors are logged and affect only this log.
 
+        Args:
+            partition: The partition whose log is checked.
+
         Returns:
             The number of segments deleted.
         """
         log, count = partition.log, 0
         try:
             while (
-                not self._is_cleaning(log.tp) and (removal := log.delete_old_segments(self._clock.now_ms())) is not None
+                not self._is_cleaning(log.tp)
+                and (deletion := log.delete_old_segments(self._clock.now_ms())) is not None
             ):
                 partition.wake_waiters()  # delayed fetches at a deleted offset must be completed
-                await self._pools.run_io(os.path.dirname(log.path), removal.rename)
-                log.complete_deletion(removal)
-                count += removal.segment_count
+                await self._executors.run_io(os.path.dirname(log.path), deletion.rename)
+                log.complete_deletion(deletion)
+                count += deletion.segment_count
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         except StorageError as failure:  # the log is corrupt, or its config prevents a roll

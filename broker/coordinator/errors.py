@@ -1,8 +1,8 @@
-"""Coordinator exceptions, one class per protocol error.
+"""Exceptions that the coordinators raise to fail a request.
 
-`odradek.broker.api.errors` maps them to error codes. Coordinators receive that mapping as a function, because an
-error for a
-single member, partition or group of a request is returned as an ErrorCode inside the result.
+Most classes correspond to one Kafka error code; ApiError and its subclasses carry their code as an attribute.
+`odradek.broker.api.errors` maps the exceptions to error codes. Coordinators receive that mapping as a function, because
+they report the failure of a single member, partition or group as an ErrorCode inside the result.
 """
 
 from __future__ import annotations
@@ -11,11 +11,14 @@ from odradek.protocol.errors import ErrorCode
 
 
 class CoordinatorError(Exception):
-    """A command was rejected without changing state or writing records."""
+    """Base class for coordinator errors that are returned to the client.
+
+    Except for WriteFailed, these errors normally mean that the request was rejected before any record was written.
+    """
 
 
 class CoordinatorLoadInProgress(CoordinatorError):
-    """The shard is still replaying its partition."""
+    """The coordinator is still loading the internal topic partition that the request needs."""
 
 
 class CoordinatorNotAvailable(CoordinatorError):
@@ -23,7 +26,7 @@ class CoordinatorNotAvailable(CoordinatorError):
 
 
 class NotCoordinator(CoordinatorError):
-    """This broker has no active shard for the group or transactional id."""
+    """This broker is not the coordinator for the group or transactional id."""
 
 
 class InvalidGroupId(CoordinatorError):
@@ -35,7 +38,12 @@ class InvalidSessionTimeout(CoordinatorError):
 
 
 class GroupIdNotFound(CoordinatorError):
-    """The group does not exist."""
+    """The group does not exist, or is not of the type that the request requires.
+
+    Args:
+        group_id: The requested group.
+        reason: Error message for the client, or None for "Group <id> not found."
+    """
 
     def __init__(self, group_id: str, reason: str | None = None) -> None:
         super().__init__(reason or f"Group {group_id} not found.")
@@ -63,7 +71,12 @@ class RebalanceInProgress(CoordinatorError):
 
 
 class ApiError(CoordinatorError):
-    """Coordinator error whose Kafka error code is chosen at the raise site."""
+    """Coordinator error whose Kafka error code is chosen at the raise site.
+
+    Args:
+        error_code: The code to return to the client.
+        reason: Start of the exception message; the name of the code is appended to it.
+    """
 
     def __init__(self, error_code: ErrorCode, reason: str) -> None:
         super().__init__(f"{reason}: {error_code.name}")
@@ -74,7 +87,7 @@ class TransactionVerificationFailed(ApiError):
     """Transaction verification failed for a transactional offset commit."""
 
     def __init__(self, error_code: ErrorCode) -> None:
-        super().__init__(error_code, "transaction not verified")
+        super().__init__(error_code, "transaction verification failed")
 
 
 class InvalidRequest(CoordinatorError):
@@ -114,7 +127,11 @@ class InconsistentGroupProtocol(CoordinatorError):
 
 
 class WriteFailed(ApiError):
-    """The records of a command could not be appended."""
+    """A write to the coordinator's internal topic could not be completed.
+
+    The records may nevertheless be in the log: the partition can be unloaded after a successful append, and a write
+    that is split into several batches can fail after the first ones were appended.
+    """
 
     def __init__(self, error_code: ErrorCode) -> None:
         super().__init__(error_code, "append failed")
@@ -128,7 +145,7 @@ _APPEND_ERROR_CODES: dict[ErrorCode, ErrorCode] = {
     # This broker no longer serves the partition, so the client should rediscover its coordinator.
     ErrorCode.NOT_LEADER_OR_FOLLOWER: ErrorCode.NOT_COORDINATOR,
     ErrorCode.KAFKA_STORAGE_ERROR: ErrorCode.NOT_COORDINATOR,
-    # The group does not fit in one batch. Retrying cannot help.
+    # The records to write exceed the maximum batch size. Retrying cannot help.
     ErrorCode.MESSAGE_TOO_LARGE: ErrorCode.UNKNOWN_SERVER_ERROR,
     ErrorCode.RECORD_LIST_TOO_LARGE: ErrorCode.UNKNOWN_SERVER_ERROR,
     ErrorCode.INVALID_FETCH_SIZE: ErrorCode.UNKNOWN_SERVER_ERROR,

@@ -23,8 +23,8 @@ from odradek.broker.metadata.image import (
     MetadataImage,
     PartitionDelta,
     PartitionImage,
-    RetainedKey,
     TopicImage,
+    UninterpretedRecordKey,
     iter_partitions,
 )
 from odradek.protocol.stored.cluster import (
@@ -88,7 +88,7 @@ class MetadataImageBuilder:
         self._features_epoch = base.features_epoch
         self._configs: dict[ConfigResource, dict[str, str]] = {}
         self._access = AccessImageBuilder(base.access)
-        self._retained: dict[RetainedKey, object] | None = None
+        self._uninterpreted_records: dict[UninterpretedRecordKey, object] | None = None
         self._next_producer_id = base.next_producer_id
         self._transaction: list[tuple[MetadataRecord, int]] | None = None
         self.transaction_start_offset = -1
@@ -113,7 +113,8 @@ class MetadataImageBuilder:
             for buffered, buffered_offset in self._end_transaction(offset):
                 self._dispatch(buffered, buffered_offset)
         elif record_type is AbortTransactionRecord:
-            # The transaction may have begun before the base image, which never contains uncommitted records.
+            # An abort without a begin is valid: the transaction may have begun before the base image was built, and
+            # that image contains none of its records.
             self._transaction, self.transaction_start_offset = None, -1
         elif self._transaction is not None:
             self._transaction.append((record, offset))
@@ -142,7 +143,9 @@ class MetadataImageBuilder:
             configs=self._build_configs(),
             next_producer_id=self._next_producer_id,
             access=self._access.build(),
-            retained=base.retained if self._retained is None else self._retained,
+            uninterpreted_records=base.uninterpreted_records
+            if self._uninterpreted_records is None
+            else self._uninterpreted_records,
             end_offset=end_offset,
             epoch=epoch,
             last_timestamp_ms=timestamp_ms,
@@ -238,7 +241,7 @@ class MetadataImageBuilder:
                 pass
             case _:
                 if not self._access.replay(record):
-                    self._retain(record)
+                    self._store_uninterpreted(record)
 
     # Topics and partitions.
 
@@ -285,7 +288,7 @@ class MetadataImageBuilder:
             builder.partitions[partition_id] = partition
             builder.changed.add(partition_id)
         else:
-            raise CorruptMetadata(f"partition {partition_id} of '{builder.name}' at offset {offset} leaves a gap")
+            raise CorruptMetadata(f"partition {partition_id} of '{builder.name}' at offset {offset} is out of sequence")
 
     def _replay_partition_change(self, record: PartitionChangeRecord, offset: int) -> None:
         builder = self._topic_builder(record.topic_id, record, offset)
@@ -384,16 +387,16 @@ class MetadataImageBuilder:
             raise CorruptMetadata(f"record at offset {offset} refers to broker {broker_id} at unknown epoch {epoch}")
         return broker
 
-    # Record types that are preserved but not interpreted.
+    # Record types that this broker does not use. They are stored in the image so that snapshots preserve them.
 
-    def _retain(self, record: MetadataRecord) -> None:
-        key = retained_key(record)
-        if self._retained is None:
-            self._retained = dict(self._base.retained)
+    def _store_uninterpreted(self, record: MetadataRecord) -> None:
+        key = uninterpreted_record_key(record)
+        if self._uninterpreted_records is None:
+            self._uninterpreted_records = dict(self._base.uninterpreted_records)
         if isinstance(record, RemoveDelegationTokenRecord):
-            self._retained.pop(key, None)
+            self._uninterpreted_records.pop(key, None)
         else:
-            self._retained[key] = record
+            self._uninterpreted_records[key] = record
 
 
 def merge_change(partition: PartitionImage, record: PartitionChangeRecord) -> PartitionImage:
@@ -420,8 +423,11 @@ def _merge_ids(new: Iterable[int] | None, old: tuple[int, ...]) -> tuple[int, ..
     return old if new is None else tuple(new)
 
 
-def retained_key(record: MetadataRecord) -> RetainedKey:
-    """Return the key of a retained record. A removal record has the key of the record it removes."""
+def uninterpreted_record_key(record: MetadataRecord) -> UninterpretedRecordKey:
+    """Return the key under which an uninterpreted record is stored in the image.
+
+    A removal record has the same key as the record that it removes.
+    """
     match record:
         case DelegationTokenRecord() | RemoveDelegationTokenRecord():
             return ("token", record.token_id)

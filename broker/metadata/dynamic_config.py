@@ -32,7 +32,8 @@ class DynamicBrokerConfig:
     def __init__(self, static: ConfigResolver, node_id: int) -> None:
         self._static = static
         self._resource_name = str(node_id)
-        # Cache for the most recent layers. Images share unchanged mappings, so identity comparison is enough.
+        # The per-broker and cluster-wide configs from which the cached resolver was built. Images share unchanged
+        # mappings, so `is` is enough to detect a change.
         self._layers: tuple[Mapping[str, str], Mapping[str, str]] = (_EMPTY, _EMPTY)
         self._resolver = static
         self._default_log_config = build_log_config(static, {})
@@ -44,7 +45,7 @@ class DynamicBrokerConfig:
             image: Source of the per-broker and cluster-wide configs.
 
         Returns:
-            The resolver, which stays the same object until those configs change.
+            The resolver. The same object is returned until those configs change.
         """
         broker_layer = image.configs.get((BROKER_RESOURCE, self._resource_name), _EMPTY)
         default_layer = image.configs.get((BROKER_RESOURCE, ""), _EMPTY)

@@ -75,7 +75,11 @@ def finalized_features(image: MetadataImage) -> list[tuple[str, int]]:
 
 
 def transaction_version(image: MetadataImage) -> int:
-    """Return the image's finalized `transaction.version`, capped at the supported level."""
+    """Return the finalized `transaction.version`, capped at the level that this broker supports.
+
+    Args:
+        image: Metadata with the stored feature levels. An absent feature is at level 0.
+    """
     return min(image.features.get(TRANSACTION_VERSION, 0), TRANSACTION_VERSION_LEVEL)
 
 
@@ -99,7 +103,11 @@ def record_version(record: object, level: int) -> int | None:
 
 
 def supports_cordoned_dirs(image: MetadataImage) -> bool:
-    """Return whether broker registrations include cordoned log directories (4.3-IV0 and later)."""
+    """Return whether broker registrations include cordoned log directories (4.3-IV0 and later).
+
+    Args:
+        image: Supplies the finalized `metadata.version`.
+    """
     return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS
 
 

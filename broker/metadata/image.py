@@ -25,7 +25,7 @@ GROUP_RESOURCE = 32
 ConfigResource = tuple[int, str]
 """Resource type and name; the empty broker name holds the cluster-wide defaults."""
 
-RetainedKey = tuple[str, ...]
+UninterpretedRecordKey = tuple[str, ...]
 
 
 class PartitionImage(NamedTuple):
@@ -83,7 +83,7 @@ class BrokerImage(NamedTuple):
     in_controlled_shutdown: bool
     log_dirs: tuple[bytes, ...]
     cordoned_log_dirs: tuple[bytes, ...] | None = None
-    """Directories that accept no new replicas. None until reported, which requires 4.3-IV0."""
+    """Directories that accept no new replicas. None until the broker reports them, which requires 4.3-IV0."""
 
     def endpoint(self, listener_name: str) -> EndpointImage | None:
         """Look up an advertised endpoint.
@@ -120,8 +120,8 @@ class MetadataImage:
     """The `kraft.version` level, which is stored in control records rather than feature records."""
     next_producer_id: int = -1
     access: AccessImage = field(default_factory=AccessImage)
-    retained: Mapping[RetainedKey, object] = field(default_factory=dict)
-    """The latest uninterpreted record per key (delegation tokens, controllers), preserved for snapshots."""
+    uninterpreted_records: Mapping[UninterpretedRecordKey, object] = field(default_factory=dict)
+    """Delegation token and controller registration records. This broker only copies them into its snapshots."""
     end_offset: int = 0
     epoch: int = 0
     last_timestamp_ms: int = -1
@@ -129,18 +129,30 @@ class MetadataImage:
     """Offset of the last change of a feature level."""
 
     def topic_config(self, name: str) -> Mapping[str, str]:
-        """Return the named topic's config overrides, which may be empty."""
+        """Return a topic's config overrides. The result is empty if there are none or the topic is unknown.
+
+        Args:
+            name: Topic name.
+        """
         return self.configs.get((TOPIC_RESOURCE, name), {})
 
     def partition(self, topic_partition: TopicPartition) -> PartitionImage | None:
-        """Return one partition, or None when it does not exist."""
+        """Return a partition, or None if it does not exist.
+
+        Args:
+            topic_partition: Topic name and partition index.
+        """
         topic = self.topics_by_name.get(topic_partition.topic)
         if topic is None or not 0 <= topic_partition.partition < len(topic.partitions):
             return None
         return topic.partitions[topic_partition.partition]
 
     def offline_replicas(self, partition: PartitionImage) -> list[int]:
-        """Return the ids of replicas whose broker is unregistered or fenced, or whose directory is offline."""
+        """Return the ids of replicas whose broker is unregistered or fenced, or whose log directory is offline.
+
+        Args:
+            partition: A partition of this image.
+        """
         return [
             replica
             for replica, directory in zip(partition.replicas, partition.directories, strict=False)

@@ -1,9 +1,9 @@
 """Opens the metadata log at startup, after checking its integrity.
 
-The check runs before log recovery, which would truncate at the first corrupt byte. Commands are flushed before they are
-acknowledged, so a crash can only tear the unacknowledged tail. Corruption followed by a valid batch, or an empty log
-after the first epoch, means that committed metadata was lost. Continuing would drop topics and treat their logs as
-strays, so startup fails and an operator must intervene.
+The check runs before log recovery, which would truncate the log at the first corrupt byte. Metadata records are flushed
+before they are acknowledged, so a crash can only damage unacknowledged records at the end of the log. Corruption that
+is followed by a valid batch, or an empty log after the first quorum epoch, therefore means that committed metadata was
+lost. Continuing would drop topics and treat their logs as stray logs, so startup fails and an operator must intervene.
 """
 
 from __future__ import annotations
@@ -33,16 +33,27 @@ from odradek.storage.types import TopicPartition
 
 _MAGIC_OFFSET = 16
 _MAX_SCAN_BYTES = 64 * 1024 * 1024
-"""How far past a corruption to search for a valid batch. Far larger than any unacknowledged tail."""
+"""How far past a corrupt byte to search for a valid batch. Far more than can be unflushed at a crash."""
 
 METADATA_PARTITION = TopicPartition("__cluster_metadata", 0)
 METADATA_LOG = "metadata log"
-MAX_METADATA_BATCH_BYTES = 16 * 1024 * 1024
-"""A sanity limit for the log. Commands are limited to half of this."""
+METADATA_LOG_MAX_MESSAGE_BYTES = 16 * 1024 * 1024
+"""The metadata partition's `max.message.bytes`. MetadataLog.append enforces a lower limit of 8 MiB per batch."""
 
 
-def check_log_integrity(fs: FileSystem, directory: str) -> bool:
-    """Read the unopened log and return whether it or a snapshot has records, or raise CorruptMetadata."""
+def verify_and_find_records(fs: FileSystem, directory: str) -> bool:
+    """Verify the segments of the metadata log before it is opened, and find out whether it has records.
+
+    Args:
+        fs: File system.
+        directory: Path of the `__cluster_metadata-0` directory.
+
+    Returns:
+        True if the log or a snapshot contains records, and False if both are empty.
+
+    Raises:
+        CorruptMetadata: Committed records are corrupt or missing.
+    """
     segments = _list_segments(fs, directory)
     has_batches = False
     for name in segments:
@@ -152,16 +163,20 @@ def open_metadata_dir(fs: FileSystem, rng: Rng, logs: LogManager, config: Broker
     """
     directory = logs.dir_for_path(config.metadata_log_dir)
     if directory is not None:
-        directory.register_component(METADATA_LOG)
+        directory.register_log_kind(METADATA_LOG)
     else:
         directory = LogDir(fs, config.metadata_log_dir, METADATA_LOG)
         directory.open()
-        directory.assign_identity(cluster_id, config.node_id, rng)
+        directory.init_meta_properties(cluster_id, config.node_id, rng)
     return directory
 
 
 def metadata_log_path(directory: LogDir) -> str:
-    """Return the path of the metadata partition within a log directory."""
+    """Return the path of the `__cluster_metadata-0` directory.
+
+    Args:
+        directory: The log directory that holds the metadata log.
+    """
     return os.path.join(directory.path, str(METADATA_PARTITION))
 
 
@@ -197,11 +212,11 @@ def open_metadata_log(
     voter = Voter(config.node_id, directory.directory_id)
     path = metadata_log_path(directory)
     is_new = not fs.exists(path)
-    if is_new or not check_log_integrity(fs, path):
+    if is_new or not verify_and_find_records(fs, path):
         check_log_not_lost(fs, path, has_logs=has_logs())
     directory.begin_loading(METADATA_LOG)
     if is_new:
-        directory.write_identity()
+        directory.persist_meta_properties()
         format_metadata_dir(fs, clock, directory.path, path, voter)
     log = PartitionLog.open(
         fs,
@@ -213,7 +228,7 @@ def open_metadata_log(
             validate_on_open=False,  # every batch has just been checked
             segment_bytes=config.metadata_log_segment_bytes,
             segment_ms=config.metadata_log_segment_ms,
-            max_message_bytes=MAX_METADATA_BATCH_BYTES,
+            max_message_bytes=METADATA_LOG_MAX_MESSAGE_BYTES,
             # Segments are deleted only when a snapshot covers them, never by age or size alone.
             retention_ms=-1,
             retention_bytes=-1,
@@ -226,7 +241,11 @@ def open_metadata_log(
 
 
 def build_snapshot_policy(config: BrokerConfig) -> SnapshotPolicy:
-    """Return the snapshot frequency and retention defined by the broker config."""
+    """Return the policy for creating and deleting metadata snapshots.
+
+    Args:
+        config: Supplies the `metadata.log.max.*` and `metadata.max.retention.*` values.
+    """
     return SnapshotPolicy(
         config.metadata_log_max_record_bytes_between_snapshots,
         config.metadata_log_max_snapshot_interval_ms,

@@ -71,9 +71,9 @@ QUORUM_STATE_VERSION = 1
 
 logger = logging.getLogger(__name__)
 
-READ_BYTES = 1024 * 1024
+REPLAY_READ_BYTES = 1024 * 1024
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-"""Kafka's maximum KRaft batch size, which also limits the size of one command."""
+"""Kafka's maximum KRaft batch size. The records of one controller operation must fit in one batch."""
 SNAPSHOT_HEADER_BYTES = 64 * 1024
 """Large enough for a snapshot's first batch, including the voter set."""
 
@@ -132,11 +132,21 @@ class Voter(NamedTuple):
     listener_name: str = "CONTROLLER"
     host: str = "127.0.0.1"
     port: int = 9093
-    """Nominal controller port, used if an Apache Kafka node takes over the directory."""
+    """Controller port to store in the voter set. It matters only if Apache Kafka later runs on this directory."""
 
 
 class MetadataLog:
-    """Appends to, replays and snapshots the metadata log. Synchronous; the caller chooses the thread."""
+    """Appends to, replays and snapshots the metadata log.
+
+    All methods are synchronous. Call them on the event loop thread, unless they state that they may run in an executor.
+
+    Args:
+        fs: File system for the snapshots and the `quorum-state` file.
+        clock: Source of batch timestamps.
+        log: The open log of `__cluster_metadata-0`, which `close` closes.
+        voter: This node.
+        cluster_id: Cluster id for the image that `load` returns.
+    """
 
     def __init__(self, fs: FileSystem, clock: Clock, log: PartitionLog, voter: Voter, cluster_id: str) -> None:
         self._fs = fs
@@ -201,7 +211,16 @@ class MetadataLog:
         return image, has_open_transaction
 
     def begin_epoch(self) -> int:
-        """Become leader in the next epoch and return that epoch. Blocks on disk I/O."""
+        """Become the leader in the next quorum epoch. Blocks on disk I/O.
+
+        Returns:
+            The new epoch.
+
+        Raises:
+            CorruptMetadata: The `quorum-state` file is invalid.
+            OSError: The `quorum-state` file could not be read or written.
+            StorageError: The leader change batch could not be appended.
+        """
         stored = read_quorum_state(self._fs, self._directory)
         epoch = max(self.epoch, -1 if stored is None else stored.leader_epoch) + 1
         write_quorum_state(self._fs, self._directory, QuorumState(self._voter.node_id, epoch))
@@ -254,17 +273,27 @@ class MetadataLog:
         return base_offset
 
     def plan_flush(self) -> FlushPlan | None:
-        """Return a plan that flushes all appended records, or None if they are already durable."""
+        """Prepare a flush of all appended records.
+
+        Returns:
+            None if the records are already durable. Otherwise a flush that the caller runs in an executor and then
+            passes to `on_committed` or `on_commit_failed`.
+        """
         return self._log.durability.plan_flush()
 
     def on_committed(self, plan: FlushPlan | None, end_offset: int) -> None:
-        """Advance the high watermark to `end_offset` after `plan` has run."""
+        """Advance the high watermark after a successful flush.
+
+        Args:
+            plan: The result of `plan_flush`, which the caller has run. None if no flush was needed.
+            end_offset: The log end offset at the time of the `plan_flush` call.
+        """
         if plan is not None:
             self._log.durability.on_flush_completed(plan)
         self._log.advance_high_watermark(end_offset)
 
     def on_commit_failed(self, plan: FlushPlan) -> None:
-        """Release a flush plan that failed."""
+        """Tell the underlying log that a flush from `plan_flush` has failed and is no longer in progress."""
         self._log.durability.on_flush_failed(plan)
 
     def create_snapshot(self, image: MetadataImage) -> None:
@@ -318,7 +347,14 @@ class MetadataLog:
         return files
 
     def delete_snapshot(self, snapshot_id: SnapshotId) -> None:
-        """Delete a superseded snapshot, or raise StorageFailure. Blocks on disk I/O."""
+        """Delete a snapshot file. Blocks, and may run in an executor.
+
+        Args:
+            snapshot_id: A snapshot that a newer one has superseded.
+
+        Raises:
+            StorageFailure: The file could not be deleted.
+        """
         with self._translate_io_errors("remove a snapshot in"):
             self._fs.unlink(self._snapshot_path(snapshot_id))
 
@@ -327,12 +363,17 @@ class MetadataLog:
         self._log.increment_log_start_offset(snapshot_id.end_offset)
 
     def delete_old_segments(self) -> SegmentDeletion | None:
-        """Detach segments entirely below the log start offset and return the pending removal, if any."""
+        """Start deleting the segments that are entirely below the log start offset.
+
+        Returns:
+            None if there are no such segments. Otherwise the segments have left the log, and the caller must run
+            `rename` on the result in an executor and then pass it to `on_segments_renamed`.
+        """
         return self._log.delete_old_segments(self._clock.now_ms())
 
-    def on_segments_renamed(self, removal: SegmentDeletion) -> None:
-        """Schedule the renamed files of a removal for deletion."""
-        self._log.complete_deletion(removal)
+    def on_segments_renamed(self, deletion: SegmentDeletion) -> None:
+        """Schedule the segments' `.deleted` files to be unlinked after the file delete delay."""
+        self._log.complete_deletion(deletion)
 
     def take_due_deletions(self) -> Callable[[], None] | None:
         """Return a callable that unlinks the files whose delete delay has passed, or None if there are none."""
@@ -343,7 +384,7 @@ class MetadataLog:
         """Flush and close the log. Blocks on disk I/O."""
         self._log.close()
 
-    def fail(self) -> None:
+    def close_without_flush(self) -> None:
         """Close the files of a failed log without writing to them."""
         self._log.close_without_flush()
 
@@ -371,7 +412,7 @@ class MetadataLog:
             try:
                 return decode_snapshot(content, snapshot_id, self._cluster_id)
             except CorruptMetadata as error:
-                logger.warning("snapshot skipped dir=%s reason=%s", self._directory, error)
+                logger.warning("skipping corrupt snapshot dir=%s reason=%s", self._directory, error)
         if self._log.log_start_offset > 0:
             raise CorruptMetadata(
                 f"{self._directory} starts at offset {self._log.log_start_offset} and no snapshot covers the earlier "
@@ -382,9 +423,11 @@ class MetadataLog:
     def _read_batches(self, offset: int) -> Iterator[tuple[BatchHeader, list[tuple[int, object]]]]:
         end = self._log.log_end_offset
         while offset < end:
-            region = self._log.read(offset, max_bytes=READ_BYTES, max_offset=end, min_one_batch=True).region
+            region = self._log.read(offset, max_bytes=REPLAY_READ_BYTES, max_offset=end, min_one_batch=True).region
             if region is None:
-                raise CorruptMetadata(f"{self._directory} ends at offset {offset}, before its end offset {end}")
+                raise CorruptMetadata(
+                    f"{self._directory} has no batch at offset {offset}, although the log end offset is {end}"
+                )
             try:
                 data = region.read()
             finally:
@@ -408,9 +451,10 @@ class MetadataLog:
             )
 
     def _update_quorum_records(self) -> Iterator[KRaftVersionRecord | VotersRecord]:
-        """Yield a new epoch's control records: version and voters for a new log, or changed voters later.
+        """Yield the control records that follow the LeaderChangeMessage of a new epoch.
 
-        A log written by Kafka with static voters (`kraft.version` 0) is left unchanged.
+        These are a KRaftVersionRecord and a VotersRecord if the log is empty, and otherwise a VotersRecord if the voter
+        set has changed. A log that Kafka wrote with static voters (`kraft.version` 0) gets neither.
         """
         local_voters = voters_record(self._voter)
         if self._log.log_end_offset == 0:

@@ -23,7 +23,7 @@ from odradek.protocol.uuids import format_uuid
 MetadataPublisher = Callable[[MetadataDelta, MetadataImage], None]
 
 PrePublishHook = Callable[[MetadataDelta, MetadataImage], Awaitable[None]]
-"""Runs before a delta becomes visible, to move blocking work off the event loop."""
+"""Awaited before a delta is published, so that a subscriber can do its blocking work in an executor first."""
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ MAX_LINES_PER_DELTA = 20
 LogLine = tuple[str, tuple[object, ...]]
 """A log format string and its arguments."""
 
-RESOURCES: Mapping[int, tuple[str, Mapping[str, ConfigKey]]] = {
+CONFIG_RESOURCE_TYPES: Mapping[int, tuple[str, Mapping[str, ConfigKey]]] = {
     TOPIC_RESOURCE: ("topic", TOPIC_KEYS),
     BROKER_RESOURCE: ("broker", BROKER_KEYS),
     CLIENT_METRICS_RESOURCE: ("client-metrics", CLIENT_METRICS_KEYS),
@@ -109,7 +109,7 @@ def _describe_changes(previous: MetadataImage, delta: MetadataDelta, image: Meta
         )
     if previous.features:  # skip the bootstrap levels of a new cluster
         for name, old, new in _diff(previous.features, image.features):
-            yield "feature changed feature=%s level=%s before=%s", (name, new or 0, old or 0)
+            yield "feature changed feature=%s level=%s previous_level=%s", (name, new or 0, old or 0)
     if image.access is not previous.access:
         yield from _describe_access_changes(previous, image)
 
@@ -129,7 +129,7 @@ def _describe_config_changes(
     resource: tuple[int, str], old: Mapping[str, str], new: Mapping[str, str]
 ) -> Iterator[LogLine]:
     resource_type, name = resource
-    label, definitions = RESOURCES.get(resource_type, (str(resource_type), {}))
+    label, definitions = CONFIG_RESOURCE_TYPES.get(resource_type, (str(resource_type), {}))
 
     def format_entry(key: str, value: str | None) -> str:
         if value is None:

@@ -72,9 +72,9 @@ def image_records(image: MetadataImage) -> Iterator[object]:
     """Yield the records that rebuild `image`, starting with `metadata.version`, which readers need first."""
     if METADATA_VERSION in image.features:
         yield FeatureLevelRecord(name=METADATA_VERSION, feature_level=image.features[METADATA_VERSION])
-    for name, metadata_version in sorted(image.features.items()):
+    for name, level in sorted(image.features.items()):
         if name != METADATA_VERSION:
-            yield FeatureLevelRecord(name=name, feature_level=metadata_version)
+            yield FeatureLevelRecord(name=name, feature_level=level)
     for broker in image.brokers.values():
         yield broker_record(broker)
     for topic in image.topics_by_id.values():
@@ -87,7 +87,7 @@ def image_records(image: MetadataImage) -> Iterator[object]:
     if image.next_producer_id >= 0:
         yield ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=image.next_producer_id)
     yield from access_records(image.access)
-    yield from image.retained.values()
+    yield from image.uninterpreted_records.values()
 
 
 def encode_snapshot(
@@ -154,7 +154,7 @@ def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: byte
 
 
 def last_contained_timestamp(data: bytes) -> int:
-    """Return the timestamp of the last record that a snapshot covers. Needs only the first batch."""
+    """Return the timestamp of the last record that a snapshot covers. `data` may be just its first batch."""
     header = next((message for _, messages in iter_metadata_batches(data) for _, message in messages), None)
     if not isinstance(header, SnapshotHeaderRecord):
         raise CorruptMetadata("a snapshot does not begin with its header")

@@ -56,12 +56,12 @@ class MonitoredComponents:
     """Monotonic time at which startup began."""
     stats: BrokerStats
     lifecycle: Lifecycle
-    connections: SocketServer
+    socket_server: SocketServer
     partitions: PartitionManager
     delivery_scheduler: DeliveryScheduler
     fetch_sessions: FetchSessionCache
     recovery: LogRecoveryManager
-    disk_io: DurabilityManager
+    durability: DurabilityManager
     retention: RetentionManager
     cleaner: LogCleaner
     log_dir_moves: AlterLogDirsManager
@@ -89,8 +89,8 @@ class MonitoredComponents:
     @property
     def not_ready_reason(self) -> str:
         """The reason the broker is not serving clients, or an empty string if it is ready."""
-        step = self.lifecycle.current
-        if step == "running":
+        phase = self.lifecycle.current
+        if phase == "running":
             return ""
         progress = self.recovery.describe_progress()
-        return f"{step}: {progress}" if progress else step
+        return f"{phase}: {progress}" if progress else phase

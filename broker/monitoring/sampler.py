@@ -1,7 +1,8 @@
 """Recent traffic history for the status page, sampled from existing counters every few seconds.
 
-Unlike the rest of the status page, the sampler runs before the first request. It scans the topics in chunks to avoid
-blocking the event loop and keeps state only for topics that have had traffic.
+The rest of the status page is loaded on the first HTTP request, but the sampler runs from startup so that the first
+page already has a history. It scans the topics in chunks to avoid blocking the event loop, and keeps state only for
+topics that have had traffic.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ SAMPLE_INTERVAL_MS = 5_000
 MAX_SAMPLES = 120
 """Ten minutes of history."""
 TOPICS_PER_YIELD = 500
-"""An idle topic takes about 0.3 µs to sample, an active one four times as long."""
+"""Topics sampled before yielding to the event loop. An idle topic takes about 0.3 µs, an active one 1.2 µs."""
 STALL_THRESHOLD_SECONDS = 0.25
-"""Event loop lag above this threshold is noticeable to all clients."""
+"""An event loop delay longer than this counts as a stall, because every client notices it."""
 
 
 class TopicRates(NamedTuple):
@@ -40,7 +41,7 @@ class TrafficSample(NamedTuple):
     bytes_out: float
     requests: float
     errors: float
-    """Error codes returned to clients, plus failures."""
+    """Error codes returned to clients, plus the requests counted in `failures`."""
     failures: float
     """Requests that were malformed or failed unexpectedly."""
     stall_count: int
@@ -51,7 +52,7 @@ _ZERO_COUNTERS: _TopicCounters = (0, 0, 0)
 _ZERO_RATES = TopicRates()
 
 
-class _Totals(NamedTuple):
+class _CumulativeCounts(NamedTuple):
     requests: int = 0
     errors: int = 0
     failures: int = 0
@@ -83,7 +84,7 @@ class TrafficSampler:
         self.history: deque[TrafficSample] = deque(maxlen=MAX_SAMPLES)
         self._last_sample_ns = monotonic_ns()
         self._topics: dict[str, _TopicCounters] = {}  # only topics that have had traffic
-        self._totals = _Totals()
+        self._totals = _CumulativeCounts()
         self._topic_rates: dict[str, TopicRates] = {}  # only topics with traffic in the last interval
 
     def topic_rates(self, topic: str) -> TopicRates | None:
@@ -130,11 +131,11 @@ class TrafficSampler:
             )
         )
 
-    def _read_totals(self) -> _Totals:
+    def _read_totals(self) -> _CumulativeCounts:
         all_stats = tuple(self._stats.requests.values())
         failures = sum(api_stats.failed + api_stats.malformed for api_stats in all_stats)
         lag = self._loop_monitor.lag
-        return _Totals(
+        return _CumulativeCounts(
             sum(api_stats.latency.count for api_stats in all_stats),
             sum(sum(api_stats.errors.values()) for api_stats in all_stats) + failures,
             failures,

@@ -22,15 +22,15 @@ from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import MetricsConfig
 
-HTTP_POOL = "http"
+HTTP_EXECUTOR = "http"
 
 
 class MonitoringServer:
     """Serves the monitoring endpoints from before broker startup until the end of shutdown.
 
     Args:
-        context: The broker components to report on.
-        pools: Executors for rendering, compression, lazy imports and timestamp lookups.
+        components: The broker components to report on.
+        executors: Executors for rendering, compression, lazy imports and timestamp lookups.
         scheduler: Runs the status page's periodic traffic sampling.
         metrics_config: Returns the current metrics config; called on every scrape.
         gc_guard: Defers garbage collection during a scrape or status page request.
@@ -38,26 +38,26 @@ class MonitoringServer:
 
     def __init__(
         self,
-        context: MonitoredComponents,
-        pools: Executors,
+        components: MonitoredComponents,
+        executors: Executors,
         scheduler: Scheduler,
         metrics_config: Callable[[], MetricsConfig],
         gc_guard: GcGuard,
     ) -> None:
-        self._context = context
+        self._components = components
         self._scheduler = scheduler
         self._gc_guard = gc_guard
-        self._status_page_enabled = context.config.http_status_page
-        run_in_executor = partial(pools.run_io, HTTP_POOL)
+        self._status_page_enabled = components.config.http_status_page
+        run_in_executor = partial(executors.run_io, HTTP_EXECUTOR)
         self._metrics_config = metrics_config
-        self._lag_monitor = LagMonitor(context.partitions, pools, context.clock)
-        sources = broker_sources(context, self._lag_monitor)
+        self._lag_monitor = LagMonitor(components.partitions, executors, components.clock)
+        sources = broker_sources(components, self._lag_monitor)
         self._metrics = MetricsEndpoint(
-            sources, metrics_config, run_in_executor, context.clock.monotonic_ns, context.stats.scrapes
+            sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
-        routes = health_routes(self._scrape, lambda: context.not_ready_reason)
+        routes = health_routes(self._scrape, lambda: components.not_ready_reason)
         if self._status_page_enabled:
-            routes = {**lazy.LazyStatusPages(context, run_in_executor, gc_guard).routes(), **routes}
+            routes = {**lazy.LazyStatusPages(components, run_in_executor, gc_guard).routes(), **routes}
         self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT)
         self.port: int | None = None  # the bound port, set by open()
 
@@ -67,10 +67,10 @@ class MonitoringServer:
         Raises:
             OSError: The address cannot be bound.
         """
-        listener = self._context.config.http_listener
+        listener = self._components.config.http_listener
         if listener is None:
             return
-        self._context.loop_monitor.start(asyncio.get_running_loop().call_later)
+        self._components.loop_monitor.start(asyncio.get_running_loop().call_later)
         host, port = listener
         try:
             self.port = await self._server.open(host, port)
@@ -80,18 +80,20 @@ class MonitoringServer:
             reason = os.strerror(code) if code > 0 else error.strerror or str(error)
             raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error
         if self._status_page_enabled:
-            self._context.recent_logs.open()
-            self._scheduler.schedule_periodic("status samples", SAMPLE_INTERVAL_MS, self._context.sampler.take_sample)
+            self._components.recent_logs.open()
+            self._scheduler.schedule_periodic(
+                "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample
+            )
 
     async def close(self) -> None:
         """Stop listening and cancel requests in progress."""
-        self._context.loop_monitor.stop()
-        self._context.recent_logs.close()
+        self._components.loop_monitor.stop()
+        self._components.recent_logs.close()
         await self._server.close()
         await self._metrics.close()
 
     async def stop_lag_monitor(self) -> None:
-        """Stop reading partition logs. Call this before other threads close them."""
+        """Stop the consumer lag monitor. It reads partition logs, so call this before the logs are closed."""
         await self._lag_monitor.close()
 
     async def _scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
@@ -99,7 +101,7 @@ class MonitoringServer:
             return await self._refresh_lag_and_scrape(accept, accept_encoding)
 
     async def _refresh_lag_and_scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
-        coordinators = self._context.coordinators()
+        coordinators = self._components.coordinators()
         if coordinators is not None:
             await self._lag_monitor.refresh(
                 coordinators.image,

@@ -8,6 +8,9 @@
 - Processing pauses while the socket cannot accept earlier responses.
 - After EOF, complete requests that were already received are still processed, because an acks=0 producer may close
   immediately after sending. A pending request is cancelled unless it set `survives_disconnect`.
+
+A frame is one size-prefixed request. A response may contain regions, which are byte ranges of log segments. A region is
+cold if it is not in the page cache, and is then loaded in an executor before it is sent.
 """
 
 from __future__ import annotations
@@ -31,10 +34,10 @@ logger: Final = logging.getLogger(__name__)
 
 SHARED_BUFFER_BYTES: Final = 256 * 1024
 LARGE_FRAME_THRESHOLD_BYTES: Final = SHARED_BUFFER_BYTES // 2
-"""Larger frames (including the size prefix) get a dedicated buffer.
+"""Frames larger than this, including the size prefix, get a dedicated buffer.
 
-A partial smaller frame stays below this threshold, so reading is not paused and the shared buffer has space for the
-rest.
+Reading also pauses once this many unprocessed bytes are buffered. An incomplete small frame never reaches that limit,
+so the rest of it can always be received, and it fits in the shared buffer.
 """
 INITIAL_FRAME_BUFFER_BYTES: Final = 1024 * 1024
 """A client could declare a 100 MiB frame and send nothing, so the buffer grows only as data arrives."""
@@ -44,7 +47,7 @@ MAX_REQUESTS_PER_ITERATION: Final = 256
 MAX_ITERATION_NS: Final = 20_000_000
 """A connection yields to the event loop when it reaches either the request limit or the time limit."""
 REQUESTS_PER_CLOCK_CHECK: Final = 8
-"""A power of two. Most iterations process fewer requests and never read the clock."""
+"""How often MAX_ITERATION_NS is checked. Most iterations process fewer requests and never read the clock."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
 _BYTES_TYPES: Final = (bytes, bytearray)
@@ -116,7 +119,7 @@ class Connection:
         "_eof_received",
         "_is_reading",
         "_is_stopping",
-        "_large_frame_size",
+        "_large_frame_size_bytes",
         "_page_load_task",
         "_shared",
         "_socket",
@@ -152,7 +155,7 @@ class Connection:
         self.recv_buffer = bytearray()  # received but not yet processed
         self.large_frame: bytearray | None = None  # dedicated buffer for a large frame being received
         self.large_frame_received_bytes = 0
-        self._large_frame_size = 0
+        self._large_frame_size_bytes = 0
         # The pending request or unmute timer that blocks the next request.
         self.pending: asyncio.Task[Any] | DelayedRequest | asyncio.TimerHandle | None = None
         self.muted = False
@@ -180,7 +183,7 @@ class Connection:
             self.close()
 
     def mute(self, throttle_ms: int) -> None:
-        """Pause request processing for `throttle_ms` milliseconds, starting with the current response."""
+        """Pause request processing for `throttle_ms` milliseconds. The current response is still sent."""
         if self.closed or self._is_stopping:
             return
         self.context.survives_disconnect = False
@@ -242,7 +245,7 @@ class Connection:
         try:
             if large_frame is not None:
                 count = self._socket.recv_into(
-                    memoryview(large_frame)[self.large_frame_received_bytes : self._large_frame_size]
+                    memoryview(large_frame)[self.large_frame_received_bytes : self._large_frame_size_bytes]
                 )
             else:
                 count = self._socket.recv_into(shared.buffer[len(buffered) :])
@@ -274,14 +277,14 @@ class Connection:
             self._set_reading(False)
 
     def _continue_large_frame(self, large_frame: bytearray) -> None:
-        if self.large_frame_received_bytes == self._large_frame_size:
+        if self.large_frame_received_bytes == self._large_frame_size_bytes:
             self.large_frame = None
-            self._process_frame(memoryview(large_frame)[: self._large_frame_size])
+            self._process_frame(memoryview(large_frame)[: self._large_frame_size_bytes])
             if len(large_frame) == INITIAL_FRAME_BUFFER_BYTES and len(self._shared.buffer_pool) < MAX_POOLED_BUFFERS:
                 self._shared.buffer_pool.append(large_frame)
             self._finish_iteration()
         elif self.large_frame_received_bytes == len(large_frame):
-            large_frame.extend(bytes(min(len(large_frame), self._large_frame_size - len(large_frame))))
+            large_frame.extend(bytes(min(len(large_frame), self._large_frame_size_bytes - len(large_frame))))
 
     def _on_eof(self) -> None:
         """Process the buffered requests, then close."""
@@ -382,7 +385,7 @@ class Connection:
         large_frame[: len(received)] = received
         self.large_frame = large_frame
         self.large_frame_received_bytes = len(received)
-        self._large_frame_size = size
+        self._large_frame_size_bytes = size
 
     def _process_frame(self, frame: memoryview) -> None:
         try:
@@ -445,7 +448,7 @@ class Connection:
         self._process_frames(memoryview(buffered), len(buffered))
 
     def _finish_iteration(self) -> None:
-        """Flush responses, then close the connection or update its read interest."""
+        """Flush responses, then close the connection if it is finished, or else pause or resume reading."""
         if self.closed or not self._flush():
             return
         if self.pending is None:
@@ -453,7 +456,7 @@ class Connection:
                 self.close()
                 return
         elif self._eof_received and not self.context.survives_disconnect and not (self.muted and self.recv_buffer):
-            self._shared.loop.call_soon(self.close)  # the task must start first, or cancellation skips its cleanup
+            self._shared.loop.call_soon(self.close)  # deferred: a task cancelled before it starts runs no cleanup
             return
         self._set_reading(not self._eof_received and len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
 
@@ -464,17 +467,17 @@ class Connection:
         if not self.send_queue:
             return True
         try:
-            state = self.send_queue.flush()
+            status = self.send_queue.flush()
         except (TruncatedRegionError, OSError) as failure:
             self._close_on_error(failure)
             return False
-        if state is SendStatus.DRAINED:
+        if status is SendStatus.DRAINED:
             return True
         if self._eof_received:
             self.close()  # the peer is no longer reading
             return False
         self._set_reading(False)
-        if state is SendStatus.SOCKET_FULL:
+        if status is SendStatus.SOCKET_FULL:
             self._shared.loop.add_writer(self._socket, self._on_writable)
         elif self._page_load_task is None:
             self._page_load_task = self._shared.tasks.spawn(f"load-{self.id}", self._load_cold_region())

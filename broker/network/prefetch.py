@@ -12,7 +12,10 @@ from odradek.storage.env.page_cache import advise_will_need, load
 from odradek.storage.errors import StorageFailure
 
 COLD_READ_EXECUTOR = "cold reads"
-"""Cold reads have their own executor so that a lagging consumer cannot delay a flush."""
+"""Name of the executor for data that is not in the page cache.
+
+It is separate from the log directories' executors, so that a lagging consumer cannot delay a flush.
+"""
 
 
 class PageCacheLoader(Protocol):
@@ -38,16 +41,20 @@ class ExecutorPageLoader:
     """Loads and prefetches file ranges in an I/O executor.
 
     Args:
-        pools: Provides the executor.
+        executors: Provides the I/O executor named by COLD_READ_EXECUTOR.
         tasks: Owns the background prefetch tasks.
         max_prefetch_bytes: Maximum number of bytes to prefetch beyond a read.
         on_failure: Called on a read error to take the log directory offline.
     """
 
     def __init__(
-        self, pools: Executors, tasks: TaskOwner, max_prefetch_bytes: int, on_failure: Callable[[StorageFailure], None]
+        self,
+        executors: Executors,
+        tasks: TaskOwner,
+        max_prefetch_bytes: int,
+        on_failure: Callable[[StorageFailure], None],
     ) -> None:
-        self._pools = pools
+        self._executors = executors
         self._tasks = tasks
         self.max_prefetch_bytes = max_prefetch_bytes
         self._on_failure = on_failure
@@ -68,7 +75,7 @@ class ExecutorPageLoader:
             load(region.fd, position, size)
 
         try:
-            await self._pools.run_io(COLD_READ_EXECUTOR, run)
+            await self._executors.run_io(COLD_READ_EXECUTOR, run)
         except OSError as error:
             failure = StorageFailure(f"cannot read {region.path}: {error}", region.path)
             self._on_failure(failure)
@@ -80,6 +87,6 @@ class ExecutorPageLoader:
 
     async def _prefetch(self, region: Any, position: int, end: int) -> None:
         try:
-            await self._pools.run_io(COLD_READ_EXECUTOR, partial(advise_will_need, region.fd, position, end))
+            await self._executors.run_io(COLD_READ_EXECUTOR, partial(advise_will_need, region.fd, position, end))
         finally:
             region.release()

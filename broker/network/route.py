@@ -1,8 +1,8 @@
 """Routes and request contexts: the interface between connections and API handlers.
 
-A handler is `async (request, context) -> response | None`. It runs inline and gets a task only if it suspends. Memory
-views in the request (`records`) are valid only until the first suspension, so a handler that needs them longer must
-copy them first.
+A handler is `async (request, context) -> response | None`. The dispatcher starts it synchronously, and an asyncio task
+is created only if it suspends. Memory views in the request (`records`) point into the receive buffer and are valid only
+until the first suspension, so a handler that needs them longer must copy them first.
 """
 
 from __future__ import annotations
@@ -46,7 +46,14 @@ class RequestContext:
     """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
 
     def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
-        """Store the header fields of the next request and reset the per-request flags."""
+        """Store the header fields of the next request and reset the per-request flags.
+
+        Args:
+            api_key: The numeric API key.
+            api_version: The version of the request and its response.
+            correlation_id: Echoed in the response header.
+            client_id: The client id, or "" if it is null.
+        """
         self.api_key = api_key
         self.api_version = api_version
         self.correlation_id = correlation_id
@@ -62,7 +69,11 @@ class EncodedResponse(NamedTuple):
     """Byte position of throttle_time_ms in the body, or None if this version has no such field."""
 
     def with_throttle_time(self, throttle_time_ms: int) -> EncodedResponse:
-        """Return a copy with the throttle time set, or self if this version has no such field."""
+        """Return a copy with the throttle time set, or self if this version has no such field.
+
+        Args:
+            throttle_time_ms: The throttle time to report to the client.
+        """
         start = self.throttle_time_position
         if start is None:
             return self
@@ -96,7 +107,7 @@ class Route:
         api_key: The API.
         min_version: Lowest advertised version.
         max_version: Highest advertised version.
-        handler: The general path handler.
+        handler: Handles fully decoded requests.
         fast_path: Tried before `handler`, if set.
         accepted_from_version: Lowest accepted version, or -1 for `min_version`. Only Produce sets it. Its versions 0 to
             2 are rejected but still advertised, because librdkafka before 2.11.1 infers codec support from the minimum.

@@ -1,12 +1,13 @@
 """A connection's ordered queue of unsent bytes and file regions. This is the only caller of sendfile.
 
-File regions are sent from the page cache with `os.sendfile`. Memory regions are sent as bytes, and small cached file
-regions are copied and coalesced with adjacent buffers. If a file is shorter than its region, the connection must close
-because the frame size has already been sent. Regions are released after sending or when the queue is cleared.
+A region is a byte range of a log segment. File regions are sent from the page cache with `os.sendfile`. Memory regions
+already hold their data and are sent as bytes. Small cached file regions are copied and coalesced with adjacent buffers.
+If a file is shorter than its region, the connection must close because the frame size has already been sent. A region
+keeps its file open until it is released, which happens after sending or when the queue is cleared.
 
 A cold region (one not in the page cache) is loaded in an executor, and the kernel is advised to prefetch the data after
 it. The prefetch position is tracked per file and advances with a sequential reader, so that its next region is already
-cached. A consumer at the log end has no prefetch state and costs only one check.
+cached. A consumer at the log end reads cached data, so nothing is prefetched or tracked for it.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class SendQueue:
 
     def add(self, buffers: Iterable[Any]) -> None:
         """Queue bytes-like objects and regions."""
-        copy_budget_bytes = MAX_COPIED_BYTES
+        remaining_copy_bytes = MAX_COPIED_BYTES
         for buffer in buffers:
             size = len(buffer)
             if not size:
@@ -90,10 +91,10 @@ class SendQueue:
             elif (
                 type(buffer) is FileRegion
                 and size <= MAX_COALESCE_BYTES
-                and size <= copy_budget_bytes
+                and size <= remaining_copy_bytes
                 and not self._prefetch_ends
             ):
-                copy_budget_bytes -= size
+                remaining_copy_bytes -= size
                 self._items.append(_copy_if_cached(buffer))
             else:
                 self._items.append(buffer)
@@ -111,9 +112,9 @@ class SendQueue:
                 if isinstance(items[0], (bytes, bytearray, memoryview)):
                     self._send_bytes()
                     continue
-                state = self._send_region(items[0])
-                if state is not SendStatus.DRAINED:
-                    return state
+                status = self._send_region(items[0])
+                if status is not SendStatus.DRAINED:
+                    return status
         except (BlockingIOError, InterruptedError):
             return SendStatus.SOCKET_FULL
         return SendStatus.DRAINED
@@ -204,8 +205,8 @@ class SendQueue:
     def _advance_prefetch(self, region: Any, prefetch_ends: dict[int, int]) -> None:
         """Extend the prefetched range for a sequential reader, or stop tracking one that has passed its end.
 
-        A hint is issued only if enough of the file remains to justify an executor call. Otherwise a consumer that has
-        caught up with the log end would pay for one on every read.
+        The range is extended only if enough of the file remains to justify an executor call. Otherwise a consumer that
+        has caught up with the log end would cause such a call on every read.
         """
         prefetched_end = prefetch_ends.get(region.fd)
         if prefetched_end is None:
@@ -219,7 +220,7 @@ class SendQueue:
             self._page_loader.read_ahead(region, prefetched_end, end)
 
     def mark_loaded(self) -> None:
-        """Mark the cold range as loaded. It is sent without another check, even under memory pressure."""
+        """Mark the cold range as loaded, so that it is sent even if the kernel has evicted it again since."""
         region, _, size = self.cold_range()
         self._region_cached_bytes = min(len(region), self._region_sent_bytes + size)
 

@@ -34,7 +34,7 @@ class SocketServer:
         scheduler: Runs throttle timers and the idle connection check.
         page_loader: Loads file regions into the page cache before they are sent.
         rates: Enforces connection creation rate limits.
-        first_reserved_fd: Connections with this file descriptor or a higher one are rejected.
+        first_reserved_fd: Descriptors from this number up are kept for files. A connection that gets one is rejected.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class SocketServer:
         first_reserved_fd: int = sys.maxsize,
     ) -> None:
         self._config = config
-        self._rates = rates
+        self._rate_quotas = rates
         self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
@@ -81,10 +81,14 @@ class SocketServer:
         return self._accepted_count
 
     def update_limits(self, limits: ConnectionLimits) -> None:
-        """Apply `limits` to new connections. Open connections are unaffected."""
+        """Apply `limits` to new connections. Open connections are unaffected.
+
+        Args:
+            limits: The connection count and connection creation rate limits.
+        """
         self._limits = limits
         self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
-        self._rates.update_limits(limits)
+        self._rate_quotas.update_limits(limits)
 
     def bind(self) -> tuple[ListenerConfig, ...]:
         """Bind all listeners without accepting connections yet.
@@ -164,7 +168,7 @@ class SocketServer:
             if address is None:  # on macOS, the client reset the connection while it was in the backlog
                 client_socket.close()
                 continue
-            delay_ms = self._rates.record_listener_connection(listener.name) if self._rates.is_active else 0
+            delay_ms = self._rate_quotas.record_listener_connection(listener.name) if self._rate_quotas.is_active else 0
             if delay_ms:
                 self._loop.remove_reader(sock)
                 self._throttled_sockets.add(client_socket)
@@ -180,7 +184,7 @@ class SocketServer:
             client_socket.close()
             self._record_rejection(listener, host, limit)
             return
-        throttle_ms = self._rates.record_ip_connection(listener.name, host) if self._rates.is_active else 0
+        throttle_ms = self._rate_quotas.record_ip_connection(listener.name, host) if self._rate_quotas.is_active else 0
         if throttle_ms:
             self._throttled_sockets.add(client_socket)
             self._scheduler.call_later(throttle_ms, self._close_throttled, client_socket)
@@ -218,7 +222,7 @@ class SocketServer:
     def _find_exceeded_limit(self, host: str, listener: str, fd: int) -> str | None:
         """Return the limit that a new connection would exceed as "name=value", or None."""
         limits = self._limits
-        if len(self._connections) >= limits.max_connections and not self._is_protected(listener):
+        if len(self._connections) >= limits.max_connections and not self._is_protected_listener(listener):
             return f"max.connections={limits.max_connections}"
         listener_limit = limits.for_listener(listener).max_connections
         if self._counts_by_listener[listener] >= listener_limit:
@@ -228,7 +232,7 @@ class SocketServer:
             return f"max.connections.per.ip={host_limit}"
         return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
 
-    def _is_protected(self, listener: str) -> bool:
+    def _is_protected_listener(self, listener: str) -> bool:
         """Return True for a dedicated inter-broker listener, which is exempt from the broker-wide limit."""
         return len(self._config.listeners) > 1 and listener == self._config.inter_broker_listener_name
 
@@ -240,7 +244,7 @@ class SocketServer:
         self._is_rejection_log_suppressed = True
         self._scheduler.call_later(REJECTION_LOG_INTERVAL_MS, self._resume_rejection_log)
         logger.warning(
-            "connection refused listener=%s peer=%s limit=%s refused=%d",
+            "connection refused listener=%s peer=%s limit=%s total_refused=%d",
             listener.name,
             host,
             limit,

@@ -1,6 +1,8 @@
 """Connection statistics, computed on demand.
 
 Counters on the request path would add overhead and could drift when a connection fails mid-request.
+
+Each function is a generator, so that a scan of many connections does not block the event loop.
 """
 
 from __future__ import annotations
@@ -25,10 +27,13 @@ class BufferUsage(NamedTuple):
 
 
 def measure_buffer_usage(connections: Iterable[Connection]) -> Iterator[BufferUsage | None]:
-    """Sum the bytes buffered by `connections`.
+    """Sum the bytes in the connections' receive buffers and send queues.
+
+    Args:
+        connections: The open connections. They are copied first, so they may change during the scan.
 
     Yields:
-        None wherever the caller may yield to the event loop, then the result.
+        None at regular intervals, so that the caller can yield to the event loop. The last item is the result.
     """
     received_bytes = large_frame_bytes = unsent_bytes = 0
     for index, connection in enumerate(tuple(connections)):
@@ -43,10 +48,13 @@ def measure_buffer_usage(connections: Iterable[Connection]) -> Iterator[BufferUs
 
 
 def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counter[int] | None]:
-    """Count the pending requests of `connections` by API key.
+    """Count the requests that are waiting for a result, such as delayed fetches, by API key.
+
+    Args:
+        connections: The open connections. They are copied first, so they may change during the scan.
 
     Yields:
-        None wherever the caller may yield to the event loop, then the result.
+        None at regular intervals, so that the caller can yield to the event loop. The last item is the result.
     """
     counts: Counter[int] = Counter()
     for index, connection in enumerate(tuple(connections)):
@@ -58,10 +66,13 @@ def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counte
 
 
 def count_connections_by_listener(connections: Iterable[Connection]) -> Iterator[Counter[str] | None]:
-    """Count `connections` by listener name.
+    """Count connections by listener name.
+
+    Args:
+        connections: The open connections. They are copied first, so they may change during the scan.
 
     Yields:
-        None wherever the caller may yield to the event loop, then the result.
+        None at regular intervals, so that the caller can yield to the event loop. The last item is the result.
     """
     counts: Counter[str] = Counter()
     for index, connection in enumerate(tuple(connections)):

@@ -1,11 +1,15 @@
-"""Scheduled delivery: advances delivery watermarks as records become due, with one timer for all partitions.
+"""Scheduled delivery: makes records visible when they become due, with one timer for all partitions.
+
+In a scheduled topic (`delivery.mode=scheduled`), a batch is due once its timestamp has passed. Consumers read only
+below the delivery watermark, which is the offset of the first batch that is not yet due. A batch is released when the
+watermark advances past it. Its lateness, the release time minus the due time, is measured only for a metric.
 
 The timer only serves to wake delayed fetches. Every fetch checks the clock itself, so correctness does not depend on
-it. Due times use the wall clock and the timer uses the monotonic clock. It fires at least once per second to detect
-wall clock jumps, and is off while no topic is scheduled.
+the timer. Due times use the wall clock and the timer uses the monotonic clock. The timer fires at least once per second
+to detect wall clock jumps, and is off while there is no scheduled topic.
 
-Logs that are too long to scan on the event loop are searched in an executor. Until the search finishes their watermark
-lags, which delays records but never exposes them early.
+If finding the new watermark would block the event loop for too long, the log is searched in an executor. Until that
+search finishes the watermark lags, which delays records but never exposes them early.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ MAX_SLEEP_MS = 1_000
 RETRY_BACKOFF_MS = 1_000
 """Delay before retrying a log that could not be read or that changes faster than it can be searched."""
 CLOCK_ROUNDING_MS = 2
-"""Maximum apparent drift from reading two millisecond clocks twice each."""
+"""Rounding error to tolerate when comparing elapsed wall clock time with elapsed monotonic time."""
 MAX_STALE_ENTRIES = 1_024
 NEVER = LONG_MAX
 IMMEDIATELY = 0
@@ -50,10 +54,11 @@ IMMEDIATELY = 0
 
 
 class DeliverySearcher:
-    """Searches long logs for due records in I/O executors, prioritizing partitions with waiting requests.
+    """Searches logs for their delivery watermark in I/O executors. Partitions with waiting requests go first.
 
-    Results are released immediately, and a log that changes meanwhile is searched again. When idle, the searcher scans
-    ranges that were released in bulk to update the lateness metric.
+    The watermark advances as soon as a search returns, and a log that changed during its search is searched again. When
+    no search is queued, the searcher updates the lateness metric for batches that the watermark skipped without reading
+    them.
     """
 
     def __init__(
@@ -289,12 +294,12 @@ class DeliveryScheduler:
         if due_ms < NEVER:
             heapq.heappush(self._heap, (due_ms, next(self._sequence), partition))
             if len(self._heap) > MAX_STALE_ENTRIES + 2 * len(self._due_times):
-                self._heap = [entry for entry in self._heap if self._is_current(entry)]
+                self._heap = [entry for entry in self._heap if self._is_live_heap_entry(entry)]
                 heapq.heapify(self._heap)
         if not self._ready:
             self._arm_timer()
 
-    def _is_current(self, entry: tuple[int, int, Partition]) -> bool:
+    def _is_live_heap_entry(self, entry: tuple[int, int, Partition]) -> bool:
         return self._due_times.get(entry[2]) == entry[0]
 
     # --- timer ---
@@ -302,7 +307,7 @@ class DeliveryScheduler:
     def _arm_timer(self) -> None:
         """Set the timer for the earliest due time, unless it already fires sooner."""
         heap = self._heap
-        while heap and not self._is_current(heap[0]):
+        while heap and not self._is_live_heap_entry(heap[0]):
             heapq.heappop(heap)
         delay_ms = MAX_SLEEP_MS
         if heap:
@@ -331,7 +336,7 @@ class DeliveryScheduler:
         heap = self._heap
         while heap and heap[0][0] <= now_ms:
             entry = heapq.heappop(heap)
-            if self._is_current(entry):
+            if self._is_live_heap_entry(entry):
                 self._ready.append(entry[2])
         self._process_ready()
 
@@ -351,7 +356,7 @@ class DeliveryScheduler:
         """Release a partition's due records. A failure does not affect other partitions."""
         if partition not in self._due_times:
             return
-        self._due_times[partition] = NEVER  # ensures that the next due time counts as a change
+        self._due_times[partition] = NEVER  # so that _set_due_time adds a heap entry even for the same due time
         try:
             partition.release_due_records()
             delivery = partition.delivery
@@ -368,13 +373,13 @@ class DeliveryScheduler:
             self._set_due_time(partition, self._clock.now_ms() + RETRY_BACKOFF_MS)
 
     def _detect_clock_jump(self) -> None:
-        """Warn if the wall clock jumped by more than the uncertainty bound that prevents early delivery."""
+        """Warn if the wall clock jumped by more than `uncertainty_ms`, the margin against early delivery."""
         wall_ms, monotonic = self._clock.now_ms(), monotonic_ms(self._clock)
         last_wall_ms, last_monotonic = self._timer_started_ms
         jump_ms = (wall_ms - last_wall_ms) - (monotonic - last_monotonic)
         if abs(jump_ms) > self.uncertainty_ms + CLOCK_ROUNDING_MS:
             logger.warning(
-                "the wall clock has jumped by_ms=%d uncertainty_ms=%d: scheduled records may be visible too %s",
+                "the wall clock has jumped jump_ms=%d uncertainty_ms=%d: scheduled records may be visible too %s",
                 jump_ms,
                 self.uncertainty_ms,
                 "early" if jump_ms > 0 else "late",

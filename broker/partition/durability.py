@@ -1,7 +1,16 @@
-"""Per-partition durability: appends that await a flush or direct write, and append backpressure.
+"""Makes a partition's appends wait for disk I/O where necessary.
 
-Barriers and queues are created lazily per partition, since most partitions need neither. Each waiter has its own
-future, so cancelling one does not affect the others.
+An append waits for its acknowledgement if the topic config requires a flush, or if the topic has `preallocate=true`.
+Such a topic buffers appends in memory and writes them in the background with direct I/O (a direct write).
+
+An append waits before it starts in two cases:
+
+- Backpressure. Appended data is synced in the background in fixed-size chunks, called writeback windows. Appends pause
+  if the disk falls behind with these syncs or with direct writes.
+- Log replacement. At the end of a log directory move, the future log replaces the current log.
+
+Barriers and queues are created lazily, since most partitions need neither. Each waiter has its own asyncio future, so
+cancelling one waiter does not affect the others.
 """
 
 from __future__ import annotations
@@ -29,7 +38,7 @@ class DurabilityListener(Protocol):
         """Recompute the flags cached for the append fast path."""
 
     def maybe_increment_high_watermark(self) -> None:
-        """Make the records that no longer await the disk visible."""
+        """Advance the high watermark past the records whose flush or direct write has completed."""
 
 
 P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)
@@ -41,14 +50,14 @@ class PartitionIo(Protocol[P_contra]):
     def flush(self, partition: P_contra, below: int) -> None:
         """Flush all records below an offset, then call `on_flushed`."""
 
-    def flush_in_time(self, partition: P_contra) -> None:
+    def schedule_timed_flush(self, partition: P_contra) -> None:
         """Schedule a flush according to flush.ms, unless one is already scheduled."""
 
     def write(self, partition: P_contra) -> None:
         """Write all buffered records of a preallocated log, calling `on_written` after each write."""
 
     def write_back(self, partition: P_contra) -> None:
-        """Sync a full writeback window, pausing appends while too much data is in flight."""
+        """Sync a full writeback window, and pause appends while too many earlier windows are still being synced."""
 
 
 class DurabilityBarrier:
@@ -77,7 +86,7 @@ class DurabilityBarrier:
         self._required_offset = end_offset
 
     def release(self, offset: int) -> None:
-        """Release the records below `offset`, or all records if no later append needs the disk."""
+        """Release the records below `offset`, or all records if `offset` covers every append passed to `hold`."""
         if not self.is_holding:
             return
         self.bound = NO_BOUND if self._required_offset <= offset else max(self.bound, offset)
@@ -180,17 +189,17 @@ class PartitionDurability(Generic[P_contra]):
         self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
 
     def attach(self, log: PartitionLog) -> None:
-        """Route the I/O of the initial or replacement log to the background services."""
+        """Use a new log, and let `background_io` perform its flushes, direct writes and writeback."""
         self._log = log
         self._write_barrier = self._flush_barrier = None
         self._planned_flush_offset = 0
         log.direct_writes.enable_deferred_writes()
-        log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_window_full)
+        log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
         self.schedule_timed_flush()
 
     def schedule_timed_flush(self) -> None:
-        """Apply the log's current flush.ms."""
-        self._background_io.flush_in_time(self._partition)
+        """Schedule a flush according to the log's current flush.ms."""
+        self._background_io.schedule_timed_flush(self._partition)
 
     @property
     def appends_await_disk(self) -> bool:
@@ -217,7 +226,7 @@ class PartitionDurability(Generic[P_contra]):
             self._partition.update_fast_path_flags()
             self._background_io.flush(self._partition, end_offset)
         elif log.config.flush_ms < LONG_MAX:
-            self._background_io.flush_in_time(self._partition)
+            self._background_io.schedule_timed_flush(self._partition)
 
     def _schedule_direct_write(self, base_offset: int, end_offset: int) -> None:
         if self._write_barrier is None:
@@ -284,7 +293,7 @@ class PartitionDurability(Generic[P_contra]):
         """Record the start of a flush.
 
         Args:
-            offset: Exclusive end of the flush, from which flush.messages now counts.
+            offset: Exclusive end offset of the flush. Only later records count towards flush.messages.
         """
         self._planned_flush_offset = offset
 
@@ -301,7 +310,7 @@ class PartitionDurability(Generic[P_contra]):
             self._partition.maybe_increment_high_watermark()
 
     def pause_appends(self) -> None:
-        """Apply backpressure, for example when two writeback windows are in flight and a third is full."""
+        """Apply backpressure, because writeback or direct writes cannot keep up with the appends."""
         self._pause(_PAUSE_BACKPRESSURE)
 
     def resume_appends(self) -> None:
@@ -324,7 +333,7 @@ class PartitionDurability(Generic[P_contra]):
     def _on_rolled(self) -> None:
         self._background_io.flush(self._partition, self._log.durability.sealed_end_offset)
 
-    def _on_window_full(self) -> None:
+    def _on_writeback_due(self) -> None:
         self._background_io.write_back(self._partition)
 
     def _pause(self, reason: str) -> None:

@@ -18,7 +18,7 @@ class UnknownTopicId(PartitionError):
 
 
 class InconsistentTopicIdRequested(PartitionError):
-    """The topic id of the request is known, but the log belongs to another incarnation."""
+    """The request's topic id differs from the log's, because the topic was deleted and recreated."""
 
 
 class NotLeader(PartitionError):
@@ -56,7 +56,7 @@ class DeleteRecordsPolicyViolation(PartitionError):
 
 
 class DeliverySearchTimeout(PartitionError):
-    """The request timed out waiting for the delivery watermark. The search continues in the background."""
+    """The request timed out while a log with scheduled delivery was being searched for due records."""
 
 
 class LogDirMoveError(PartitionError):
@@ -80,4 +80,4 @@ class LogDirCordoned(LogDirMoveError):
 
 
 class ReplicaNotAvailable(LogDirMoveError):
-    """This broker has no replica of the partition. The directory is saved as its preferred location."""
+    """This broker has no replica of the partition. The requested directory is used if one is created later."""

@@ -50,13 +50,13 @@ class InternalTopicLog:
     async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
         """Append a batch and wait until the high watermark has passed it.
 
-        Waits for a required flush or a log replacement. Writeback backpressure is bypassed, because coordinator writes
-        are small and groups block on them.
+        Waits for any flush that the topic config requires, and while a log directory move replaces the log. Unlike a
+        Produce request it is not paused when the disk falls behind, because coordinator writes are small and urgent.
 
         Args:
             partition: Partition index.
             batch: One encoded record batch.
-            verification: Allows the batch to begin a transaction, if given.
+            verification: The KIP-890 guard, required for a transaction's first write to the partition.
 
         Returns:
             The offset after the batch.
@@ -65,19 +65,19 @@ class InternalTopicLog:
             PartitionError: The partition is unknown, offline or not led by this broker.
             StorageError: The batch was rejected or the write failed.
         """
-        hosted = self._partitions.get(self._topic, partition)
-        while hosted.durability.is_replacing_log:
-            await hosted.durability.wait_for_append_capacity()
-            hosted = self._partitions.get(self._topic, partition)
-        validated = _try_skip_validation(batch, hosted.log.config)
+        hosted_partition = self._partitions.get(self._topic, partition)
+        while hosted_partition.durability.is_replacing_log:
+            await hosted_partition.durability.wait_for_append_capacity()
+            hosted_partition = self._partitions.get(self._topic, partition)
+        validated = _try_skip_validation(batch, hosted_partition.log.config)
         if verification is None:
-            result = hosted.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+            result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         else:
-            with hosted.log.transactions.use_guard(verification):
-                result = hosted.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+            with hosted_partition.log.transactions.use_guard(verification):
+                result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         end_offset = result.last_offset + 1
-        if hosted.durability.is_awaiting_disk(end_offset):
-            await hosted.durability.wait_until_durable(end_offset)
+        if hosted_partition.durability.is_awaiting_disk(end_offset):
+            await hosted_partition.durability.wait_until_durable(end_offset)
         return end_offset
 
     async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
@@ -104,9 +104,9 @@ class InternalTopicLog:
         Raises:
             StorageFailure: A read failed and the log directory was taken offline.
         """
-        hosted = self._partitions.get(self._topic, partition)
-        offset = hosted.log.log_start_offset
-        while offset < (log := hosted.log).high_watermark:  # the log may be replaced between reads
+        hosted_partition = self._partitions.get(self._topic, partition)
+        offset = hosted_partition.log.log_start_offset
+        while offset < (log := hosted_partition.log).high_watermark:  # the log may be replaced between reads
             data = await self._read(log, offset)
             if not data:
                 return
@@ -135,5 +135,5 @@ class InternalTopicLog:
 
     def leader_epoch(self, partition: int) -> int:
         """Return the leader epoch of a partition, or -1 if this broker does not host it."""
-        hosted = self._partitions.find((self._topic, partition))
-        return hosted.leader_epoch if hosted is not None else -1
+        hosted_partition = self._partitions.find((self._topic, partition))
+        return hosted_partition.leader_epoch if hosted_partition is not None else -1

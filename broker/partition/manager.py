@@ -47,8 +47,8 @@ class PartitionManager:
         get_log_config: Returns a topic's log config in a given image.
         now_ms: Returns the time in epoch milliseconds.
         on_dir_failure: Called once per failed log directory.
-        background_io: Performs flushes, direct writes and writeback.
-        delivery_scheduler: Releases scheduled records when they are due.
+        background_io: Writes and syncs log data in executors.
+        delivery_scheduler: Makes records of `delivery.mode=scheduled` topics visible when they are due.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class PartitionManager:
         # Directory of each log that went offline while the broker was running.
         self._failed_dir_by_partition: dict[TopicPartition, LogDir] = {}
         self.topic_stats = BrokerTopicStats()
-        self._has_image = False  # the first image determines which loaded logs are strays
+        self._has_image = False  # stray logs are identified once, when the first image is published
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
 
     def __iter__(self) -> Iterator[Partition]:
@@ -95,7 +95,7 @@ class PartitionManager:
         """Log the number of partitions that are leaderless after startup because their logs are missing."""
         if self._leaderless:
             logger.error(
-                "partition logs are missing partitions=%d first=%s-%d",
+                "partition logs are missing partitions=%d first_partition=%s-%d",
                 len(self._leaderless),
                 *min(self._leaderless),
             )
@@ -178,7 +178,8 @@ class PartitionManager:
             tp = partition.tp
             if tp not in self._logs.logs:
                 log_dir = self._logs.dir_for_path(partition.log.path)
-                # during a replacement, the directory in the metadata has a complete copy
+                # If a log directory move was replacing the log, keep the assignment in the metadata: whichever
+                # directory it names has a complete copy.
                 if log_dir is not None and not partition.durability.is_replacing_log:
                     self._failed_dir_by_partition[tp] = log_dir
                 self._offline.add(tp)
@@ -188,7 +189,7 @@ class PartitionManager:
     def plan_log_creation(
         self, delta: MetadataDelta, image: MetadataImage
     ) -> Callable[[], list[StorageFailure]] | None:
-        """Plan the creation of new logs in an executor, before a delta is published.
+        """Return a function that creates a delta's new logs, to run in an executor before the delta is published.
 
         `publish` retries any log that could not be created and reports the error.
 
@@ -224,9 +225,9 @@ class PartitionManager:
 
         return create
 
-    def _directory_id(self, state: PartitionImage) -> bytes:
+    def _directory_id(self, partition_image: PartitionImage) -> bytes:
         """Return the directory id that the metadata assigns to this broker's replica."""
-        return state.directories[state.replicas.index(self._node_id)]
+        return partition_image.directories[partition_image.replicas.index(self._node_id)]
 
     def new_directory_assignments(self, delta: MetadataDelta) -> dict[TopicPartition, bytes]:
         """Report the directories chosen for new logs on a broker with several log directories.
@@ -293,17 +294,23 @@ class PartitionManager:
             if partition is None:
                 return
             self._hosted[tp] = partition
-        state = entry.image
-        partition.update_leader_and_isr(state.leader, state.leader_epoch, state.isr, len(state.replicas))
+        partition_image = entry.image
+        partition.update_leader_and_isr(
+            partition_image.leader, partition_image.leader_epoch, partition_image.isr, len(partition_image.replicas)
+        )
 
     def _check_unavailable(self, entry: PartitionDelta) -> bool:
-        """Return whether an existing partition's log is unavailable until restart, and track it if leaderless."""
-        tp, state = entry.topic_partition, entry.image
+        """Return whether an existing partition must stay offline until the next restart.
+
+        This is the case if its directory has failed, or if it has neither a leader nor a log. In the second case it is
+        added to `_leaderless`.
+        """
+        tp, partition_image = entry.topic_partition, entry.image
         if tp in self._failed_dir_by_partition:
             return True
-        if state.leader != NO_LEADER or tp in self._logs.logs:
+        if partition_image.leader != NO_LEADER or tp in self._logs.logs:
             return False
-        self._leaderless[tp] = state.leader_epoch
+        self._leaderless[tp] = partition_image.leader_epoch
         return True
 
     def _open_partition(self, entry: PartitionDelta, config: LogConfig, *, is_new: bool) -> Partition | None:
@@ -345,13 +352,13 @@ class PartitionManager:
         """
 
         def is_current(tp: TopicPartition, topic_id: bytes | None) -> bool:
-            state = image.partition(tp)
-            is_assigned = state is not None and self._node_id in state.replicas
+            partition_image = image.partition(tp)
+            is_assigned = partition_image is not None and self._node_id in partition_image.replicas
             return is_assigned and topic_id in (None, image.topics_by_name[tp.topic].topic_id)
 
         def assigned_directory(tp: TopicPartition) -> bytes | None:
-            state = image.partition(tp)
-            return self._directory_id(state) if state is not None else None
+            partition_image = image.partition(tp)
+            return self._directory_id(partition_image) if partition_image is not None else None
 
         self._logs.resolve_topic_id_conflicts(is_current)
         for tp, log in tuple(self._logs.logs.items()):
@@ -360,7 +367,7 @@ class PartitionManager:
         self._logs.reconcile_future_logs(is_current, assigned_directory)
 
     def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> None:
-        # the broker default, since the topic's overrides are already deleted
+        # This is the broker's default delay, because the image no longer contains the topic's overrides.
         delay_ms = self._get_log_config(topic.name, image).file_delete_delay_ms
         for index in range(len(topic.partitions)):
             tp = TopicPartition(topic.name, index)

@@ -1,11 +1,15 @@
 """A hosted partition: leadership, appends and read limits on top of its log.
 
 Invariant: log start offset <= last stable offset <= high watermark <= log end offset. While this broker is the only ISR
-member, the high watermark advances with each append. It is held back while an append awaits a flush required by the
-topic config, or is still buffered for a direct write (preallocate=true).
+member, the high watermark advances with each append. It is held back while an append awaits a flush that the topic
+config requires, or is still buffered in memory to be written with direct I/O (`preallocate=true`).
 
 `append` never suspends. Unless `can_append_inline` is set, callers must await `durability.wait_for_append_capacity`
 before it and `durability.wait_until_durable` after it.
+
+In a scheduled topic (`delivery.mode=scheduled`), a batch is pending until its timestamp has passed, and is then due.
+Consumers read only below the delivery watermark, the offset of the first pending batch. Releasing records means
+advancing this watermark past them.
 """
 
 from __future__ import annotations
@@ -76,7 +80,7 @@ class DeliveryService(Protocol):
     """The part of DeliveryScheduler that partitions use."""
 
     def reschedule(self, partition: Partition) -> None:
-        """Arrange a `release_due_records` call for the next due time, if the partition is a scheduled leader."""
+        """Schedule `release_due_records` for the next due time, if this broker leads the partition."""
 
     async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
         """Wait until the delivery watermark is up to date, or raise DeliverySearchTimeout."""
@@ -91,7 +95,7 @@ class Partition:
         node_id: This broker's id.
         now_ms: Returns the time in epoch milliseconds.
         on_failure: Takes the log directory offline after an I/O error.
-        background_io: Performs flushes, direct writes and writeback.
+        background_io: Writes and syncs log data in executors.
         delivery_scheduler: Releases scheduled records when they are due.
         stats: Counters shared by all partitions of the topic.
     """
@@ -144,7 +148,7 @@ class Partition:
         self.is_deleted = False
         self.can_append_inline = True  # no waiting is needed before or after an append
         self.may_compress = False  # an append may have to recompress the batch
-        self._commits_on_append = False  # sole ISR member, with no flush policy or scheduled delivery
+        self._commits_on_append = False  # an append can advance the high watermark with no further checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
         self.waiters: set[PartitionWatcher] = set()
         self._attach_log()
@@ -189,7 +193,7 @@ class Partition:
         self.update_fast_path_flags()
 
     def replace_log(self, log: PartitionLog) -> None:
-        """Switch to another copy of the log.
+        """Replace the current log with the future log at the end of a log directory move.
 
         Call after `durability.begin_log_replacement`, once no earlier append is waiting for the disk.
 
@@ -211,7 +215,7 @@ class Partition:
         self.wake_waiters()
 
     def reconfigure(self, config: LogConfig) -> None:
-        """Apply a new config from the next append. A delivery.mode change affects visibility immediately."""
+        """Use a new config for later appends. A change of delivery.mode affects consumers immediately."""
         was_scheduled = self.log.delivery is not None
         self.log.config = config
         self.update_fast_path_flags()
@@ -359,7 +363,7 @@ class Partition:
         if not 0 <= target_offset <= log.high_watermark:
             raise OffsetOutOfRange(target_offset, log.log_start_offset, log.high_watermark)
         if log.increment_log_start_offset(self.visible_end_offset(target_offset)):
-            logger.info("records deleted partition=%s log_start=%d", self.tp, log.log_start_offset)
+            logger.info("records deleted partition=%s log_start_offset=%d", self.tp, log.log_start_offset)
             self.wake_waiters()
 
     def _after_append(self, base_offset: int, end_offset: int) -> None:
@@ -389,7 +393,11 @@ class Partition:
         self._on_failure(failure)
 
     def stop(self, reason: Exception) -> None:
-        """Fail or wake all waiting requests because the partition is no longer hosted."""
+        """Fail or wake all waiting requests, because this broker no longer hosts the partition.
+
+        Args:
+            reason: The exception to raise in appends that are waiting for the disk.
+        """
         self.durability.stop(reason)
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
@@ -440,7 +448,7 @@ class Partition:
                 self._delivery_scheduler.reschedule(self)
 
     async def wait_for_delivery_watermark(self, deadline: float | None = None) -> None:
-        """Wait for any background search that `visible_end_offset` needs to be exact.
+        """Wait until the delivery watermark is up to date, which may require searching the log in an executor.
 
         Args:
             deadline: Event loop time in seconds, or None for no timeout.

@@ -1,9 +1,9 @@
 """The purgatory for delayed operations, which are woken by appends, deletions and log start offset changes.
 
-A wakeup only records which partitions changed, so all appends in one event loop iteration cost a single completion
-check. A purgatory uses one callback for all woken operations and one timer for all deadlines, and spreads large bursts
-over several iterations. Most requests use the callback-based `DelayedOperation`. Requests served by a task use
-`AwaitableOperation`.
+A wakeup only records its source, which is the partition that changed. All appends in one event loop iteration therefore
+cost a single completion check. A purgatory uses one callback for all woken operations and one timer for all deadlines,
+and spreads large bursts over several iterations. Most requests use the callback-based `DelayedOperation`. Requests that
+are served by an asyncio task use `AwaitableOperation`.
 """
 
 from __future__ import annotations
@@ -185,7 +185,11 @@ class Purgatory:
             self._arm_timer(tick)
 
     def remove(self, operation: PurgatoryEntry) -> None:
-        """Stop tracking an operation. The timer stays armed, since other operations usually still need it."""
+        """Stop tracking an operation. The timer stays armed, since other operations usually still need it.
+
+        Args:
+            operation: The operation to remove. Removing it twice has no effect.
+        """
         bucket = self._buckets.get(operation.deadline_tick)
         if bucket is not None:
             bucket.discard(operation)

@@ -1,7 +1,8 @@
 """The partition leader's role in transactions: KIP-890 verification and writing markers.
 
 Before a transaction's first append to a partition, the leader verifies it with the transaction coordinator. The result
-is passed to the append as a `Verification`, which an intervening marker invalidates. Error codes are translated for
+is passed to the append as a `VerificationGuard`, which an intervening marker invalidates. Error codes are translated
+for
 older clients according to `TransactionSupportedOperation`.
 
 Source: AddPartitionsToTxnManager, ReplicaManager, KafkaApis.handleWriteTxnMarkersRequest.
@@ -30,9 +31,10 @@ NO_SEQUENCE = -1
 
 
 async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker: TransactionMarker) -> int:
-    """Append a marker, wait until it is durable and return the offset after it.
+    """Append a marker, wait until it may be acknowledged, and return the offset after it.
 
-    Like other coordinator writes, this waits for a log replacement but bypasses writeback backpressure.
+    The append waits while a log directory move replaces the log. Unlike a Produce request, it is not paused when the
+    disk falls behind.
     """
     partition = partitions.get(*tp)
     while partition.durability.is_replacing_log:
@@ -132,7 +134,11 @@ class VerifyPartitions(Protocol):
 
 
 VerificationResult = VerificationGuard | ErrorCode | None
-"""A guard for the append, an error code, or None if the transaction is open or the append will fail anyway."""
+"""A guard to pass to the append, an error code, or None.
+
+None means that no guard is needed: either the transaction is already open on the partition, or the partition is
+unavailable and the append will report that.
+"""
 
 
 class TransactionVerifier:
@@ -169,8 +175,10 @@ class TransactionVerifier:
     def needs_verification(self, producer: TransactionalProducer, partition: Partition) -> bool:
         """Check whether a batch could start a new transaction on a partition.
 
-        If the open transaction is already ending, the batch belongs to the next one, which has the same epoch if the
-        older protocol ended the previous one. Clients that add partitions explicitly have already waited for the end.
+        A batch can do so even if the log has an open transaction with the same producer epoch. Transaction version 1
+        does not bump the epoch, so after a client upgrades to version 2 its next batch may arrive with that epoch
+        before the marker does. Clients that send AddPartitionsToTxn are not affected, because that request fails until
+        the markers are written.
 
         Args:
             producer: The producer of the batch.
@@ -202,14 +210,14 @@ class TransactionVerifier:
         config = self._config()
         if not adds_partitions and not config.partition_verification_enable:
             return dict.fromkeys(first_sequences, VERIFICATION_DISABLED)
-        retries = config.retry_backoff_max_ms // config.retry_backoff_ms if adds_partitions else 0
+        retries_left = config.retry_backoff_max_ms // config.retry_backoff_ms if adds_partitions else 0
         while True:
             results = self._start_verification(producer, first_sequences)
             if adds_partitions and self._is_ending(producer.transactional_id):
-                if not retries:
+                if not retries_left:
                     self.failure_count += len(first_sequences)
                     return dict.fromkeys(first_sequences, ErrorCode.CONCURRENT_TRANSACTIONS)
-                retries -= 1
+                retries_left -= 1
                 await self._sleep(config.retry_backoff_ms / 1000)
                 continue
             unverified = [tp for tp, verification in results.items() if verification is not None]
@@ -224,14 +232,14 @@ class TransactionVerifier:
                 add=adds_partitions,
             )
             self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
-            if retries and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
+            if retries_left and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
                 # The previous transaction is still completing, and its marker will invalidate these guards.
-                retries -= 1
+                retries_left -= 1
                 await self._sleep(config.retry_backoff_ms / 1000)
                 continue
             self.failure_count += sum(code is not ErrorCode.NONE for code in codes.values())
             accepted = {tp: first_sequences[tp] for tp in unverified if codes[tp] is ErrorCode.NONE}
-            if adds_partitions and self._is_invalidated(producer, accepted, results):
+            if adds_partitions and self._has_invalidated_guard(producer, accepted, results):
                 continue
             return results | {
                 tp: _translate_error(code, producer.supported_operation)
@@ -245,7 +253,7 @@ class TransactionVerifier:
         """Start verification on each partition, or reuse the one in progress."""
         guards: dict[TopicPartition, VerificationResult] = {}
         for tp, sequence in first_sequences.items():
-            attempt = VerificationRequest(
+            request = VerificationRequest(
                 producer.producer_id,
                 producer.producer_epoch,
                 sequence,
@@ -254,12 +262,12 @@ class TransactionVerifier:
             try:
                 partition = self._partitions.get(*tp)
                 partition.ensure_leader()
-                guards[tp] = partition.log.transactions.maybe_start_verification(attempt)
+                guards[tp] = partition.log.transactions.maybe_start_verification(request)
             except PartitionError:
                 guards[tp] = None
         return guards
 
-    def _is_invalidated(
+    def _has_invalidated_guard(
         self,
         producer: TransactionalProducer,
         accepted: Mapping[TopicPartition, int],

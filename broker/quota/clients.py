@@ -51,6 +51,9 @@ class ControllerMutationQuota:
 
         Returns:
             False if the mutation must be rejected.
+
+        Raises:
+            NotImplementedError: The subclass does not override this method.
         """
         raise NotImplementedError
 
@@ -183,7 +186,15 @@ def _get_user_name(principal: str) -> str:
 
 
 class RequestMeter:
-    """Records one request's quota usage and computes its throttle time."""
+    """Records one request's quota usage and computes its throttle time.
+
+    Args:
+        quotas: The broker's client quotas.
+        user: The principal name without its "User:" prefix.
+        client_id: The client id, or "" if the request has none.
+        request_bytes: Size of the request frame.
+        started_ns: Monotonic time at which processing began.
+    """
 
     __slots__ = (
         "_busy_ns",
@@ -252,9 +263,9 @@ class RequestMeter:
         sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, now_ms)
         if sensor is not None:
             size = response_bytes()
-            is_first = not sensor.stat.per_second(now_ms)
+            was_idle = not sensor.stat.per_second(now_ms)
             sensor.stat.record(size, now_ms)
-            if not is_first:
+            if not was_idle:
                 self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
             if self._throttle_ms:
                 sensor.stat.record(-size, now_ms)
@@ -273,7 +284,14 @@ class RequestMeter:
         return quota
 
     def new_implicit_mutation_quota(self, *, strict: bool) -> ControllerMutationQuota | None:
-        """Like `new_mutation_quota`, but never throttles the request. Used for topic auto-creation."""
+        """Create a mutation quota for topic auto-creation. It does not add to the request's throttle time.
+
+        Args:
+            strict: Whether to reject mutations while the quota is exhausted.
+
+        Returns:
+            The quota, or None if the client has none.
+        """
         quotas = self._quotas
         sensor = quotas.mutation.get_or_create_sensor(self._user, self._client_id, quotas.now_ms())
         if sensor is None:
@@ -304,22 +322,26 @@ class RequestMeter:
 
     @coroutine
     def run_timed(self, coro: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        """Run `coro` and return its result, measuring only the time during which it is not suspended."""
+        """Run `coro` and return its result, measuring only the time during which it is not suspended.
+
+        Args:
+            coro: The handler's coroutine, which must not have been started.
+        """
         now_ns = self._quotas.monotonic_ns
-        step: Callable[[Any], Any] = coro.send
+        resume: Callable[[Any], Any] = coro.send
         value: Any = None
         while True:
             try:
-                awaited = step(value)
+                awaited = resume(value)
             except StopIteration as stop:
                 return stop.value
             self._busy_ns += now_ns() - self._resumed_ns
             try:
                 value = yield awaited
-                step = coro.send
+                resume = coro.send
             except BaseException as failure:
                 value = failure
-                step = coro.throw
+                resume = coro.throw
             self._resumed_ns = now_ns()
 
     def _record_request_time(self, now_ms: int) -> None:

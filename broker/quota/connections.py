@@ -56,7 +56,11 @@ class ConnectionRateQuotas:
         """True if any limit is configured. Cached because every accept reads it."""
 
     def update_limits(self, limits: ConnectionLimits) -> None:
-        """Replace the broker-wide and per-listener rate limits with those in `limits`."""
+        """Replace the broker-wide and per-listener rate limits with those in `limits`.
+
+        Args:
+            limits: The connection limits. A rate of INT_MAX means unlimited.
+        """
         configured = {BROKER_WIDE: limits.max_connection_creation_rate}
         configured.update((name, limits.for_listener(name).max_connection_creation_rate) for name in self._listeners)
         self._limits = {name: rate for name, rate in configured.items() if rate != INT_MAX}
@@ -81,7 +85,12 @@ class ConnectionRateQuotas:
         return tuple(name for name in names if self._lookup_address(name) is None)
 
     def set_resolved_address(self, name: str, address: str) -> None:
-        """Apply the quota of host `name` to the IP `address` that it resolves to."""
+        """Apply the quota of host `name` to the IP `address` that it resolves to.
+
+        Args:
+            name: A host name returned by `update_quotas`.
+            address: The IP address in canonical form.
+        """
         self._resolved_hosts[name] = address
         self._recompute_effective_quotas()
 
@@ -119,7 +128,7 @@ class ConnectionRateQuotas:
         if rate is None:
             rate = SampledRate(self._windows, now_ms)
             if len(self._address_rates) >= MAX_SENSORS:
-                self._drop(next(iter(self._address_rates)))
+                self._remove_address_rate(next(iter(self._address_rates)))
         self._address_rates[address] = rate
         self._last_used_ms[address] = now_ms
         rate.record(1, now_ms)
@@ -136,9 +145,9 @@ class ConnectionRateQuotas:
         """Remove the rates of inactive IP addresses."""
         cutoff_ms = self._now_ms() - SENSOR_EXPIRY_MS
         for address in [address for address, used_ms in self._last_used_ms.items() if used_ms <= cutoff_ms]:
-            self._drop(address)
+            self._remove_address_rate(address)
 
-    def _drop(self, address: str) -> None:
+    def _remove_address_rate(self, address: str) -> None:
         del self._address_rates[address]
         del self._last_used_ms[address]
 

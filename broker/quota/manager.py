@@ -90,15 +90,20 @@ class QuotaStat(Protocol):
         """Return the throttle time in milliseconds, or 0 if usage is within the quota."""
 
 
-M = TypeVar("M", bound=QuotaStat)
+StatT = TypeVar("StatT", bound=QuotaStat)
 
 
-class QuotaSensor(Generic[M]):
-    """Recent usage and throttle totals for the clients that share a quota."""
+class QuotaSensor(Generic[StatT]):
+    """Recent usage and throttle totals for the clients that share a quota.
+
+    Args:
+        stat: Tracks the usage, as a sampled rate or a token bucket.
+        now_ms: Monotonic creation time in milliseconds.
+    """
 
     __slots__ = ("last_used_ms", "limit", "stat", "throttled_count", "throttled_ms")
 
-    def __init__(self, stat: M, now_ms: int) -> None:
+    def __init__(self, stat: StatT, now_ms: int) -> None:
         self.stat = stat
         self.limit = 0.0  # refreshed on every lookup
         self.last_used_ms = now_ms
@@ -111,7 +116,7 @@ class QuotaSensor(Generic[M]):
         self.throttled_count += 1
 
 
-class ClientQuotaManager(Generic[M]):
+class ClientQuotaManager(Generic[StatT]):
     """The limits and sensors for one quota type.
 
     Args:
@@ -120,7 +125,7 @@ class ClientQuotaManager(Generic[M]):
         stat_factory: Creates a usage statistic from the limit and the current time in milliseconds.
     """
 
-    def __init__(self, key: str, name: str, stat_factory: Callable[[float, int], M]) -> None:
+    def __init__(self, key: str, name: str, stat_factory: Callable[[float, int], StatT]) -> None:
 
         self.key = key
         self.name = name
@@ -128,7 +133,7 @@ class ClientQuotaManager(Generic[M]):
         self._limits: dict[Entity, float] = {}
         # Results of `resolve_quota`, cleared when the limits change.
         self._quota_cache: dict[tuple[str, str], Quota | None] = {}
-        self._sensors: dict[QuotaKey, QuotaSensor[M]] = {}  # least recently used first
+        self._sensors: dict[QuotaKey, QuotaSensor[StatT]] = {}  # least recently used first
         self._total_key_length = 0
 
     @property
@@ -141,8 +146,12 @@ class ClientQuotaManager(Generic[M]):
         """Number of active sensors."""
         return len(self._sensors)
 
-    def most_throttled(self, max_count: int) -> list[tuple[QuotaKey, QuotaSensor[M]]]:
-        """Return up to `max_count` (key, sensor) pairs in descending order of total throttle time."""
+    def most_throttled(self, max_count: int) -> list[tuple[QuotaKey, QuotaSensor[StatT]]]:
+        """Return up to `max_count` (key, sensor) pairs in descending order of total throttle time.
+
+        Args:
+            max_count: Maximum number of sensors to return.
+        """
         return sorted(self._sensors.items(), key=lambda item: -item[1].throttled_ms)[:max_count]
 
     def update_quotas(self, quotas: EntityQuotas) -> None:
@@ -165,7 +174,7 @@ class ClientQuotaManager(Generic[M]):
         except KeyError:
             return self._resolve_and_cache(client)
 
-    def get_or_create_sensor(self, user: str, client_id: str, now_ms: int) -> QuotaSensor[M] | None:
+    def get_or_create_sensor(self, user: str, client_id: str, now_ms: int) -> QuotaSensor[StatT] | None:
         """Return a client's sensor, or None if no quota applies to it."""
         quota = self.get_quota(user, client_id)
         if quota is None:
@@ -187,14 +196,14 @@ class ClientQuotaManager(Generic[M]):
                 break
             idle.append(key)
         for key in idle:
-            self._drop(key)
+            self._remove_sensor(key)
 
     def _reserve_capacity(self, key: QuotaKey) -> None:
         self._total_key_length += _key_length(key)
         while self._sensors and (len(self._sensors) >= MAX_SENSORS or self._total_key_length > MAX_TOTAL_KEY_LENGTH):
-            self._drop(next(iter(self._sensors)))
+            self._remove_sensor(next(iter(self._sensors)))
 
-    def _drop(self, key: QuotaKey) -> None:
+    def _remove_sensor(self, key: QuotaKey) -> None:
         del self._sensors[key]
         self._total_key_length -= _key_length(key)
 

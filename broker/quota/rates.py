@@ -57,7 +57,7 @@ class SampledRate:
         self._last_event_times_ms = [now_ms]
         self._values = [0.0]
         self._current_index = 0
-        # Aggregates over the ring buffer, cached because most events barely change them.
+        # Cached aggregates of the ring buffer. They are recomputed only when a window begins or expires.
         self.total = 0.0
         self._oldest_start_ms = now_ms
         self._expiry_ms = now_ms + windows.span_ms  # no window expires before this time
@@ -106,7 +106,7 @@ class SampledRate:
             self._last_event_times_ms.append(now_ms)
             self._values.append(0.0)
         else:
-            self._clear(self._current_index, now_ms)
+            self._reset_window(self._current_index, now_ms)
         self._recompute_aggregates()
 
     def _purge_expired_windows(self, now_ms: int) -> None:
@@ -114,10 +114,10 @@ class SampledRate:
         span_ms = self._windows.span_ms
         for index, last_ms in enumerate(self._last_event_times_ms):
             if now_ms - last_ms >= span_ms:
-                self._clear(index, now_ms)
+                self._reset_window(index, now_ms)
         self._recompute_aggregates()
 
-    def _clear(self, index: int, now_ms: int) -> None:
+    def _reset_window(self, index: int, now_ms: int) -> None:
         self._start_times_ms[index] = self._last_event_times_ms[index] = now_ms
         self._values[index] = 0.0
 
@@ -128,7 +128,10 @@ class SampledRate:
 
 
 class TokenBucket:
-    """A bucket that refills at the quota rate, up to the allowance for all windows. It can go negative."""
+    """A token bucket that refills at the quota rate. Its balance can be negative.
+
+    The capacity is the quota multiplied by the total length of all quota windows.
+    """
 
     __slots__ = ("_last_refill_ms", "_tokens", "_windows")
 

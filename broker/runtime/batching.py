@@ -1,4 +1,4 @@
-"""Group commit helpers that serve many concurrent callers with one run of a job."""
+"""Helpers that serve many concurrent callers with one run of a coroutine function, such as a checkpoint write."""
 
 from __future__ import annotations
 

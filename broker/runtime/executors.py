@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 IO_THREADS_PER_DIR = 4
-"""Enough for a concurrent flush, checkpoint and two cold reads. More would only queue at the disk."""
+"""Enough for a flush, a checkpoint write and two uncached reads at once. More would only queue at the disk."""
 
 GIL_SWITCH_INTERVAL_S = 0.0005
 """How long a worker may hold the GIL while the event loop waits to reacquire it after a system call."""
@@ -57,7 +57,7 @@ class Executors:
     async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
         """Run blocking I/O in a log directory's thread pool.
 
-        Cancellation waits for the call to finish, because the canceller may go on to write the same files.
+        If the task is cancelled, it still waits for the call to finish, so that later code can safely use the files.
 
         Args:
             log_dir: Log directory path, or the name of a dedicated pool.
@@ -73,16 +73,19 @@ class Executors:
         try:
             return await asyncio.shield(future)
         except asyncio.CancelledError:
-            future.add_done_callback(partial(_report_abandoned, log_dir))
+            future.add_done_callback(partial(_log_failure_after_cancellation, log_dir))
             await asyncio.wait((future,))
             raise
 
     async def run_parallel(self, log_dir: str, calls: Sequence[Callable[[], None]]) -> None:
-        """Run long calls concurrently, one thread each. The first failure is raised after all have finished.
+        """Run long calls concurrently, each in its own thread, and wait for all of them.
 
         Args:
             log_dir: The log directory that the calls access.
             calls: The functions to run.
+
+        Raises:
+            Exception: The exception of the first call in `calls` that failed.
         """
         if len(calls) == 1:
             return await self.run_io(log_dir, calls[0])
@@ -120,8 +123,13 @@ class Executors:
             self._cpu_pool.shutdown(wait=True)
 
 
-def _report_abandoned(pool: str, future: asyncio.Future[Any]) -> None:
+def _log_failure_after_cancellation(executor_name: str, future: asyncio.Future[Any]) -> None:
     """Log the failure of a call whose caller was cancelled, which would otherwise go unnoticed."""
     failure = None if future.cancelled() else future.exception()
     if failure is not None:
-        logger.error("abandoned call failed pool=%s reason=%s", pool, failure, exc_info=exc_info_if_unexpected(failure))
+        logger.error(
+            "I/O failed after its task was cancelled executor=%s reason=%s",
+            executor_name,
+            failure,
+            exc_info=exc_info_if_unexpected(failure),
+        )

@@ -50,6 +50,9 @@ def gc_disabled() -> Iterator[None]:
     """Disable GC around allocation-heavy work that would trigger useless full collections.
 
     This affects the whole process, so an in-process embedded broker must not use it.
+
+    Yields:
+        None. On exit, GC is enabled again if it was enabled before.
     """
     was_enabled = gc.isenabled()
     gc.disable()

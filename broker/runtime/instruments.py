@@ -16,7 +16,10 @@ LATENCY_BOUNDS_SECONDS = (
 
 
 DELIVERY_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
-"""The scheduler runs a few milliseconds late; a record queued after a pending one can be arbitrarily late."""
+"""Bucket bounds for `DeliveryStats.lateness`.
+
+A batch is normally a few milliseconds late, but can be much later if an earlier batch in its log is not yet due.
+"""
 
 
 class Histogram:
@@ -39,7 +42,11 @@ class Histogram:
         return sum(self.counts)
 
     def observe(self, value: float) -> None:
-        """Record one observation of `value`, in the unit of the bounds."""
+        """Record one observation.
+
+        Args:
+            value: The observed value, in the unit of the bucket bounds.
+        """
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
@@ -49,7 +56,11 @@ class Histogram:
         self.total += value * count
 
     def add(self, other: Histogram) -> None:
-        """Add the observations of `other`, which must have the same bounds."""
+        """Add the observations of another histogram to this one.
+
+        Args:
+            other: A histogram with the same bucket bounds.
+        """
         self.counts = [count + other_count for count, other_count in zip(self.counts, other.counts, strict=True)]
         self.total += other.total
 
@@ -129,7 +140,11 @@ class TopicStats:
         self.failed_fetch_requests = 0
 
     def add(self, other: TopicStats) -> None:
-        """Add the counters of `other` to this instance."""
+        """Add another topic's counters to these.
+
+        Args:
+            other: The counters to add. They are not modified.
+        """
         self.bytes_in += other.bytes_in
         self.messages_in += other.messages_in
         self.bytes_out += other.bytes_out
@@ -148,24 +163,36 @@ class ScrapeStats:
     def __init__(self) -> None:
         self.seconds = Histogram()
         self.busy_ns = 0
-        self.longest_slice_ns = 0  # during the last scrape
+        self.longest_slice_ns = 0  # longest time for which the last scrape blocked the event loop
 
 
 class DeliveryStats:
-    """Scheduled delivery statistics."""
+    """Statistics of topics with `delivery.mode=scheduled`, which hide each batch until its timestamp is due.
+
+    `lateness` is the time in seconds from a batch becoming due to its becoming visible to consumers.
+    """
 
     __slots__ = ("lateness", "wakeups")
 
     def __init__(self) -> None:
         self.lateness = Histogram(DELIVERY_BOUNDS_SECONDS)
-        self.wakeups = 0  # scheduler runs
+        self.wakeups = 0  # number of times that the delivery scheduler's timer fired
 
     def observe_lateness(self, lateness_ms: int) -> None:
-        """Record that a pending batch became visible `lateness_ms` after it was due."""
+        """Record that one batch has become visible.
+
+        Args:
+            lateness_ms: Time since the batch became due.
+        """
         self.lateness.observe(lateness_ms / 1000)
 
     def observe_many(self, lateness_ms: int, count: int) -> None:
-        """Record that `count` pending batches became visible `lateness_ms` after they were due."""
+        """Record that several batches with the same due time have become visible.
+
+        Args:
+            lateness_ms: Time since the batches became due.
+            count: Number of batches.
+        """
         self.lateness.observe_many(lateness_ms / 1000, count)
 
 

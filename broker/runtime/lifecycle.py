@@ -1,7 +1,7 @@
 """Ordered startup and shutdown.
 
-If a step fails at startup, the completed steps are stopped again. At shutdown every step runs even if an earlier one
-failed, and all steps share one timeout.
+If a step fails at startup, the completed steps are stopped again. At shutdown every step is stopped, even if stopping
+an earlier one failed. The caller enforces the shutdown timeout.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def log_ready(
     logger.info(
         "Kafka Server started version=%s form=%s node.id=%d cluster.id=%s listeners=%s log.dirs=%s http=%s took_s=%.3f",
         VERSION,
-        _compiled.form(),
+        _compiled.build_type(),
         config.node_id,
         cluster_id,
         ",".join(f"{listener.name}://{listener.host}:{listener.port}" for listener in listeners),

@@ -1,7 +1,7 @@
-"""File descriptor and memory budgets of the process.
+"""Divides the process's file descriptor and memory limits among their uses.
 
 Log segments get up to a quarter of the descriptors, a fixed number is reserved for other files, and connections get the
-rest. Without this budget, too many clients could make a file open fail and take a log directory offline.
+rest. Otherwise too many clients could make opening a file fail, which would take a log directory offline.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from odradek._platform import memory_limit_bytes
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 RESERVED_FDS = 256
-"""Descriptors for checkpoints, snapshots, sealed segment flushes, listeners and pipes. Fewer under a low limit."""
+"""Descriptors reserved for checkpoints, snapshots, flushes of rolled segments, listeners and pipes.
+
+The reservation is capped at a quarter of the descriptor limit.
+"""
 MAX_OPEN_SEGMENTS = 4096
 """Above this count, reopening files is cheaper than keeping them open."""
 MIN_OPEN_SEGMENTS = 8
 
 PAGE_CACHE_FRACTION = 0.5
-"""The default page cache budget for written data, as a fraction of the memory limit."""
+"""The default limit on recently written log data in the page cache, as a fraction of the memory limit."""
 
 
 def max_open_segments(fd_limit: int) -> int:
@@ -44,10 +47,10 @@ def first_reserved_fd(fd_limit: int) -> int:
 
 def current_thread_predicate() -> Callable[[], bool]:
     """Return a predicate that is true only in the thread that called this function."""
-    owner_id = threading.get_ident()
-    return lambda: threading.get_ident() == owner_id
+    thread_id = threading.get_ident()
+    return lambda: threading.get_ident() == thread_id
 
 
 def default_page_cache_bytes() -> int:
-    """Return the default page cache budget for written data, in bytes."""
+    """Return how many bytes of recently written log data may stay in the page cache by default."""
     return int(memory_limit_bytes() * PAGE_CACHE_FRACTION)

@@ -77,7 +77,11 @@ def get_levels() -> dict[str, str]:
 
 
 def exists(name: str) -> bool:
-    """Return whether a logger with this name exists."""
+    """Return whether a logger exists, without creating it.
+
+    Args:
+        name: Full logger name, or "root".
+    """
     return name == ROOT or name in logging.root.manager.loggerDict
 
 

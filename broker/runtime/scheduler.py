@@ -15,10 +15,10 @@ from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.tasks import TaskOwner
 
 ITEMS_PER_YIELD = 64
-"""A metrics scan offers to yield after this many items (tens of microseconds)."""
+"""Number of items that metrics collection processes between checks of its time slice."""
 
 TIME_SLICE_NS = 1_000_000
-"""How long a scan may block the event loop before yielding."""
+"""How long a loop over many items may block the event loop before it yields."""
 ITEMS_PER_CLOCK_CHECK = 32
 
 logger = logging.getLogger(__name__)

@@ -38,7 +38,7 @@ class TaskOwner:
 
         Args:
             name: Task name, which need not be unique.
-            coro: The coroutine to run.
+            coroutine: The coroutine to run.
 
         Returns:
             The new task.

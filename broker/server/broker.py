@@ -1,4 +1,7 @@
-"""The broker: combines the wiring stages and defines the order of startup and shutdown."""
+"""The broker: creates its components and defines the order of startup and shutdown.
+
+The components are grouped by layer into `*Stage` objects, each of which is built from the stages before it.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ from odradek.storage.errors import StorageFailure
 logger = logging.getLogger(__name__)
 
 METADATA_MAINTENANCE_INTERVAL_MS = 60_000
-"""Interval between metadata log retention checks, as in Kafka. A shorter snapshot interval lowers it."""
+"""Interval between metadata retention checks, as in Kafka. The snapshot interval is used if it is shorter."""
 DRAIN_TIMEOUT_FRACTION = 0.5
 """Fraction of the shutdown timeout for draining connections. The rest is for flushing acknowledged data."""
 
@@ -64,24 +67,24 @@ class Broker:
             dynamic_config=runtime.dynamic_config,
             logs=storage.logs,
             recovery=storage.recovery,
-            listeners=self._network.socket_server,
-            moves=self._maintenance.moves,
+            socket_server=self._network.socket_server,
+            log_dir_moves=self._maintenance.log_dir_moves,
             metrics=build_metrics_config(resolver),
         )
-        self._fetch: FetchApi
+        self._fetch_api: FetchApi
         self._coordinators: CoordinatorStage | None = None
         self._monitoring: MonitoringServer
         self.lifecycle = Lifecycle(self._lifecycle_steps())
 
     def _lifecycle_steps(self) -> tuple[LifecycleStep, ...]:
         return (
-            # 1. First, so that health probes can report liveness and startup progress.
+            # 1. Start HTTP first, so that health probes can report liveness and startup progress.
             LifecycleStep("http", self._open_http, self._close_http),
             # 2. Lock the directories before reading from them.
             LifecycleStep("log directories", self._storage.lock_dirs, self._close_logs),
             # 3. Fail on a port conflict before a potentially long recovery.
             LifecycleStep("ports", self._bind, self._unbind),
-            # 4. Loading the logs requires the topic configs.
+            # 4. Load the metadata before the partition logs, which need their topic configs.
             LifecycleStep("metadata log", self._load_metadata, self._close_metadata),
             # 5. Recover the logs before becoming their leader.
             LifecycleStep("log recovery", self._storage.load_logs, noop),
@@ -89,9 +92,9 @@ class Broker:
             LifecycleStep("cluster metadata", self._start_controller, self._stop_tasks),
             # 7. Coordinators load their state from partitions.
             LifecycleStep("coordinators", self._start_coordinators, self._stop_coordinators),
-            # 8. Stopped before the logs close, since I/O on a closed file would look like a disk failure.
+            # 8. Background work must stop before the logs close, since I/O on a closed file looks like a disk failure.
             LifecycleStep("background work", self._start_background, self._stop_background),
-            # 9. Last, so that clients only see a fully initialized broker.
+            # 9. Accept connections last, so that clients only see a fully initialized broker.
             LifecycleStep("listeners", self._open_listeners, self._drain_listeners),
         )
 
@@ -181,14 +184,14 @@ class Broker:
             log_manager=storage.logs,
             log_dir_monitor=storage.log_dir_monitor,
             recovery=storage.recovery,
-            disk_io=storage.background_io,
+            durability=storage.background_io,
             fsync_stats=storage.fsync_stats,
             partitions=storage.partitions,
             delivery_scheduler=storage.delivery_scheduler,
             retention=self._maintenance.retention,
             cleaner=self._maintenance.cleaner,
-            log_dir_moves=self._maintenance.moves,
-            connections=network.socket_server,
+            log_dir_moves=self._maintenance.log_dir_moves,
+            socket_server=network.socket_server,
             fetch_sessions=network.fetch_sessions,
             client_metrics=network.client_metrics,
             client_quotas=network.quotas.clients,
@@ -248,7 +251,7 @@ class Broker:
         try:
             runtime.controller.load()
             self._config_publisher.apply(runtime.image())
-            storage.metadata_dir.write_identity()
+            storage.metadata_dir.persist_meta_properties()
         except BaseException:
             await self._close_metadata()  # the lifecycle does not stop a step that failed to start
             raise
@@ -259,7 +262,7 @@ class Broker:
         runtime.controller.subscribe(self._config_publisher.publish)
         runtime.controller.subscribe(self._network.quotas.publish)
         runtime.controller.subscribe(self._maintenance.cleaner.publish)
-        runtime.controller.subscribe(self._maintenance.moves.publish)
+        runtime.controller.subscribe(self._maintenance.log_dir_moves.publish)
         runtime.controller.subscribe(storage.log_dir_reporter.publish)
         runtime.controller.subscribe(self._publish_to_coordinators)
         runtime.controller.subscribe(MetadataChangeLogger(runtime.image()).publish)
@@ -314,7 +317,7 @@ class Broker:
     async def _open_listeners(self) -> None:
         runtime, network = self._runtime, self._network
         assert self._coordinators is not None
-        routes, self._fetch = build_routes(
+        routes, self._fetch_api = build_routes(
             runtime=runtime,
             storage=self._storage,
             maintenance=self._maintenance,
@@ -336,7 +339,7 @@ class Broker:
     async def _drain_listeners(self) -> None:
         self._network.socket_server.stop_accepting()
         # Complete delayed requests first, or draining would wait for them.
-        self._fetch.stop()
+        self._fetch_api.stop()
         await self._stop_coordinators()
         await self._network.socket_server.drain(self._runtime.config.shutdown_timeout_ms * DRAIN_TIMEOUT_FRACTION)
 

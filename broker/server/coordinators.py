@@ -29,7 +29,7 @@ from odradek.config.builders import (
 )
 
 COORDINATOR_EXECUTOR = "coordinators"
-"""Executor that matches client regexes against topics and transactional ids, and assigns large groups."""
+"""Executor that matches regexes against topics and transactional ids, and computes large group assignments."""
 
 
 class CoordinatorStage:
@@ -99,7 +99,8 @@ class CoordinatorStage:
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Apply a metadata update to both coordinators.
 
-        The group coordinator goes first because it receives the markers of transactions that complete after loading.
+        The group coordinator is updated first. As soon as the transaction coordinator has loaded, it completes prepared
+        transactions, and their markers for `__consumer_offsets` are written through the group coordinator.
         """
         self.groups.publish(delta, image)
         self.transactions.publish(delta, image)

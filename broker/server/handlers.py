@@ -77,7 +77,7 @@ def build_routes(
         ClientQuotasApi(controller, image),
         TelemetryApi(image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes),
         DescribeLogDirsApi(storage.logs, executors.run_io),
-        AlterLogDirsApi(maintenance.moves.alter),
+        AlterLogDirsApi(maintenance.log_dir_moves.alter),
         InitProducerIdApi(coordinators.producer_ids, transactions),
         TransactionsApi(transactions, groups, image),
         TransactionAdminApi(transactions),

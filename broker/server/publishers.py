@@ -93,15 +93,15 @@ class DynamicConfigPublisher:
         dynamic_config: DynamicBrokerConfig,
         logs: LogManager,
         recovery: LogRecoveryManager,
-        listeners: SocketServer,
-        moves: AlterLogDirsManager,
+        socket_server: SocketServer,
+        log_dir_moves: AlterLogDirsManager,
         metrics: MetricsConfig,
     ) -> None:
         self._dynamic_config = dynamic_config
         self._logs = logs
         self._recovery = recovery
-        self._listeners = listeners
-        self._moves = moves
+        self._socket_server = socket_server
+        self._log_dir_moves = log_dir_moves
         self.metrics = metrics
         self._delivery_conflicts: dict[str, str] = {}  # scheduled topic -> last reported config conflict
 
@@ -113,8 +113,8 @@ class DynamicConfigPublisher:
     def apply(self, image: MetadataImage) -> None:
         """Push the image's effective config to the components."""
         resolver = self._dynamic_config.resolver(image)
-        self._listeners.update_limits(build_connection_limits(resolver))
-        self._moves.reconfigure(build_alter_log_dirs_config(resolver))
+        self._socket_server.update_limits(build_connection_limits(resolver))
+        self._log_dir_moves.reconfigure(build_alter_log_dirs_config(resolver))
         self.metrics = build_metrics_config(resolver)
         self._logs.cordoned = cordoned_log_dirs(resolver)
         self._logs.set_producer_id_expiration_ms(resolver.get("producer.id.expiration.ms"))
@@ -127,7 +127,10 @@ class DynamicConfigPublisher:
         return any(log_dir.path not in cordoned for log_dir in self._logs.online_dirs())
 
     def _warn_about_delivery_conflicts(self, image: MetadataImage, resolver: ConfigResolver) -> None:
-        """Warn about scheduled topics with conflicting configs, which only a static config change can cause."""
+        """Warn about topics that inherit a config that is incompatible with their `delivery.mode=scheduled`.
+
+        The controller rejects such dynamic changes, so only a change of the static config can cause this.
+        """
         conflicts = {
             name: conflict
             for (kind, name), overrides in image.configs.items()

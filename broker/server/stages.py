@@ -1,4 +1,7 @@
-"""The stages in which a broker is wired. Each creates one layer's components from the stages before it."""
+"""Construction of the broker's components.
+
+A stage is an object that creates and holds the components of one layer. It gets its dependencies from earlier stages.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +98,7 @@ class StorageStage:
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         self.fs = PosixFileSystem(self.fsync_stats.run)
-        log_config = build_log_manager_config(runtime.resolver)
+        log_manager_config = build_log_manager_config(runtime.resolver)
         stats = StorageStats()
         stats.on_batch_released = runtime.stats.deliveries.observe_lateness
         page_cache = PageCacheBudget(default_page_cache_bytes())
@@ -104,7 +107,7 @@ class StorageStage:
             runtime.clock,
             runtime.rng,
             runtime.config.log_dirs,
-            producer_id_expiration_ms=log_config.producer_id_expiration_ms,
+            producer_id_expiration_ms=log_manager_config.producer_id_expiration_ms,
             stats=stats,
             page_cache=page_cache,
             open_files=OpenSegmentCache(max_open_segments(open_files_limit), current_thread_predicate()),
@@ -112,16 +115,16 @@ class StorageStage:
         self.fsync_stats.register_dirs((*(log_dir.path for log_dir in self.logs.dirs), runtime.config.metadata_log_dir))
         self.recovery = LogRecoveryManager(
             logs=self.logs,
-            pools=runtime.executors,
+            executors=runtime.executors,
             scheduler=runtime.scheduler,
-            thread_count=log_config.recovery_threads_per_data_dir,
+            thread_count=log_manager_config.recovery_threads_per_data_dir,
             monotonic_ns=runtime.clock.monotonic_ns,
         )
         self.log_dir_reporter = LogDirReporter(
             self.logs,
             lambda log_dir: log_dir is self.metadata_dir,
             on_fatal_error,
-            log_config.dir_failure_timeout_ms,
+            log_manager_config.dir_failure_timeout_ms,
         )
         self.background_io = DurabilityManager(runtime.executors, runtime.clock, page_cache, self.fs.drop_cached)
         self.delivery_scheduler = DeliveryScheduler(
@@ -179,36 +182,36 @@ class MaintenanceStage:
 
     def __init__(self, *, runtime: RuntimeStage, storage: StorageStage) -> None:
         logs, partitions, executors, clock = storage.logs, storage.partitions, runtime.executors, runtime.clock
-        log_config = build_log_manager_config(runtime.resolver)
+        log_manager_config = build_log_manager_config(runtime.resolver)
         self._is_cleaner_enabled = build_cleaner_config(runtime.resolver).enable
         self.checkpoints = CheckpointScheduler(
-            logs, partitions, storage.background_io.flusher, executors, clock, log_config
+            logs, partitions, storage.background_io.flusher, executors, clock, log_manager_config
         )
         self.retention = RetentionManager(
             partitions=partitions,
-            pools=executors,
+            executors=executors,
             clock=clock,
-            config=log_config,
+            config=log_manager_config,
             checkpoints=self.checkpoints,
             is_cleaning=lambda tp: self.cleaner.is_cleaning(tp),
         )
         self.cleaner = LogCleaner(
             logs=logs,
             partitions=partitions,
-            pools=executors,
+            executors=executors,
             clock=clock,
             rng=runtime.rng,
             config=lambda: build_cleaner_config(runtime.dynamic_config.resolver(runtime.image())),
             start_child=partial(CleanerProcess.start, partial(executors.run_io, CLEANER_EXECUTOR)),
             after_pass=self.retention.delete_old_segments,
         )
-        self.moves = AlterLogDirsManager(
+        self.log_dir_moves = AlterLogDirsManager(
             logs=logs,
             partitions=partitions,
             cleaner=self.cleaner,
             durability=storage.background_io,
             checkpoints=self.checkpoints,
-            pools=executors,
+            executors=executors,
             monotonic_ns=clock.monotonic_ns,
             config=build_alter_log_dirs_config(runtime.resolver),
             assign=lambda directories: runtime.controller.assign_directories(directories),
@@ -218,13 +221,13 @@ class MaintenanceStage:
         """Start the services and their periodic jobs."""
         self.checkpoints.start(scheduler)
         self.retention.start(scheduler)
-        await self.moves.start()
+        await self.log_dir_moves.start()
         if self._is_cleaner_enabled:
             self.cleaner.start()
 
     async def close(self) -> None:
         """Stop log directory moves and the cleaner. Periodic jobs stop with the scheduler."""
-        await self.moves.close()
+        await self.log_dir_moves.close()
         await self.cleaner.close()
 
 

@@ -1,4 +1,4 @@
-"""Broker configs for node identity, the metadata quorum and topic management."""
+"""Broker configs for the node's ID and roles, the metadata quorum and topic management."""
 
 from __future__ import annotations
 

@@ -127,7 +127,7 @@ KEYS: tuple[ConfigKey, ...] = (
         8_388_608,
         Range(0),
         LOW,
-        "Size of the in-memory cache of recent appends for a segment that bypasses the page cache.",
+        "Size of the in-memory cache of recent appends for a segment that is written with direct I/O (O_DIRECT).",
     ),
     broker_key(
         "odradek.log.writeback.window.bytes",

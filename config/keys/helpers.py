@@ -48,7 +48,7 @@ LOGGER_LEVEL = PatternValidator(
 )
 OFFSET_RESET = PatternValidator(
     r"(?i:latest|earliest|by_duration:P.*[0-9].*)",
-    "latest, earliest or by_duration: and an ISO 8601 duration",
+    "latest, earliest or by_duration: followed by an ISO 8601 duration",
 )
 
 
@@ -63,7 +63,7 @@ def broker_key(
     internal: bool = False,
     synonyms: tuple[Synonym, ...] = (),
 ) -> ConfigKey:
-    """Define a broker config key. Within a layer, `name` takes precedence over the aliases in `synonyms`."""
+    """Define a broker config key. If one source sets both `name` and an alias in `synonyms`, `name` wins."""
     return ConfigKey(name, type, default, validator, importance, "broker", update_mode, synonyms, internal, doc)
 
 

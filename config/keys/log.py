@@ -34,7 +34,7 @@ KEYS: tuple[ConfigKey, ...] = (
         ("/tmp/kafka-logs",),
         ListOf(allow_empty=False),
         HIGH,
-        "Directory that stores partition data if log.dirs is not set.",
+        "Directories that store partition data if log.dirs is not set.",
     ),
     broker_key(
         "cordoned.log.dirs",

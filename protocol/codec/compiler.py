@@ -1,14 +1,17 @@
-"""Generates Python decoders and encoders from the `construct` definition of a message version.
+"""Generates Python decoders and encoders from the definition of a message version.
 
-Adjacent fixed-size fields, together with any length prefix that follows them, become a single `struct` call. One-byte
-varints are handled inline.
+The definition is a tree of parsers from the `construct` library, which calls a nested parser a subcon. Adjacent
+fixed-size fields, together with any length prefix that follows them, become a single `struct` call. One-byte varints
+are handled inline.
 
-Decoders create instances without calling `__init__`. They do not bounds-check strings and bytes: Python truncates an
-overlong slice, the position moves past the end, and the next read or the final check fails. Array lengths are checked
-before the loop, so a forged length causes no work.
+In a generated decoder, `b` is the buffer, `p` is the read position and `n` is the end position. Decoders create
+instances without calling `__init__`. They do not bounds-check strings and bytes: Python truncates an overlong slice,
+the position moves past the end, and the next read or the final check fails. An array's length is checked before its
+elements are read, so a forged length causes no work.
 
 Encoders append to one bytearray. Tagged fields are encoded separately, and only if they differ from their defaults. A
-Blob ends the current bytearray and is emitted as a separate chunk.
+Blob (record data that is not in memory, such as a file region) ends the current bytearray and is emitted as a separate
+chunk.
 """
 
 from collections.abc import Iterator
@@ -49,7 +52,19 @@ def _fixed_format_code(subcon: Any) -> str | None:
 
 
 def read_uvarint(buffer: Any, position: int) -> tuple[int, int]:
-    """Read an unsigned 32-bit varint and return (value, next position)."""
+    """Read an unsigned 32-bit varint.
+
+    Args:
+        buffer: Bytes-like data.
+        position: Position of the varint's first byte.
+
+    Returns:
+        (value, next position).
+
+    Raises:
+        ProtocolError: The value exceeds 32 bits.
+        IndexError: The buffer ends inside the varint.
+    """
     value = shift = 0
     while True:
         byte = buffer[position]
@@ -68,24 +83,37 @@ def read_string_length(buffer: Any, position: int) -> tuple[int, int]:
     """Read and bounds-check the multi-byte length prefix of a compact string."""
     length, position = read_uvarint(buffer, position)
     if length > MAX_STRING_BYTES + 1:
-        raise ProtocolError(f"string of {length - 1} bytes")
+        raise ProtocolError(f"string of {length - 1} bytes is too long")
     return length, position
 
 
 def read_tags(buffer: Any, position: int, end: int) -> tuple[list[tuple[int, int, int]], int]:
-    """Locate tagged fields without decoding them. Return ([(tag, start, end), ...], next position)."""
+    """Locate tagged fields without decoding them.
+
+    Args:
+        buffer: Bytes-like data.
+        position: Position of the tagged field count.
+        end: End position of the message, exclusive.
+
+    Returns:
+        A list of (tag, payload start, payload end), and the position after the last field.
+
+    Raises:
+        ProtocolError: There are too many fields, the tags are not ascending, or a field extends past `end`.
+        IndexError: The buffer ends inside a varint.
+    """
     count, position = read_uvarint(buffer, position)
     if count > MAX_TAGGED_FIELDS:
-        raise ProtocolError(f"{count} tagged fields")
+        raise ProtocolError(f"too many tagged fields: {count}")
     fields = []
     previous_tag = -1
     for _ in range(count):
         tag, position = read_uvarint(buffer, position)
         size, position = read_uvarint(buffer, position)
         if tag <= previous_tag:
-            raise ProtocolError(f"tag {tag} after tag {previous_tag}")
+            raise ProtocolError(f"tagged fields are out of order: tag {tag} follows tag {previous_tag}")
         if size > end - position:
-            raise ProtocolError(f"tag {tag} of {size} bytes, {end - position} left")
+            raise ProtocolError(f"tag {tag} declares {size} bytes, but only {end - position} remain")
         fields.append((tag, position, position + size))
         position += size
         previous_tag = tag
@@ -216,7 +244,7 @@ class _DecoderGenerator(_SourceGenerator):
         count = self._read_length(subcon)
         with self.block(f"if {count} > 0:"):
             with self.block(f"if {count} > n - p or {count} > {MAX_ARRAY_LENGTH}:"):
-                self.emit(f"raise ProtocolError(f'{target}: array of {{{count}}} elements, {{n - p}} bytes left')")
+                self.emit(f"raise ProtocolError(f'{target}: invalid array length {{{count}}}, {{n - p}} bytes left')")
             self._read_elements(subcon.element, count, target)
         with self.block(f"elif {count} == 0:"):
             self.emit(f"{target} = []")
@@ -308,7 +336,7 @@ def compile_decoder(struct: MessageStruct) -> Any:
 def encode_compact_string_length(length: int) -> bytes:
     """Encode and bounds-check the length prefix of a compact string."""
     if length > MAX_STRING_BYTES:
-        raise ValueError(f"string of {length} bytes")
+        raise ValueError(f"string of {length} bytes is too long")
     return encode_uvarint(length + 1)
 
 

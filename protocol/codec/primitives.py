@@ -1,8 +1,9 @@
-"""Kafka's primitive wire types and their `construct` implementations.
+"""Kafka's primitive wire types, implemented with the `construct` binary parsing library.
 
-A wire type such as `STRING` or `array(INT32)` is version-independent. It yields a construct for each version, with
-compact lengths in flexible versions. Parsers check every length against the remaining input and raise only
-ProtocolError or a construct error. See KIP-482 for compact lengths and tagged fields, and KIP-893 for nullable structs.
+A wire type such as `STRING` or `array(INT32)` is version-independent. It yields a construct (a parser and builder) for
+each version, with compact lengths in flexible versions. Parsers check every length against the remaining input and
+raise only ProtocolError or ConstructError. See KIP-482 for compact lengths and tagged fields, and KIP-893 for nullable
+structs.
 """
 
 from collections.abc import Callable, Iterable
@@ -121,7 +122,7 @@ class StringField(LengthPrefixedField):
         if length is None:
             return None
         if length > min(MAX_STRING_BYTES, remaining_bytes(stream)):
-            raise ProtocolError(f"string of {length} bytes: {path}")
+            raise ProtocolError(f"string length {length} exceeds the limit or the remaining input: {path}")
         try:
             return str(stream_read(stream, length, path), "utf-8")
         except UnicodeDecodeError as error:
@@ -133,7 +134,7 @@ class StringField(LengthPrefixedField):
             return obj
         encoded = obj.encode()
         if len(encoded) > MAX_STRING_BYTES:
-            raise ValueError(f"string of {len(encoded)} bytes: {path}")
+            raise ValueError(f"string of {len(encoded)} bytes is too long: {path}")
         self.write_length(len(encoded), stream, path)
         stream_write(stream, encoded, len(encoded), path)
         return obj
@@ -174,7 +175,7 @@ class ArrayField(LengthPrefixedField):
         if length is None:
             return None
         if length > min(MAX_ARRAY_LENGTH, remaining_bytes(stream)):
-            raise ProtocolError(f"array of {length} elements: {path}")
+            raise ProtocolError(f"array length {length} exceeds the limit or the remaining input: {path}")
         return [self.element._parsereport(stream, context, path) for _ in range(length)]
 
     def _build(self, obj: list[Any] | None, stream: Any, context: Any, path: str) -> list[Any] | None:
@@ -228,7 +229,7 @@ class TaggedSection(Construct):  # type: ignore[misc]  # construct is untyped
     def _parse(self, stream: Any, context: Any, path: str) -> dict[str, Any]:
         count = UVARINT._parse(stream, context, path)
         if count > MAX_TAGGED_FIELDS:
-            raise ProtocolError(f"{count} tagged fields: {path}")
+            raise ProtocolError(f"too many tagged fields ({count}): {path}")
         values = {field.name: field.make_default() for field in self.fields}
         previous = -1
         for _ in range(count):
@@ -238,10 +239,10 @@ class TaggedSection(Construct):  # type: ignore[misc]  # construct is untyped
     def _parse_field(self, values: dict[str, Any], previous: int, stream: Any, context: Any, path: str) -> int:
         tag = int(UVARINT._parse(stream, context, path))
         if tag <= previous:
-            raise ProtocolError(f"tag {tag} after tag {previous}: {path}")
+            raise ProtocolError(f"tagged fields are out of order: tag {tag} follows tag {previous}: {path}")
         size = UVARINT._parse(stream, context, path)
         if size > remaining_bytes(stream):
-            raise ProtocolError(f"tag {tag} of {size} bytes, {remaining_bytes(stream)} left: {path}")
+            raise ProtocolError(f"tag {tag} declares {size} bytes, but only {remaining_bytes(stream)} remain: {path}")
         end = stream.tell() + size
         field = self.by_tag.get(tag)
         if field is None:
@@ -290,7 +291,14 @@ class ArrayType:
 
 
 def array(element: Any) -> ArrayType:
-    """Declare an array of a wire type or of a message struct."""
+    """Declare an array of a wire type or of a message struct.
+
+    Args:
+        element: A WireType or a class declared with @message.
+
+    Returns:
+        The array type, to be passed to `field`.
+    """
     return ArrayType(element)
 
 

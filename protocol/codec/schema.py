@@ -9,7 +9,7 @@
 `@message` creates a slotted dataclass in which every field has a default. `build_struct` returns the `construct`
 definition of one version: it omits fields outside their version range, and uses compact lengths and tagged fields in
 flexible versions. `__init__` is generated on first use, because generating it for some 300 structs at import would
-exceed the startup time budget.
+noticeably slow down broker startup.
 """
 
 import dataclasses
@@ -47,7 +47,11 @@ class FieldSpec:
     default: Any
 
     def exists_in(self, version: int) -> bool:
-        """Return whether the field exists in this version."""
+        """Return whether the field exists in this version.
+
+        Args:
+            version: Schema version of the enclosing message.
+        """
         return self.since <= version <= self.until
 
     def make_default(self) -> Any:
@@ -81,6 +85,9 @@ def field(
         tag: Tag number, or None for an untagged field.
         default: Value when the field is absent. Defaults to the type's zero value.
         doc: Description of the field.
+
+    Returns:
+        A dataclass field that has the FieldSpec in its metadata.
     """
     if nullable_since is None:
         nullable_since = 0 if nullable else NEVER_FLEXIBLE
@@ -90,7 +97,14 @@ def field(
 
 @dataclass_transform()
 def message(cls: type[T]) -> type[T]:
-    """Turn a class into a message type. Type checkers treat every `field(...)` as an optional argument."""
+    """Turn a class into a message type. Type checkers treat every `field(...)` as an optional argument.
+
+    Args:
+        cls: A class whose attributes are declared with `field`, in wire order.
+
+    Returns:
+        A slotted dataclass whose instances are mutable and compare by value.
+    """
     message_class: Any = dataclass(init=False, repr=False, eq=False, slots=True)(cls)
     message_class.__init__ = _init_on_first_use
     message_class.__repr__ = _repr
@@ -101,7 +115,11 @@ def message(cls: type[T]) -> type[T]:
 
 
 def field_specs(message_type: type) -> dict[str, FieldSpec]:
-    """Return the fields of a message in wire order."""
+    """Return the fields of a message in wire order.
+
+    Args:
+        message_type: A class declared with @message.
+    """
     return {entry.name: entry.metadata[SPEC] for entry in dataclasses.fields(message_type)}
 
 

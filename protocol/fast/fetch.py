@@ -1,8 +1,9 @@
 """Fast path codec for consumer Fetch requests and responses.
 
-Fetch dominates the cost of tailing a log, so this codec avoids creating message objects. Requests with tagged fields,
-long varints or malformed data are left to the general codec. Responses contain no errors or tagged fields and are
-byte-identical to the general codec's. The schema is in `protocol/messages/fetch.py`.
+Consumers that are caught up send many small Fetch requests, so this codec avoids creating message objects. Requests
+with tagged fields, varints of more than two bytes or malformed data are left to the general codec
+(`protocol/codec/serde.py`). Responses contain no errors or tagged fields and are byte-identical to the general codec's.
+The schema is in `protocol/messages/fetch.py`.
 """
 
 from __future__ import annotations
@@ -59,7 +60,16 @@ class _FallbackRequired(Exception):
 
 
 class FastFetchRequest:
-    """The Fetch request fields used by the fast path."""
+    """The Fetch request fields used by the fast path.
+
+    Args:
+        max_wait_ms: Maximum time to wait for `min_bytes` of records.
+        min_bytes: Number of record bytes that completes the request.
+        max_bytes: Soft limit on the record bytes in the response.
+        isolation_level: 0 for read_uncommitted, 1 for read_committed.
+        session_id: Fetch session ID, or 0 for none.
+        session_epoch: Fetch session epoch. 0 creates a session, and -1 closes it or uses none.
+    """
 
     __slots__ = (
         "forgotten",
@@ -154,7 +164,7 @@ def _read_count(data: bytes, position: int, is_flexible: bool) -> tuple[int, int
         count: int = data[position]
         if count > 127:
             high_byte: int = data[position + 1]
-            if not 0 < high_byte <= 127:  # longer than two bytes, or padded and possibly null
+            if not 0 < high_byte <= 127:  # more than two bytes, or a non-minimal varint, which may encode null
                 raise _FallbackRequired
             return (count & 127 | high_byte << 7) - 1, position + 2
         if not count:

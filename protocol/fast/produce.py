@@ -1,10 +1,11 @@
 """Fast path codec for common Produce requests and successful responses.
 
-No message objects are created, records are views of the frame, and topic headers are copied verbatim from the request
-to the response. Requests with a transactional ID, tagged fields, nulls, long topic names, undersized batches or
-malformed data are left to the general codec.
+No message objects are created, and records are memoryviews of the request frame. Each topic header (the encoded topic
+name or ID and the partition count) is copied verbatim from the request to the response. Requests with a transactional
+ID, tagged fields, nulls, long topic names, undersized batches or malformed data are left to the general codec
+(`protocol/codec/serde.py`).
 
-The layouts are duplicated here for speed. Property tests check them against the declared schemas.
+The layouts in `protocol/messages/produce.py` are duplicated here for speed. Property tests check that the two agree.
 """
 
 from collections.abc import Sequence
@@ -37,7 +38,7 @@ _HEADER: Final = Struct(">iih")
 _COMPACT_REQUEST_PREFIX: Final = Struct(">hhiB")
 """Header tag count and transactional ID length (both must be 0), acks, timeout, topic count + 1."""
 _COMPACT_PARTITION: Final = Struct(">BiBBBB")
-"""The preceding byte, the partition index, and four bytes that start with the records length varint."""
+"""The last byte of the previous field, the partition index, and up to four bytes of the records length varint."""
 _TOPIC_TRAILER: Final = Struct(">HB")
 """Tag counts of the last partition and its topic, then the request's tag count or the next topic's first byte."""
 _REQUEST_PREFIX: Final = Struct(">hhii")
@@ -85,10 +86,12 @@ def decode_produce_request(frame: memoryview) -> FastProduceRequest | None:
         The request, or None if the caller must fall back to the general codec.
     """
     try:
-        version, correlation_id, size = _HEADER.unpack_from(frame)  # API key 0 is read as the version's high 16 bits
+        version, correlation_id, client_id_length = _HEADER.unpack_from(
+            frame
+        )  # API key 0 is read as the version's high 16 bits
         if not MIN_VERSION <= version <= MAX_VERSION:
             return None
-        position = _HEADER.size + size if size > 0 else _HEADER.size
+        position = _HEADER.size + client_id_length if client_id_length > 0 else _HEADER.size
         client_id = str(frame[_HEADER.size : position], "utf-8")
         if version >= FLEXIBLE_SINCE:
             acks, topics = _read_flexible(frame, position, version >= TOPIC_IDS_SINCE)
@@ -100,7 +103,7 @@ def decode_produce_request(frame: memoryview) -> FastProduceRequest | None:
 
 
 def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tuple[int, list[FastProduceTopic]]:
-    """Read acks and topics, starting after the client ID. An empty topic list signals a fallback."""
+    """Read acks and topics, starting after the client ID. Return no topics if the general codec is needed."""
     tags_and_txn_id, acks, _, remaining_topics = _COMPACT_REQUEST_PREFIX.unpack_from(frame, position)
     position += _COMPACT_REQUEST_PREFIX.size
     topics: list[FastProduceTopic] = []
@@ -114,14 +117,14 @@ def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tup
         start = position
         position += size + 1
         topic_header = frame[start:position].tobytes()
-        count = expected_byte = topic_header[size]
+        count = expected_previous_byte = topic_header[size]
         if count >= _CONTINUATION_BIT:
-            expected_byte = frame[position]
-            if expected_byte >= _CONTINUATION_BIT:
+            expected_previous_byte = frame[position]
+            if expected_previous_byte >= _CONTINUATION_BIT:
                 return 0, []
-            count = count & _VALUE_MASK | expected_byte << 7
+            count = count & _VALUE_MASK | expected_previous_byte << 7
             position += 1
-            topic_header += bytes((expected_byte,))
+            topic_header += bytes((expected_previous_byte,))
         if has_topic_ids:
             topic_id = topic_header[:_TOPIC_ID_SIZE]
         else:
@@ -140,9 +143,9 @@ def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tup
                     if third >= _CONTINUATION_BIT:
                         size = size & 0x1FFFFF | fourth << 21 if fourth < _CONTINUATION_BIT else 0
                         position += 1
-            if previous_byte != expected_byte or size <= HEADER_SIZE:
+            if previous_byte != expected_previous_byte or size <= HEADER_SIZE:
                 return 0, []
-            expected_byte = 0
+            expected_previous_byte = 0
             following = position + size - 1  # a compact length is the size plus one
             batches.append((index, frame[position:following]))
             position = following + 1
@@ -156,10 +159,10 @@ def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tup
 
 
 def _read_non_flexible(frame: memoryview, position: int) -> tuple[int, list[FastProduceTopic]]:
-    """Read acks and topics in a non-flexible version. An empty topic list signals a fallback."""
-    transactional_id, acks, _, count = _REQUEST_PREFIX.unpack_from(frame, position)
+    """Read acks and topics in a non-flexible version. Return no topics if the general codec is needed."""
+    transactional_id_length, acks, _, count = _REQUEST_PREFIX.unpack_from(frame, position)
     position += _REQUEST_PREFIX.size
-    if transactional_id != _NULL or count > MAX_ARRAY_LENGTH:
+    if transactional_id_length != _NULL or count > MAX_ARRAY_LENGTH:
         return 0, []
     end = len(frame)
     topics: list[FastProduceTopic] = []

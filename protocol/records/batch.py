@@ -128,7 +128,14 @@ _new_tuple: Final = tuple.__new__
 
 
 def header_from_fields(fields: tuple[int, ...]) -> BatchHeader:
-    """Create a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor."""
+    """Create a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor.
+
+    Args:
+        fields: The header values in wire order. They are not validated.
+
+    Returns:
+        The same values with named fields.
+    """
     return _new_tuple(BatchHeader, fields)
 
 
@@ -138,6 +145,9 @@ def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
     Args:
         buffer: Data that contains at least the header.
         position: Position of the batch in `buffer`.
+
+    Returns:
+        The header. The records that it describes may extend past the end of `buffer`.
 
     Raises:
         CorruptBatch: The header is truncated, the batch length is too small, or the magic is not 2.
@@ -166,6 +176,9 @@ def parse_prefix(buffer: Buffer, position: int = 0) -> BatchPrefix:
     Args:
         buffer: Data that contains at least PREFIX_SIZE bytes of the batch.
         position: Position of the batch in `buffer`.
+
+    Returns:
+        The three fields. The size includes LOG_OVERHEAD.
 
     Raises:
         CorruptBatch: The prefix is truncated or the size is invalid, as in the zero-filled tail of a preallocated file.
@@ -222,7 +235,14 @@ def iter_batches(buffer: Buffer, position: int = 0) -> Iterator[tuple[int, Batch
 
 
 def patch_offset_and_epoch(buffer: bytearray | memoryview, position: int, base_offset: int, leader_epoch: int) -> None:
-    """Set the base offset and leader epoch of the batch at `position`. The CRC remains valid."""
+    """Set the base offset and leader epoch of the batch at `position`. The CRC remains valid.
+
+    Args:
+        buffer: Writable data that contains the batch.
+        position: Position of the batch in `buffer`.
+        base_offset: Offset to assign to the first record.
+        leader_epoch: Partition leader epoch.
+    """
     _INT64.pack_into(buffer, position, base_offset)
     _INT32.pack_into(buffer, position + _LEADER_EPOCH_OFFSET, leader_epoch)
 

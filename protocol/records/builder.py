@@ -75,7 +75,7 @@ def build_batch(
     assert records, "a batch holds at least one record"
     timestamps = [record[3] if len(record) > 3 else timestamp for record in records]
     base_timestamp = timestamps[0]
-    section = b"".join(
+    encoded_records = b"".join(
         encode_record(
             delta, timestamps[delta] - base_timestamp, record[0], record[1], record[2] if len(record) > 2 else None
         )
@@ -103,7 +103,7 @@ def build_batch(
         base_sequence=base_sequence,
         record_count=len(records),
     )
-    return assemble_batch(header, compress(codec, section, level) if codec else section)
+    return assemble_batch(header, compress(codec, encoded_records, level) if codec else encoded_records)
 
 
 def build_key_value_batch(
@@ -173,6 +173,9 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     Args:
         header: Header fields. The batch length and CRC are recomputed.
         payload: Records, already compressed with the header's codec.
+
+    Returns:
+        The complete batch in a new buffer.
     """
     size = HEADER_SIZE + len(payload)
     batch = bytearray(size)

@@ -22,7 +22,7 @@ MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
 
 _MAX_BOUNDED_BLOCKS = 64
-"""Block limit for BoundedDecompressor. With normal block sizes the size limit is reached first."""
+"""BoundedDecompressor gives up after this many snappy or zstd blocks, because each block costs CPU time."""
 _ZSTD_MIN_OUTPUT_SIZE = 1024
 _LZ4_MAX_BLOCK_DESCRIPTOR = 0x5F
 """Allows blocks of up to 256 KiB. LZ4 decompresses a whole block regardless of the output limit."""
@@ -82,6 +82,9 @@ def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:
         codec: CompressionType ID.
         data: Encoded records.
         level: Compression level, or None for Kafka's default.
+
+    Returns:
+        The payload that follows the batch header.
     """
     return _ENCODERS[codec](data, level)
 
@@ -93,6 +96,9 @@ def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYT
         codec: CompressionType ID.
         data: Compressed payload.
         max_size: Limit on the decompressed size, in bytes.
+
+    Returns:
+        The encoded records, which have not been validated.
 
     Raises:
         DecompressedTooLarge: The output would exceed `max_size`.
@@ -210,7 +216,9 @@ def _decompress_snappy_block(block: memoryview, max_size: int) -> bytes:
     if size > max_size:
         raise DecompressedTooLarge(max_size)
     if size > _SNAPPY_MAX_RATIO * len(block):
-        raise CorruptBatch(f"snappy block of {len(block)} bytes claims {size}")
+        raise CorruptBatch(
+            f"snappy block of {len(block)} bytes declares an impossible decompressed size of {size} bytes"
+        )
     try:
         decompressed: bytes = snappy.uncompress(bytes(block))
     except snappy.UncompressError as error:
@@ -318,9 +326,9 @@ def _decompress_zstd(data: Buffer, max_size: int) -> Iterator[bytes]:
         for frame, blocks in _iter_zstd_frames(memoryview(data)):
             if zstandard.frame_content_size(frame) > max_size:
                 raise DecompressedTooLarge(max_size)
-            bound = blocks * ZSTD_MAX_BLOCK_SIZE
-            if bound <= _ZSTD_STREAMING_THRESHOLD:
-                yield decoder.decompress(frame, max_output_size=bound, allow_extra_data=False)
+            max_output_size = blocks * ZSTD_MAX_BLOCK_SIZE
+            if max_output_size <= _ZSTD_STREAMING_THRESHOLD:
+                yield decoder.decompress(frame, max_output_size=max_output_size, allow_extra_data=False)
                 continue
             with decoder.stream_reader(frame) as reader:
                 while chunk := reader.read(_MAX_CHUNK_SIZE):
@@ -397,7 +405,7 @@ _DECODERS: dict[int, Callable[[Buffer, int], Iterator[bytes]]] = {
 
 
 class BoundedDecompressor:
-    """Decompresses small payloads in one step with a bounded CPU cost.
+    """Decompresses small payloads at a CPU cost low enough for the event loop thread.
 
     Decoder contexts are reused between batches, so instances are not thread-safe.
     """
@@ -432,16 +440,16 @@ class BoundedDecompressor:
         method = self._methods.get(codec)
         if method is None or len(data) > max_size:
             return None
-        section = method(data, max_size)
-        return section if section is not None and len(section) <= max_size else None
+        decompressed = method(data, max_size)
+        return decompressed if decompressed is not None and len(decompressed) <= max_size else None
 
     def _try_gzip(self, data: memoryview, max_size: int) -> bytes | None:
         decoder = zlib.decompressobj(31)
         try:
-            section = decoder.decompress(data, max_size + 1)
+            decompressed = decoder.decompress(data, max_size + 1)
         except zlib.error:
             return None
-        return section if decoder.eof and not decoder.unused_data else None
+        return decompressed if decoder.eof and not decoder.unused_data else None
 
     def _try_snappy(self, data: memoryview, max_size: int) -> bytes | None:
         chunks: list[bytes] = []
@@ -468,13 +476,13 @@ class BoundedDecompressor:
         context = self._lz4_context or self._lz4.create_decompression_context()
         self._lz4_context = None  # the context is reusable only after a complete frame
         try:
-            section, size, is_complete = self._lz4.decompress_chunk(context, data, max_size + 1)
+            decompressed, size, is_complete = self._lz4.decompress_chunk(context, data, max_size + 1)
         except RuntimeError:
             return None
         if not is_complete:
             return None
         self._lz4_context = context
-        return section if size == len(data) else None
+        return decompressed if size == len(data) else None
 
     def _try_zstd(self, data: memoryview, max_size: int) -> bytes | None:
         if self._zstd is None:
@@ -487,7 +495,7 @@ class BoundedDecompressor:
             if end != len(data) or self._zstd.frame_content_size(data) > max_size:
                 return None
             size = max(min(blocks * ZSTD_MAX_BLOCK_SIZE, max_size), _ZSTD_MIN_OUTPUT_SIZE)
-            section: bytes = self._zstd_decoder.decompress(data, max_output_size=size, allow_extra_data=False)
+            decompressed: bytes = self._zstd_decoder.decompress(data, max_output_size=size, allow_extra_data=False)
         except (self._zstd.ZstdError, CorruptBatch):
             return None
-        return section
+        return decompressed

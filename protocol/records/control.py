@@ -52,6 +52,9 @@ def encode_control_key(control_type: int) -> bytes:
 def parse_control_type(key: bytes | None) -> int:
     """Return the type ID in a control record key, even if it is not a known ControlRecordType.
 
+    Args:
+        key: The record's key, or None if it is null.
+
     Raises:
         InvalidBatch: The key is null, too short or has a negative version.
     """
@@ -59,7 +62,7 @@ def parse_control_type(key: bytes | None) -> int:
         raise InvalidBatch("control record has no valid key")
     version, control_type = _KEY.unpack_from(key)
     if version < 0:
-        raise InvalidBatch(f"control record key has version {version}")
+        raise InvalidBatch(f"control record key has invalid version {version}")
     return int(control_type)
 
 
@@ -87,7 +90,7 @@ def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None =
             raise InvalidBatch("transaction marker has no valid value")
         version, coordinator_epoch = _MARKER_VALUE.unpack_from(record.value)
         if version < 0:
-            raise InvalidBatch(f"transaction marker has version {version}")
+            raise InvalidBatch(f"transaction marker has invalid version {version}")
         return EndTxnMarker(ControlRecordType(record_type), coordinator_epoch)
     return None
 
@@ -112,6 +115,9 @@ def build_marker(
         timestamp: Epoch milliseconds.
         base_offset: Offset of the marker.
         leader_epoch: Partition leader epoch, or -1.
+
+    Returns:
+        A writable batch, so that the log can assign its offset and epoch in place.
     """
     record_type = ControlRecordType.ABORT if is_abort else ControlRecordType.COMMIT
     return build_batch(

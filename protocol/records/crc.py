@@ -1,7 +1,7 @@
 """Loads the crc32c C extension without importing its package.
 
 The package scans installed distributions for its version and imports a benchmark CLI, which takes about 10% of the
-startup time budget.
+broker's startup time.
 """
 
 from importlib.machinery import PathFinder

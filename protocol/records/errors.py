@@ -14,7 +14,12 @@ class InvalidBatch(RecordsError):
 
 
 class RecordBodyTooLarge(RecordsError):
-    """A record in a compressed batch exceeds the per-record size limit."""
+    """A record in a compressed batch exceeds the per-record size limit.
+
+    Args:
+        size_bytes: Decompressed size of the record, excluding its length prefix.
+        limit_bytes: Value of max.decompressed.message.bytes.
+    """
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(f"a compressed record of {size_bytes} bytes exceeds the configured limit of {limit_bytes}")
@@ -23,7 +28,11 @@ class RecordBodyTooLarge(RecordsError):
 
 
 class DecompressedTooLarge(RecordsError):
-    """A batch's decompressed records exceed the size limit."""
+    """A batch's decompressed records exceed the size limit.
+
+    Args:
+        limit_bytes: The limit that was exceeded. The full size is unknown, because decompression stops early.
+    """
 
     def __init__(self, limit_bytes: int) -> None:
         super().__init__(f"decompressed records exceed {limit_bytes} bytes")

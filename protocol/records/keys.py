@@ -8,7 +8,7 @@ from odradek.protocol.records.varint import read_varint, read_varlong
 KeyedRecord = tuple[int, int, int, int, int, bytes | None, bool]
 """A record's location and key, indexed by the constants below. A NamedTuple would slow the scan by about a sixth."""
 START: Final = 0  # byte position of the record
-TAIL_START: Final = 1  # byte position of the offset delta; the rest does not depend on the base timestamp
+OFFSET_DELTA_START: Final = 1  # byte position of the offset delta, the first field after the timestamp delta
 END: Final = 2  # byte position after the record
 TIMESTAMP_DELTA: Final = 3
 OFFSET_DELTA: Final = 4
@@ -88,7 +88,7 @@ def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[K
                 position = key_end
             else:
                 key = None
-            # Only the sign of the value length matters, and that is in its first byte.
+            # Only whether the value is null matters. The sign of its length is the lowest bit of the first byte.
             if position >= next_position:
                 raise InvalidBatch("record ends before its value")
             raw = data[position]

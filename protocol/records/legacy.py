@@ -49,17 +49,31 @@ class _MessageSet(NamedTuple):
     starts: list[int]
 
 
-def iter_legacy_records(message: bytes) -> list[Record]:
-    """Decode the records of one complete top-level message. Decompression errors propagate.
+def decode_legacy_records(message: bytes) -> list[Record]:
+    """Decode the records of one top-level message without checking CRCs.
+
+    Args:
+        message: The complete message, starting at its offset field.
+
+    Returns:
+        The message's own record, or the inner records of a compressed wrapper, with absolute offsets.
 
     Raises:
         CorruptBatch: The message is malformed.
+        DecompressedTooLarge: The inner messages exceed MAX_NESTED_BYTES.
     """
     return _unpack(message).records
 
 
-def iter_legacy_messages(message: bytes) -> list[LegacyMessage]:
-    """Decode a message like `iter_legacy_records`, and also check each record's CRC."""
+def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
+    """Decode a message like `decode_legacy_records`, and also check each record's CRC.
+
+    Args:
+        message: The complete message, starting at its offset field.
+
+    Returns:
+        Each record with its stored CRC and whether that CRC matches.
+    """
     records, data, starts = _unpack(message)
     messages = []
     for record, start, end in zip(records, starts, [*starts[1:], len(data)], strict=True):
@@ -81,7 +95,9 @@ def _decode_message_set(message: bytes) -> _MessageSet:
     if not codec:
         return _MessageSet([wrapper], message, [0])
     if wrapper.value is None or codec >= CompressionType.ZSTD:
-        raise CorruptBatch(f"a compressed legacy message at offset {wrapper.offset} has no value or codec {codec}")
+        raise CorruptBatch(
+            f"a compressed legacy message at offset {wrapper.offset} has a null value or an unsupported codec ({codec})"
+        )
     compressed = fix_lz4_header_checksum(wrapper.value) if not magic and codec == CompressionType.LZ4 else wrapper.value
     nested = bytes(decompress(codec, compressed, max_size=MAX_NESTED_BYTES))
     records, starts, position = [], [], 0

@@ -47,8 +47,8 @@ def read_uncompressed_records(
     end = position + header.size_bytes
     if end > len(buffer):
         raise CorruptBatch(f"truncated batch: expected {header.size_bytes} bytes, found {len(buffer) - position}")
-    section = memoryview(buffer)[position + HEADER_SIZE : end]
-    return decompress(header.codec, section, max_size=max_size) if header.codec else section
+    record_data = memoryview(buffer)[position + HEADER_SIZE : end]
+    return decompress(header.codec, record_data, max_size=max_size) if header.codec else record_data
 
 
 def iter_records(
@@ -68,6 +68,9 @@ def iter_records(
         header: The batch's header, or None to parse it.
         max_size: Limit on the decompressed size, in bytes.
 
+    Returns:
+        An iterator of records with absolute offsets and timestamps.
+
     Raises:
         InvalidBatch: A record is malformed or there are trailing bytes.
         CorruptBatch: The batch is truncated or its payload is corrupt.
@@ -78,17 +81,20 @@ def iter_records(
     return iter_uncompressed_records(header, read_uncompressed_records(buffer, position, header, max_size=max_size))
 
 
-def iter_uncompressed_records(header: BatchHeader, section: Buffer) -> Iterator[Record]:
+def iter_uncompressed_records(header: BatchHeader, record_data: Buffer) -> Iterator[Record]:
     """Iterate over records that are already decompressed.
 
     Args:
         header: Header of their batch.
-        section: The batch's uncompressed records.
+        record_data: The batch's uncompressed records.
+
+    Yields:
+        Records with absolute offsets and timestamps.
 
     Raises:
         InvalidBatch: A record is malformed or there are trailing bytes.
     """
-    data = section if isinstance(section, bytes) else bytes(section)
+    data = record_data if isinstance(record_data, bytes) else bytes(record_data)
     append_time = header.max_timestamp if header.timestamp_type is TimestampType.LOG_APPEND_TIME else None
     position = 0
     try:
@@ -102,7 +108,7 @@ def iter_uncompressed_records(header: BatchHeader, section: Buffer) -> Iterator[
 
 
 def find_by_timestamp(
-    header: BatchHeader, section: Buffer, timestamp: int, start_offset: int, *, max_body_bytes: int = MAX_INT32
+    header: BatchHeader, record_data: Buffer, timestamp: int, start_offset: int, *, max_body_bytes: int = MAX_INT32
 ) -> tuple[int, int] | None:
     """Find the first record at or after both a timestamp and an offset.
 
@@ -110,7 +116,7 @@ def find_by_timestamp(
 
     Args:
         header: Header of the batch.
-        section: The batch's uncompressed records.
+        record_data: The batch's uncompressed records.
         timestamp: Minimum timestamp, in epoch milliseconds.
         start_offset: Minimum offset.
         max_body_bytes: Size limit for each record.
@@ -122,7 +128,7 @@ def find_by_timestamp(
         InvalidBatch: A record is malformed.
         RecordBodyTooLarge: A record up to and including the match exceeds `max_body_bytes`.
     """
-    data = section if isinstance(section, bytes) else bytes(section)
+    data = record_data if isinstance(record_data, bytes) else bytes(record_data)
     size = len(data)
     has_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
     if has_append_time and header.max_timestamp < timestamp:
@@ -221,4 +227,4 @@ def _read_nullable(data: bytes, position: int, end: int) -> tuple[bytes | None, 
         return data[position:next_position], next_position
     if size == -1:
         return None, position
-    raise InvalidBatch(f"field of {size} bytes in a record with {end - position} left")
+    raise InvalidBatch(f"invalid field size {size} with {end - position} bytes remaining in the record")

@@ -26,13 +26,14 @@ _COPY_THRESHOLD_BYTES_PER_RECORD: Final = 4096
 """Bytes are faster to index than a memoryview, but above this average record size copying costs more."""
 _MIN_RECORD_SIZE: Final = 7
 _MIN_RUN_LENGTH: Final = 4
-"""Shorter runs are faster to parse individually."""
-_MAX_BACKOFF: Final = 256
+"""Minimum number of consecutive records with the same layout (a run) for which the fast path is faster."""
+_MAX_FAST_PATH_BACKOFF_RECORDS: Final = 256
 _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1
 
-# Offset deltas 0, 1, 2, … as zig-zag varints, column by column. One byte holds deltas below 64, two below 8192;
-# with three bytes the first two repeat with a period of 8192 and the third is constant within it.
+# The expected bytes of the offset deltas 0, 1, 2, ... as zigzag varints, with one column per byte of the varint. Deltas
+# below 64 take one byte, and deltas below 8192 take two. In three-byte varints, the first two bytes repeat every 8192
+# deltas, and the third byte increases by one each time they do.
 _ONE_BYTE_LIMIT: Final = 64
 _PERIOD: Final = 8192
 _THREE_BYTE_LIMIT: Final = 1 << 20
@@ -233,7 +234,7 @@ def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: boo
                 max_delta = max(max_delta, run_max)
                 backoff = 1
             else:
-                backoff = min(backoff * 2, _MAX_BACKOFF)
+                backoff = min(backoff * 2, _MAX_FAST_PATH_BACKOFF_RECORDS)
                 next_attempt_index = index + backoff
     if position != size:
         raise InvalidBatch(f"{size - position} bytes follow the last record")
@@ -397,16 +398,16 @@ def _header_length_positions(data: Buffer, position: int) -> list[int]:
     return positions
 
 
-def max_record_body_size(section: Buffer, count: int) -> int:
+def max_record_body_size(record_data: Buffer, count: int) -> int:
     """Return the size in bytes of the largest record, excluding its length prefix.
 
     Args:
-        section: Uncompressed records already validated by scan_records.
+        record_data: Uncompressed records already validated by scan_records.
         count: Number of records.
     """
     largest = position = 0
     for _ in range(count):
-        length, position = read_varint(section, position)
+        length, position = read_varint(record_data, position)
         largest = max(largest, length)
         position += length
     return largest

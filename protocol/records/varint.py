@@ -1,4 +1,4 @@
-"""Zigzag varints as used in records. Hot loops inline the one-byte case and call these for the rest."""
+"""Zigzag varints as used in records. Performance-critical callers decode one-byte varints inline."""
 
 from typing import Final
 
@@ -54,12 +54,26 @@ def _read_unsigned(buffer: Buffer, position: int, max_size: int) -> tuple[int, i
 
 
 def encode_varint(value: int) -> bytes:
-    """Encode a value of up to 64 bits in zig-zag form."""
+    """Encode a value of up to 64 bits in zig-zag form.
+
+    Args:
+        value: A signed integer in the int64 range.
+
+    Returns:
+        The varint, 1 to 10 bytes long.
+    """
     return encode_uvarint((value << 1) ^ (value >> 63))
 
 
 def encode_uvarint(value: int) -> bytes:
-    """Encode a non-negative value in base 128."""
+    """Encode an unsigned varint.
+
+    Args:
+        value: A non-negative integer.
+
+    Returns:
+        The varint, with seven bits per byte and the least significant bits first.
+    """
     if value < 0x80:
         return _ONE_BYTE[value]
     out = bytearray()

@@ -1,1 +1,1 @@
-"""Schemas for data stored in internal topics and files."""
+"""Schemas other than requests and responses: internal topic records, snapshots and consumer protocol payloads."""

@@ -28,7 +28,14 @@ class UnknownRecord(ProtocolError):
 
 
 def encode_key(key: Any) -> bytes:
-    """Encode a coordinator record key, prefixed with its int16 record type."""
+    """Encode a coordinator record key, prefixed with its int16 record type.
+
+    Args:
+        key: A key message, such as OffsetCommitKey.
+
+    Returns:
+        The bytes to use as the record's key.
+    """
     return _INT16.pack(key.RECORD_TYPE) + encode_bytes(key, 0)
 
 
@@ -39,6 +46,9 @@ def decode_key(data: bytes | memoryview, key_types: Iterable[Any]) -> Any:
         data: Encoded key.
         key_types: Accepted key message classes.
 
+    Returns:
+        An instance of the class in `key_types` that has the encoded record type.
+
     Raises:
         UnknownRecord: The record type is not in `key_types`.
         ProtocolError: The key is malformed.
@@ -47,7 +57,7 @@ def decode_key(data: bytes | memoryview, key_types: Iterable[Any]) -> Any:
     for key_type in key_types:
         if record_type == key_type.RECORD_TYPE:
             return decode(key_type, 0, data, _INT16.size)
-    raise UnknownRecord(f"key of type {record_type}")
+    raise UnknownRecord(f"unknown record key type {record_type}")
 
 
 def encode_versioned(value: Any, version: int) -> bytes:
@@ -56,6 +66,9 @@ def encode_versioned(value: Any, version: int) -> bytes:
     Args:
         value: A coordinator record value or consumer protocol payload.
         version: Schema version.
+
+    Returns:
+        The version followed by the encoded message.
     """
     return _INT16.pack(version) + encode_bytes(value, version)
 
@@ -85,6 +98,9 @@ def encode_metadata_record(record: Any, version: int | None = None) -> bytes:
     Args:
         record: Metadata record.
         version: Schema version, or None for the latest.
+
+    Returns:
+        The frame version, record type and record version, followed by the encoded message.
     """
     version = record.MAX_VERSION if version is None else version
     header = bytes([METADATA_FRAME_VERSION]) + encode_uvarint(record.RECORD_TYPE) + encode_uvarint(version)
@@ -112,17 +128,17 @@ def decode_metadata_record(data: bytes | memoryview, records: Mapping[int, Any] 
     except IndexError as error:
         raise ProtocolError("truncated metadata record header") from error
     if frame_version != METADATA_FRAME_VERSION or record_type not in records:
-        raise UnknownRecord(f"metadata record of frame version {frame_version}, type {record_type}")
+        raise UnknownRecord(f"unsupported metadata record: frame version {frame_version}, type {record_type}")
     _check_version(records[record_type], version)
     return decode(records[record_type], version, data, position), version
 
 
 def _read_int16(data: bytes | memoryview) -> int:
     if len(data) < _INT16.size:
-        raise ProtocolError("record shorter than its int16 version")
+        raise ProtocolError("record is too short to contain its int16 type or version prefix")
     return int(_INT16.unpack_from(data)[0])
 
 
 def _check_version(message_type: Any, version: int) -> None:
     if not message_type.MIN_VERSION <= version <= message_type.MAX_VERSION:
-        raise UnknownRecord(f"{message_type.__name__} version {version}")
+        raise UnknownRecord(f"{message_type.__name__} version {version} is not supported")

@@ -1,14 +1,14 @@
-"""Loader for the mypyc-compiled hot modules (ADR 12).
+"""Loads the performance-critical modules that mypyc has compiled (docs/design/adr/0012-mypyc-compilation.md).
 
-setup.py builds the modules in `MODULES` into odradek/_native, together with a stamp that holds the hash of each source.
-They are used only if the stamp matches, so an edited source always takes effect. Compiled modules call each other
-directly, so either all of them are loaded or none. ODRADEK_PURE=1 selects the Python sources.
+setup.py builds the modules in `MODULES` into odradek/_native, together with a file named `stamp` that holds the hash of
+each source. The compiled modules are used only if these hashes match, so an edited source always takes effect. Compiled
+modules call each other directly, so either all of them are loaded or none. ODRADEK_PURE=1 selects the Python sources.
 
 In addition to passing `mypy --strict`, a compiled module must not:
 
 - bind two exception types to the same `except ... as` name in one function;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
-- test an attribute for None in the function that set it to None (mypyc assumes that calls in between leave it alone).
+- test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it).
 """
 
 from __future__ import annotations
@@ -115,12 +115,12 @@ def is_compiled() -> bool:
     return activate() is None
 
 
-def form() -> str:
+def build_type() -> str:
     """Return "compiled" or "pure", for logs and metrics."""
     return "compiled" if is_compiled() else "pure"
 
 
-def description() -> str:
+def describe_build() -> str:
     """Return "compiled", or "pure Python" followed by the reason."""
     return "compiled" if is_compiled() else f"pure Python: {activate()}"
 

@@ -35,23 +35,26 @@ if hasattr(os, "pwritev"):
 else:  # Python built for macOS 10
 
     def preadv(fd: int, buffers: Sequence[memoryview], position: int, /) -> int:
-        """Emulate os.preadv with a short read that fills only the first buffer."""
+        """Emulate os.preadv by filling only the first buffer, and return the number of bytes read."""
         data = os.pread(fd, len(buffers[0]), position)
         buffers[0][: len(data)] = data
         return len(data)
 
     def pwritev(fd: int, buffers: Sequence[bytes | bytearray | memoryview], position: int, /) -> int:
-        """Emulate os.pwritev by concatenating the buffers."""
+        """Emulate os.pwritev by concatenating the buffers, and return the number of bytes written."""
         return os.pwrite(fd, b"".join(buffers), position)
 
 
 def fsync(fd: int) -> None:
     """Block until a file or directory is durable.
 
-    On macOS, fsync(2) leaves data in the drive's cache, so it is used only on file systems without F_FULLFSYNC.
+    On macOS, fsync(2) leaves data in the drive's cache, so F_FULLFSYNC is used if the file system supports it.
+
+    Args:
+        fd: Descriptor of the file or directory.
 
     Raises:
-        OSError: The flush failed. A retry could succeed even though data was lost.
+        OSError: The flush failed. Do not retry it: a retry could succeed even though data was lost.
     """
     if sys.platform == "darwin":
         try:
@@ -64,7 +67,14 @@ def fsync(fd: int) -> None:
 
 
 def fdatasync(fd: int) -> None:
-    """Like `fsync`, but may skip metadata that is not needed to read the data."""
+    """Like `fsync`, but may skip file metadata that is not needed to read the data.
+
+    Args:
+        fd: Descriptor of the file.
+
+    Raises:
+        OSError: The flush failed and must not be retried.
+    """
     if sys.platform == "linux":
         os.fdatasync(fd)
     else:
@@ -100,7 +110,14 @@ def lock_file(fd: int) -> None:
 
 
 def is_file_locked(path: str) -> bool:
-    """Return whether Odradek or Kafka has locked a file. False if it cannot be opened or locks are unsupported."""
+    """Check whether Odradek or Kafka has locked a file.
+
+    Args:
+        path: Path of the lock file.
+
+    Returns:
+        True if it is locked. False if it is not, if it cannot be opened, or if locks are unsupported.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
@@ -121,18 +138,27 @@ def is_file_locked(path: str) -> bool:
 # --- page cache ---
 
 _PROBE_INTERVAL_BYTES = 512 * 1024
-"""Linux reads ahead and reclaims in chunks of this order, so pages between two cached probes are rarely uncached."""
+"""Distance between the pages that `is_resident` probes.
+
+Linux reads ahead and evicts in chunks of about this size, so if two probed pages are cached, the pages between them
+usually are too.
+"""
 _RWF_NOWAIT = getattr(os, "RWF_NOWAIT", 0)
 _probe_buffers = (bytearray(1),)
 
 if sys.platform == "linux":
 
     def is_resident(fd: int, position: int, size: int) -> bool:
-        """Probe whether [position, position + size) of a file is in the page cache.
+        """Estimate whether a file range is in the page cache, by reading sample bytes without blocking.
+
+        Args:
+            fd: Descriptor open for reading.
+            position: Byte position at which the range starts.
+            size: Length of the range in bytes.
 
         Returns:
-            False if a probed page is uncached or fails with EIO, which a blocking read then reports. True if the file
-            system does not support non-blocking reads.
+            False if a probed page is not cached, or if the probe fails with EIO (the caller's blocking read then
+            reports the error). Otherwise True, also if the file system does not support non-blocking reads.
         """
         last = position + size - 1
         try:
@@ -147,7 +173,16 @@ if sys.platform == "linux":
         return True
 
     def read_resident(fd: int, position: int, size: int) -> bytes | None:
-        """Read a small range without blocking; return None if it is not fully cached or the read fails."""
+        """Read a small file range from the page cache without blocking.
+
+        Args:
+            fd: Descriptor open for reading.
+            position: Byte position at which the range starts.
+            size: Length of the range in bytes.
+
+        Returns:
+            The data, or None if the range is not fully cached or the read fails.
+        """
         data = bytearray(size)
         try:
             return bytes(data) if os.preadv(fd, (data,), position, _RWF_NOWAIT) == size else None
@@ -166,13 +201,31 @@ else:
 
 
 def prefetch_pages(fd: int, position: int, size: int) -> None:
-    """Ask the kernel to read a range into the page cache, if supported. May raise OSError."""
+    """Ask the kernel to read a file range into the page cache. Does nothing on macOS.
+
+    Args:
+        fd: Descriptor of the file.
+        position: Byte position at which the range starts.
+        size: Length of the range in bytes. 0 extends it to the end of the file.
+
+    Raises:
+        OSError: posix_fadvise failed.
+    """
     if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
         os.posix_fadvise(fd, position, size, os.POSIX_FADV_WILLNEED)
 
 
 def evict_pages(fd: int, position: int, size: int) -> None:
-    """Evict the clean pages of a range from the page cache, if supported. May raise OSError."""
+    """Evict the clean pages of a file range from the page cache. Does nothing on macOS.
+
+    Args:
+        fd: Descriptor of the file.
+        position: Byte position at which the range starts.
+        size: Length of the range in bytes. 0 extends it to the end of the file.
+
+    Raises:
+        OSError: posix_fadvise failed.
+    """
     if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
         os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
 
@@ -180,7 +233,7 @@ def evict_pages(fd: int, position: int, size: int) -> None:
 # --- preallocation and direct I/O ---
 
 O_DIRECT: int = getattr(os, "O_DIRECT", 0)
-"""Open flag that bypasses the page cache. 0 if unsupported, in which case `direct_block_bytes` returns None."""
+"""Open flag that bypasses the page cache. 0 if unsupported, in which case `get_direct_io_alignment` returns None."""
 _FALLOC_FL_KEEP_SIZE = 1
 _STAT_BLOCK_BYTES = 512
 _AT_EMPTY_PATH = 0x1000
@@ -199,10 +252,14 @@ def _linux_function(name: str) -> Any:
 
 
 def reserve_blocks(fd: int, size: int) -> None:
-    """Allocate disk blocks for [0, size) without changing the file size. Blocks on disk I/O.
+    """Allocate disk blocks for a file without changing its size. Blocks on disk I/O.
 
     Free space is checked first, because a failing fallocate on ext4 consumes all free blocks and keeps them, which
     makes other writes fail.
+
+    Args:
+        fd: Descriptor open for writing.
+        size: Number of bytes to allocate, counted from the start of the file.
 
     Raises:
         OSError: The allocation failed or is unsupported (ENOSYS on macOS). No blocks remain reserved.
@@ -223,11 +280,15 @@ def reserve_blocks(fd: int, size: int) -> None:
             raise OSError(code, os.strerror(code))
 
 
-def direct_block_bytes(fd: int) -> int | None:
+def get_direct_io_alignment(fd: int) -> int | None:
     """Query the alignment that O_DIRECT requires for a file.
 
+    Args:
+        fd: Descriptor of the file.
+
     Returns:
-        The alignment of positions and sizes, or None if it is unknown or page-aligned buffers are not sufficient.
+        The number of bytes of which file positions and sizes must be a multiple. None if the kernel does not report it,
+        or if memory buffers would need a stricter alignment than the page size.
     """
     statx = _linux_function("statx")
     if statx is None:
@@ -237,10 +298,10 @@ def direct_block_bytes(fd: int) -> int | None:
     result = ctypes.create_string_buffer(_STATX.size)
     if statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, result):
         return None
-    mask, memory_alignment, block_bytes = _STATX.unpack(result.raw)
+    mask, memory_alignment, offset_alignment = _STATX.unpack(result.raw)
     if not mask & _STATX_DIOALIGN or not memory_alignment or resource.getpagesize() % memory_alignment:
         return None
-    return block_bytes or None
+    return offset_alignment or None
 
 
 # --- process limits and statistics ---
@@ -268,7 +329,7 @@ def raise_fd_limit() -> int:
 
 
 def get_fd_limit() -> int:
-    """Return the soft file descriptor limit, or sys.maxsize if there is none."""
+    """Return the soft file descriptor limit. If it is unlimited, return sys.maxsize, or OPEN_MAX on macOS."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit != resource.RLIM_INFINITY:
         return limit
@@ -281,7 +342,11 @@ def _read_text(path: str) -> str:
 
 
 def read_io_counter(name: str) -> int | None:
-    """Return a counter of /proc/self/io, such as "read_bytes", or None if it is unavailable."""
+    """Return an I/O counter of this process, or None if it is unavailable, as on macOS.
+
+    Args:
+        name: A field of /proc/self/io, such as "read_bytes".
+    """
     with suppress(OSError):
         for line in _read_text(PROC_SELF_IO).splitlines():
             key, _, value = line.partition(": ")
@@ -325,7 +390,11 @@ _SCHED_ATTR = struct.Struct("=IIQiIQQQ")  # size, policy, flags, nice, priority,
 
 
 def set_parent_death_signal(signal_number: int) -> None:
-    """Have Linux signal this process when the thread that spawned it exits. Does nothing on macOS."""
+    """Have Linux signal this process when the thread that spawned it exits. Does nothing on macOS.
+
+    Args:
+        signal_number: The signal to receive, such as SIGKILL.
+    """
     if prctl := _linux_function("prctl"):
         prctl(_PR_SET_PDEATHSIG, signal_number)
 
@@ -335,14 +404,17 @@ def lower_priority(*, niceness: int, time_slice_ns: int, oom_score: int) -> None
 
     Args:
         niceness: Increment of the nice value.
-        time_slice_ns: Scheduler time slice, for which a waking process may have to wait. Linux 6.12 and later only.
+        time_slice_ns: Scheduler time slice of this process. A shorter one lets other processes preempt it sooner. Linux
+            6.12 and later only.
         oom_score: Adjustment of the OOM killer's score. Linux only.
     """
     with suppress(OSError):
         os.nice(niceness)
-    number = _SYS_SCHED_SETATTR.get(os.uname().machine)
-    if number and (syscall := _linux_function("syscall")):
+    syscall_number = _SYS_SCHED_SETATTR.get(os.uname().machine)
+    if syscall_number and (syscall := _linux_function("syscall")):
         nice = os.getpriority(os.PRIO_PROCESS, 0)
-        syscall(number, 0, _SCHED_ATTR.pack(_SCHED_ATTR.size, os.SCHED_OTHER, 0, nice, 0, time_slice_ns, 0, 0), 0)
+        syscall(
+            syscall_number, 0, _SCHED_ATTR.pack(_SCHED_ATTR.size, os.SCHED_OTHER, 0, nice, 0, time_slice_ns, 0, 0), 0
+        )
     with suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
         file.write(str(oom_score))

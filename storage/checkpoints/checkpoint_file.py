@@ -62,7 +62,7 @@ def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
     except UnicodeDecodeError as error:
         raise CorruptCheckpoint(path, "is not text") from error
     if lines[0].strip() != VERSION:
-        raise CorruptCheckpoint(path, f"version {lines[0]!r}")
+        raise CorruptCheckpoint(path, f"unsupported version {lines[0]!r}")
     if len(lines) < 2 or not lines[1].strip().isdigit():
         raise CorruptCheckpoint(path, "has no count line")
     rows = [line.split() for line in lines[2:] if line.strip()]
@@ -73,6 +73,10 @@ def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
 
 def read_leader_epochs(fs: FileSystem, path: str) -> list[tuple[int, int]]:
     """Read the `leader-epoch-checkpoint` file at `path`.
+
+    Args:
+        fs: File system to read from.
+        path: Path of the file in a partition directory.
 
     Returns:
         Ascending (epoch, start offset) pairs; empty if the file is missing or empty.
@@ -120,6 +124,10 @@ def write_leader_epochs(
 def read_offsets(fs: FileSystem, path: str) -> dict[TopicPartition, int]:
     """Read the offset checkpoint file at `path`.
 
+    Args:
+        fs: File system to read from.
+        path: Path of the file in a log directory.
+
     Returns:
         The offset of each partition; empty if the file is missing or empty.
 
@@ -137,5 +145,14 @@ def read_offsets(fs: FileSystem, path: str) -> dict[TopicPartition, int]:
 
 
 def write_offsets(fs: FileSystem, path: str, offsets: Mapping[TopicPartition, int]) -> None:
-    """Atomically and durably replace the offset checkpoint file at `path`. Blocks on disk I/O."""
+    """Atomically and durably replace the offset checkpoint file at `path`. Blocks on disk I/O.
+
+    Args:
+        fs: File system to write to.
+        path: Path of the file in a log directory.
+        offsets: The complete new contents; entries of other partitions are dropped.
+
+    Raises:
+        OSError: The file could not be replaced.
+    """
     _write_entries(fs, path, (f"{tp.topic} {tp.partition} {offset}" for tp, offset in offsets.items()))

@@ -38,12 +38,21 @@ def write_clean_shutdown(fs: FileSystem, directory: str, broker_epoch: int) -> N
 
 
 def has_clean_shutdown(fs: FileSystem, directory: str) -> bool:
-    """Return whether the log directory contains a clean shutdown file."""
+    """Return whether the log directory contains a clean shutdown file.
+
+    Args:
+        fs: File system to read from.
+        directory: Log directory path.
+    """
     return fs.exists(os.path.join(directory, CLEAN_SHUTDOWN_FILE))
 
 
 def remove_clean_shutdown(fs: FileSystem, directory: str) -> bool:
     """Durably remove the clean shutdown file, so that a crash during loading triggers recovery.
+
+    Args:
+        fs: File system that holds the directory.
+        directory: Log directory path.
 
     Returns:
         Whether the file existed.
@@ -67,6 +76,10 @@ def read_broker_epoch(fs: FileSystem, directory: str) -> int:
 def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
     """Read the `partition.metadata` file in `directory`.
 
+    Args:
+        fs: File system to read from.
+        directory: Partition directory path.
+
     Returns:
         The 16-byte topic ID, or None if the file is missing or empty.
 
@@ -81,7 +94,7 @@ def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
         lines = (line for line in content.decode("ascii").splitlines() if line.strip())
         fields = {name.strip(): value.strip() for name, value in (line.split(":", 1) for line in lines)}
         if fields["version"] != "0":
-            raise CorruptCheckpoint(path, f"version {fields['version']}")
+            raise CorruptCheckpoint(path, f"unsupported version {fields['version']}")
         return parse_uuid(fields["topic_id"])
     except (ValueError, KeyError) as error:
         raise CorruptCheckpoint(path, "is malformed") from error
@@ -90,8 +103,8 @@ def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
 def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) -> None:
     """Atomically write `partition.metadata` without an fsync.
 
-    Creating a topic must not cost one fsync per partition. The log's first flush makes the file durable. After an
-    earlier power failure the log is empty and the file is missing, and both are recreated.
+    Creating a topic must not cost one fsync per partition. The log's first flush makes the file durable. If power fails
+    before that flush, the log is empty and the file is missing, and both are recreated.
 
     Args:
         fs: File system to write to.
@@ -104,7 +117,7 @@ def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) ->
 
 
 class MetaProperties(NamedTuple):
-    """The identity of a log directory. `directory_id` is None in files written by older brokers."""
+    """The contents of `meta.properties`. `directory_id` is None in files written by older brokers."""
 
     cluster_id: str
     node_id: int
@@ -113,6 +126,10 @@ class MetaProperties(NamedTuple):
 
 def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | None:
     """Read the `meta.properties` file in `directory`.
+
+    Args:
+        fs: File system to read from.
+        directory: Log directory path.
 
     Returns:
         The properties, or None if the file is missing or empty.
@@ -136,7 +153,16 @@ def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | Non
 
 
 def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProperties) -> None:
-    """Atomically write a version 1 `meta.properties` file to `directory`. Blocks on disk I/O."""
+    """Atomically write a version 1 `meta.properties` file to `directory`. Blocks on disk I/O.
+
+    Args:
+        fs: File system to write to.
+        directory: Log directory path.
+        properties: The IDs to store. `directory.id` is omitted if it is None.
+
+    Raises:
+        OSError: The file could not be replaced.
+    """
     lines = [f"cluster.id={properties.cluster_id}"]
     if properties.directory_id is not None:
         lines.append(f"directory.id={format_uuid(properties.directory_id)}")

@@ -1,9 +1,9 @@
 """Rules for which batches, records and transaction markers compaction retains. Performs no I/O.
 
 A record is retained unless a later record has the same key. Tombstones and markers of transactions without remaining
-data are retained until the batch's delete horizon (KIP-534), which is set by the first pass that encounters them.
-Aborted data is removed immediately. An empty batch is retained if it carries a producer's last sequence number or
-latest epoch, or is the last batch of the cleaning round.
+data are retained until the batch's delete horizon (KIP-534), which is set by the first cleaning pass that encounters
+them. Aborted data is removed immediately. An empty batch is retained if it carries a producer's last sequence number or
+latest epoch, or is the last batch of the cleanable range.
 
 Mirrors Kafka's Cleaner, CleanedTransactionMetadata and MemoryRecords.filterTo.
 """
@@ -49,16 +49,18 @@ class CleanedTransactionMetadata:
         "_ongoing_aborted",
         "_ongoing_committed",
         "_producers_with_aborted_data",
-        "retained",
+        "retained_aborted_txns",
     )
 
     def __init__(self, aborted: Iterable[AbortedTxn]) -> None:
         self._aborted = sorted(set(aborted), key=lambda txn: (txn.first_offset, txn.last_offset))
         self._next_aborted_index = 0  # first aborted transaction that the scan has not reached
-        self._ongoing_aborted: dict[int, AbortedTxn] = {}  # by producer, until its marker
-        self._producers_with_aborted_data: set[int] = set()  # since their last marker
+        self._ongoing_aborted: dict[int, AbortedTxn] = {}  # by producer ID, until the abort marker is read
+        self._producers_with_aborted_data: set[int] = set()  # producers with aborted data since their last marker
         self._ongoing_committed: set[int] = set()  # producers with non-aborted data since their last marker
-        self.retained: list[AbortedTxn] = []  # entries for the new transaction index; drained by the writer
+        self.retained_aborted_txns: list[
+            AbortedTxn
+        ] = []  # entries for the new transaction index; drained by the writer
 
     def on_batch_read(self, header: BatchHeader) -> bool:
         """Track a data batch and return whether its transaction was aborted."""
@@ -85,7 +87,7 @@ class CleanedTransactionMetadata:
             if aborted_txn is None or header.producer_id not in self._producers_with_aborted_data:
                 return True
             self._producers_with_aborted_data.remove(header.producer_id)
-            self.retained.append(aborted_txn)
+            self.retained_aborted_txns.append(aborted_txn)
             return False
         if control_type == ControlRecordType.COMMIT:
             if header.producer_id not in self._ongoing_committed:

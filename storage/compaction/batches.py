@@ -19,13 +19,7 @@ from odradek.protocol.records.batch import (
 )
 from odradek.protocol.records.builder import assemble_batch
 from odradek.protocol.records.compression import compress
-from odradek.protocol.records.keys import (
-    END,
-    START,
-    TAIL_START,
-    TIMESTAMP_DELTA,
-    KeyedRecord,
-)
+from odradek.protocol.records.keys import END, OFFSET_DELTA_START, START, TIMESTAMP_DELTA, KeyedRecord
 from odradek.protocol.records.varint import encode_varint
 
 UNCHANGED: Final = b""
@@ -116,7 +110,7 @@ def _join_with_shifted_deltas(records_buffer: bytes, retained: Sequence[KeyedRec
     chunks: list[bytes] = []
     for record in retained:
         delta = encode_varint(record[TIMESTAMP_DELTA] + shift)
-        remaining_fields = records_buffer[record[TAIL_START] : record[END]]
+        remaining_fields = records_buffer[record[OFFSET_DELTA_START] : record[END]]
         chunks += (encode_varint(1 + len(delta) + len(remaining_fields)), _RECORD_ATTRIBUTES, delta, remaining_fields)
     return b"".join(chunks)
 
@@ -126,6 +120,6 @@ def _join_with_fixed_delta(records_buffer: bytes, retained: Sequence[KeyedRecord
     prefix = _RECORD_ATTRIBUTES + encode_varint(timestamp_delta)
     chunks: list[bytes] = []
     for record in retained:
-        remaining_fields = records_buffer[record[TAIL_START] : record[END]]
+        remaining_fields = records_buffer[record[OFFSET_DELTA_START] : record[END]]
         chunks += (encode_varint(len(prefix) + len(remaining_fields)), prefix, remaining_fields)
     return b"".join(chunks)

@@ -13,7 +13,7 @@ from zlib import crc32
 
 from odradek.protocol.records.batch import CODEC_MASK, LOG_APPEND_TIME_BIT, MAGIC_OFFSET
 from odradek.protocol.records.compression import compress
-from odradek.protocol.records.legacy import iter_legacy_records
+from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.batches import UNCHANGED
 
@@ -29,7 +29,7 @@ _NULL = _INT32.pack(-1)
 
 def read_legacy_keys(message: bytes) -> list[tuple[int, bytes | None]]:
     """Return the (offset, key) of every record in a top-level message."""
-    return [(record.offset, record.key) for record in iter_legacy_records(message)]
+    return [(record.offset, record.key) for record in decode_legacy_records(message)]
 
 
 def filter_legacy(
@@ -40,7 +40,7 @@ def filter_legacy(
     compression_levels: Mapping[int, int],
 ) -> bytes | None:
     """Filter a top-level message; return UNCHANGED, a smaller wrapper, or None if no record is retained."""
-    records = iter_legacy_records(message)
+    records = decode_legacy_records(message)
     retained = [
         record
         for record in records
@@ -58,7 +58,7 @@ def _build_wrapper(message: bytes, retained: Sequence[Record], compression_level
     codec = attributes & CODEC_MASK
     first_offset = retained[0].offset if magic else 0
     inner_attributes = attributes & LOG_APPEND_TIME_BIT if magic else 0
-    nested = b"".join(
+    inner_messages = b"".join(
         _encode_message(record._replace(offset=record.offset - first_offset), magic, inner_attributes)
         for record in retained
     )
@@ -66,7 +66,9 @@ def _build_wrapper(message: bytes, retained: Sequence[Record], compression_level
         timestamp: int = _INT64.unpack_from(message, _TIMESTAMP_OFFSET)[0]
     else:
         timestamp = max(record.timestamp for record in retained)
-    wrapper = Record(retained[-1].offset, timestamp, None, compress(codec, nested, compression_levels.get(codec)))
+    wrapper = Record(
+        retained[-1].offset, timestamp, None, compress(codec, inner_messages, compression_levels.get(codec))
+    )
     return _encode_message(wrapper, magic, codec | inner_attributes)
 
 

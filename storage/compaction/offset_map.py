@@ -1,8 +1,9 @@
 """A fixed-size hash table from record key to its latest offset. Mirrors Kafka's SkimpyOffsetMap.
 
-Each 24-byte slot holds the key's MD5 hash and an offset; equal hashes are treated as equal keys. Collisions first probe
-the other four-byte windows of the hash, which keeps lookups in a full table at about ten probes, and then probe
-linearly. The table is an anonymous memory mapping, so untouched pages use no memory.
+Each 24-byte slot holds the key's MD5 hash and an offset; equal hashes are treated as equal keys. The first four bytes
+of the hash select the slot. After a collision, bytes 1-4, 2-5 and so on select the next slots to try, which keeps
+lookups in a nearly full table at about ten probes. Once the hash is exhausted, probing is linear. The table is an
+anonymous memory mapping, so untouched pages use no memory.
 """
 
 from __future__ import annotations
@@ -13,21 +14,22 @@ from struct import Struct
 from typing import Final
 
 try:
-    from _md5 import md5  # type: ignore[import-not-found,unused-ignore]  # a half to a quarter of OpenSSL's start-up
-except ImportError:  # an interpreter built without its own
+    # CPython's built-in MD5 has a quarter to a half of the setup cost of the OpenSSL version in hashlib.
+    from _md5 import md5  # type: ignore[import-not-found,unused-ignore]
+except ImportError:  # this interpreter was built without the _md5 module
     from hashlib import md5
 
 SLOT_BYTES: Final = 24
 NOT_FOUND: Final = -1
 
 _SLOT: Final = Struct("16sq")
-_FIRST_PROBE: Final = Struct(">I")
+_PROBE: Final = Struct(">I")
 _EMPTY: Final = bytes(16)
-_HASH_PROBES: Final = 13  # four-byte words of a sixteen-byte hash
+_HASH_PROBES: Final = 13  # number of overlapping four-byte slices in a sixteen-byte hash
 
 _read_slot: Final = _SLOT.unpack_from
 _write_slot: Final = _SLOT.pack_into
-_first_probe: Final = _FIRST_PROBE.unpack_from
+_read_probe: Final = _PROBE.unpack_from
 
 
 class OffsetMap:
@@ -54,7 +56,7 @@ class OffsetMap:
                 if entries >= max_entries:
                     return True
                 digest = md5(key, usedforsecurity=False).digest()
-                hash_prefix: int = _first_probe(digest)[0]
+                hash_prefix: int = _read_probe(digest)[0]
                 position = hash_prefix % slots * SLOT_BYTES
                 slot_hash = _read_slot(table, position)[0]
                 if slot_hash != digest:
@@ -72,7 +74,7 @@ class OffsetMap:
     def get(self, key: bytes) -> int:
         """Return the latest offset of a key, or -1 if it is not in the map."""
         digest = md5(key, usedforsecurity=False).digest()
-        hash_prefix: int = _first_probe(digest)[0]
+        hash_prefix: int = _read_probe(digest)[0]
         slot_hash, offset = _read_slot(self._table, hash_prefix % self.slots * SLOT_BYTES)
         if slot_hash == digest:
             result: int = offset
@@ -89,7 +91,7 @@ class OffsetMap:
         """
         slot, slot_hash = 0, _EMPTY
         for attempt in range(_HASH_PROBES + self.slots):
-            slot = _first_probe(digest, attempt)[0] if attempt < _HASH_PROBES else slot + 1
+            slot = _read_probe(digest, attempt)[0] if attempt < _HASH_PROBES else slot + 1
             slot %= self.slots
             slot_hash = _read_slot(self._table, slot * SLOT_BYTES)[0]
             if slot_hash in (digest, _EMPTY):

@@ -1,7 +1,7 @@
 """Writes the `.cleaned` files of a compacted segment, which are durable once `finish` returns.
 
-Runs of unchanged batches are written directly from the read buffer. The offset and time indexes are built in memory by
-the same rule as for appends and written at the end.
+Consecutive unchanged batches are written directly from the read buffer. The offset and time indexes are built in memory
+by the same rule as for appends and written at the end.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class CleanedSegmentWriter:
         self.base_offset = base_offset
         self._index_interval_bytes = task.index_interval_bytes
         self._max_index_entries = task.segment_index_bytes // OFFSET_ENTRY.size
-        self._max_time_entries = task.segment_index_bytes // TIME_ENTRY.size - 1  # reserve the final entry
+        # One entry is reserved for the largest timestamp, which `finish` appends.
+        self._max_time_entries = task.segment_index_bytes // TIME_ENTRY.size - 1
         for extension in SEGMENT_SUFFIXES:
             fs.unlink(self._path(extension))
         self._file = fs.open(self._path(LOG_SUFFIX), create=True)
@@ -75,7 +76,8 @@ class CleanedSegmentWriter:
         self._written_bytes = 0
         self._pending: list[Buffer] = []
         self._pending_bytes = 0
-        self._read_buffer = b""  # [_copy_start, _copy_end) is the current run of unchanged batches
+        # [_copy_start, _copy_end) of this buffer holds unchanged batches that are not yet queued for writing.
+        self._read_buffer = b""
         self._copy_start = self._copy_end = 0
         self._index = bytearray()
         self._time_index = bytearray()
@@ -183,7 +185,15 @@ class CleanedSegmentWriter:
 
 
 def remove_cleaned(fs: FileSystem, directory: str) -> None:
-    """Remove all `.cleaned` files that an aborted or failed pass left in `directory`."""
+    """Remove all `.cleaned` files that an aborted or failed cleaning pass left in `directory`.
+
+    Args:
+        fs: File system that holds the log.
+        directory: Partition directory path.
+
+    Raises:
+        OSError: The directory could not be listed, or a file could not be removed.
+    """
     for entry in fs.list_dir(directory):
         name = parse_segment_file(entry.name)
         if name is not None and name.suffix == CLEANED_SUFFIX:

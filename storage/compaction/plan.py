@@ -50,30 +50,38 @@ def compute_dirty_range(log: LocalLog, checkpoint: int | None, now_ms: int) -> D
     """Compute a log's cleanable range.
 
     If a compaction lag is configured, this reads index pages and one batch header per dirty segment.
+
+    Args:
+        log: The compacted log.
+        checkpoint: First dirty offset from the cleaner checkpoint, or None if the log was never cleaned.
+        now_ms: Wall clock time against which the compaction lags are measured.
+
+    Returns:
+        The range and its size. `cleanable_bytes` is 0 if nothing can be cleaned.
     """
     config = log.config
-    first_dirty, is_reset = _first_dirty_offset(log, checkpoint)
+    first_dirty_offset, needs_checkpoint_reset = _first_dirty_offset(log, checkpoint)
     active = log.segments.active
     sealed = [segment for segment in log.segments if segment is not active]
-    dirty = _segments_from(sealed, first_dirty) if first_dirty < active.base_offset else []
+    dirty = _segments_from(sealed, first_dirty_offset) if first_dirty_offset < active.base_offset else []
     bound = min(log.offsets.last_stable_offset, active.base_offset, _first_offset_within_min_lag(log, dirty, now_ms))
-    bound = max(bound, first_dirty)
-    first_uncleanable = active.base_offset
+    bound = max(bound, first_dirty_offset)
+    first_uncleanable_offset = active.base_offset
     if bound < active.base_offset:
-        first_uncleanable = next(
+        first_uncleanable_offset = next(
             (candidate.base_offset for candidate in _segments_from(sealed, bound)), active.base_offset
         )
-    start = min(first_dirty, first_uncleanable)
-    cleanable = _segments_from(sealed, start) if start < first_uncleanable else []
+    start = min(first_dirty_offset, first_uncleanable_offset)
+    cleanable = _segments_from(sealed, start) if start < first_uncleanable_offset else []
     compaction_delay_ms = _compaction_delay_ms(dirty, config, now_ms)
     return DirtyRange(
-        first_dirty,
-        first_uncleanable,
-        sum(candidate.log.size for candidate in sealed if candidate.base_offset < first_dirty),
-        sum(candidate.log.size for candidate in cleanable if candidate.base_offset < first_uncleanable),
+        first_dirty_offset,
+        first_uncleanable_offset,
+        sum(candidate.log.size for candidate in sealed if candidate.base_offset < first_dirty_offset),
+        sum(candidate.log.size for candidate in cleanable if candidate.base_offset < first_uncleanable_offset),
         compaction_delay_ms > 0,
         compaction_delay_ms,
-        is_reset,
+        needs_checkpoint_reset,
     )
 
 
@@ -84,9 +92,11 @@ def _first_dirty_offset(log: LocalLog, checkpoint: int | None) -> tuple[int, boo
         return offsets.log_start_offset, False
     if offsets.log_start_offset <= checkpoint <= offsets.log_end_offset:
         return checkpoint, False
-    if checkpoint > offsets.log_end_offset or not log.config.is_delete:  # expected after retention
+    # Retention can advance the log start offset past the checkpoint, so that case needs no warning.
+    if checkpoint > offsets.log_end_offset or not log.config.is_delete:
         logger.warning(
-            "resetting invalid cleaner checkpoint topic=%s partition=%d checkpoint=%d start=%d end=%d",
+            "resetting invalid cleaner checkpoint topic=%s partition=%d checkpoint=%d log_start_offset=%d "
+            "log_end_offset=%d",
             *log.tp,
             checkpoint,
             offsets.log_start_offset,
@@ -143,7 +153,18 @@ def create_cleaning_task(
     now_ms: int,
     cleaner_config: CleanerConfig,
 ) -> CleaningTask | None:
-    """Capture the inputs of a pass without I/O; return None if there is nothing to clean."""
+    """Capture the inputs of a cleaning pass. Performs no I/O.
+
+    Args:
+        log: The log to clean.
+        dirty_range: The result of `compute_dirty_range` for the log.
+        producers: The log's producer state. The last batch of each active producer is retained.
+        now_ms: Wall clock time used to set and check delete horizons.
+        cleaner_config: Provides the buffer sizes, which are divided among log.cleaner.threads.
+
+    Returns:
+        The task for the cleaner process, or None if there is nothing to clean.
+    """
     sources = tuple(
         SourceSegment(segment.base_offset, segment.log.size)
         for segment in log.segments
@@ -194,7 +215,10 @@ class SegmentSizes(NamedTuple):
 def group_segments(
     segments: Sequence[SegmentSizes], *, segment_bytes: int, segment_index_bytes: int, end_offset: int
 ) -> list[list[SourceSegment]]:
-    """Group adjacent segments that together fit into one. `end_offset` is the exclusive end of the last."""
+    """Group adjacent segments that together fit into one segment.
+
+    `end_offset` is the base offset of the segment that follows the last one in `segments`.
+    """
     groups: list[list[SourceSegment]] = []
     log_bytes = index_bytes = time_index_bytes = 0
     for index, (source, index_size, time_index_size) in enumerate(segments):

@@ -5,7 +5,7 @@
 3. Filter each group into a `.cleaned` segment, preserving offsets.
 
 The pass only reads source segments and writes `.cleaned` files, so it can run in another process. The caller installs
-the result with SegmentSwap.
+the result: it uses SegmentSwap to replace the source segments with the cleaned ones.
 """
 
 from __future__ import annotations
@@ -27,13 +27,7 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import parse_control_type
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.keys import (
-    HAS_VALUE,
-    KEY,
-    OFFSET_DELTA,
-    KeyedRecord,
-    scan_record_keys,
-)
+from odradek.protocol.records.keys import HAS_VALUE, KEY, OFFSET_DELTA, KeyedRecord, scan_record_keys
 from odradek.protocol.records.scan import max_record_body_size
 from odradek.storage.compaction.batch_filter import (
     BatchFilter,
@@ -59,7 +53,7 @@ from odradek.storage.env.clock import Clock
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptIndex, UncleanableLog
 from odradek.storage.segment.indexes import OffsetIndex
-from odradek.storage.segment.log_file import parse_any_header
+from odradek.storage.segment.log_file import parse_header_any_magic
 from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
@@ -97,7 +91,8 @@ def clean_segments(
         UncleanableLog: The data is corrupt or exceeds a configured limit.
         OSError: An I/O error occurred.
     """
-    remove_cleaned(fs, task.directory)  # stale files would break swap recovery; see odradek.storage.log.swap
+    # Stale `.cleaned` files would break the recovery of `.swap` files after a crash; see odradek.storage.log.swap.
+    remove_cleaned(fs, task.directory)
     try:
         return _Cleaner(task, fs, clock, report).run()
     except (RecordsError, CorruptIndex) as error:
@@ -126,10 +121,11 @@ class _Cleaner:
         self._legacy_horizon_ms = self._find_legacy_horizon_ms()
         self._started_ns = clock.monotonic_ns()
         dirty_offsets = task.first_uncleanable_offset - task.first_dirty_offset
-        slots = int(dirty_offsets * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2  # upper bound
+        # There is at most one key per dirty offset, so the map never needs more slots than this.
+        slots = int(dirty_offsets * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2
         self._buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
         self._offset_map = OffsetMap(SLOT_BYTES * min(self._buffer_slots, slots))
-        # Statistics, updated by both phases.
+        # Statistics, updated while building the offset map and while copying the segments.
         self._map_bytes_read = 0
         self._bytes_read = 0
         self._bytes_to_read = 0
@@ -199,7 +195,7 @@ class _Cleaner:
             with closing(index):
                 yield from index.entries()
 
-    # --- 1. the offset map ---
+    # --- 1. building the offset map ---
 
     def _build_offset_map(self) -> None:
         task = self._task
@@ -209,7 +205,8 @@ class _Cleaner:
         start_offset = task.first_dirty_offset
         transactions = CleanedTransactionMetadata([txn for txn in self._aborted if txn.last_offset >= start_offset])
         dirty = [source for source in task.sources if self._end_offsets[source.base_offset] > start_offset]
-        self._bytes_to_read = sum(source.log_bytes for source in (*dirty, *task.sources))  # map and copy
+        # Dirty segments are read twice: once to build the offset map and once to copy them.
+        self._bytes_to_read = sum(source.log_bytes for source in (*dirty, *task.sources))
         for source in dirty:
             position = self._lookup_position(start_offset, source) if source.base_offset < start_offset else 0
             self._bytes_to_read -= position
@@ -275,7 +272,7 @@ class _Cleaner:
         self._map_bytes_read += size
         self._report_progress()
 
-    # --- 2. groups ---
+    # --- 2. grouping the segments ---
 
     def _group_segments(self, sources: list[SourceSegment]) -> list[list[SourceSegment]]:
         task = self._task
@@ -298,7 +295,7 @@ class _Cleaner:
         path = self._path(base_offset, extension)
         return self._fs.file_size(path) if self._fs.exists(path) else 0
 
-    # --- 3. the new segments ---
+    # --- 3. writing the cleaned segments ---
 
     def _clean_group(
         self, group_sources: list[SourceSegment], batch_filter: BatchFilter, transactions: CleanedTransactionMetadata
@@ -343,10 +340,10 @@ class _Cleaner:
                     header, control_type, retain_legacy_tombstones=retain_legacy_tombstones
                 )
                 self._clean_batch(header, buffer, batch_start, batch_end, decision, outputs)
-                if transactions.retained:
-                    for txn in transactions.retained:
+                if transactions.retained_aborted_txns:
+                    for txn in transactions.retained_aborted_txns:
                         outputs[-1].add_aborted(txn)
-                    transactions.retained.clear()
+                    transactions.retained_aborted_txns.clear()
 
     def _clean_batch(
         self,
@@ -385,7 +382,7 @@ class _Cleaner:
                 buffer, batch_start, batch_end, last_offset=header.last_offset, max_timestamp=header.max_timestamp
             )
         else:
-            new_header = parse_any_header(filtered, 0)
+            new_header = parse_header_any_magic(filtered, 0)
             output.add(filtered, last_offset=new_header.last_offset, max_timestamp=new_header.max_timestamp)
         self._bytes_written += size
 

@@ -9,7 +9,7 @@ from odradek.protocol.records.batch import HEADER_SIZE, LOG_OVERHEAD, BatchHeade
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.compaction.task import SourceSegment
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.segment.log_file import has_valid_crc, parse_any_header
+from odradek.storage.segment.log_file import has_valid_crc, parse_header_any_magic
 from odradek.storage.segment.names import LOG_SUFFIX, segment_file_name
 
 BatchSlice = tuple[bytes, int, int, BatchHeader]
@@ -17,7 +17,7 @@ BatchSlice = tuple[bytes, int, int, BatchHeader]
 
 
 class SourceSegmentReader:
-    """Reads and validates the batches of one sealed segment."""
+    """Reads and validates the batches of one non-active segment."""
 
     __slots__ = ("_buffer_bytes", "_end_offset", "_file", "_on_read", "_size", "path")
 
@@ -33,7 +33,7 @@ class SourceSegmentReader:
     ) -> None:
         self.path = os.path.join(directory, segment_file_name(source.base_offset, LOG_SUFFIX))
         self._size = source.log_bytes
-        self._end_offset = end_offset  # where the next segment begins
+        self._end_offset = end_offset  # base offset of the next segment
         self._buffer_bytes = max(buffer_bytes, HEADER_SIZE)
         self._on_read = on_read
         self._file = fs.open(self.path, writable=False)
@@ -53,28 +53,29 @@ class SourceSegmentReader:
             read_size = min(buffer_size, self._size - position)
             buffer = self._file.read_at(read_size, position)
             if len(buffer) != read_size:
-                raise CorruptBatch(f"{self.path} ends at {position + len(buffer)} instead of {self._size}")
+                raise CorruptBatch(f"{self.path} ends at position {position + len(buffer)} instead of {self._size}")
             view = memoryview(buffer)
             start = 0
             while start < read_size:
                 if read_size - start < HEADER_SIZE and position + read_size < self._size:
                     break
-                header = parse_any_header(buffer, start)
+                header = parse_header_any_magic(buffer, start)
                 end = start + header.batch_length + LOG_OVERHEAD
                 if end > read_size:
                     buffer_size = max(buffer_size, end - start)
                     break
                 if not has_valid_crc(header, view[start:end]):
-                    raise CorruptBatch(f"wrong checksum of the batch at {position + start} of {self.path}")
+                    raise CorruptBatch(f"wrong checksum in the batch at position {position + start} of {self.path}")
                 if not last_offset < header.base_offset + header.last_offset_delta < end_offset:
                     raise CorruptBatch(
-                        f"the batch at {position + start} of {self.path} ends at offset {header.last_offset}"
+                        f"the batch at position {position + start} of {self.path} has the out-of-range last offset "
+                        f"{header.last_offset}"
                     )
                 last_offset = header.base_offset + header.last_offset_delta
                 yield buffer, start, end, header
                 start = end
             if start == 0 and (buffer_size <= read_size or position + buffer_size > self._size):
-                raise CorruptBatch(f"the batch at {position} of {self.path} ends beyond the segment")
+                raise CorruptBatch(f"the batch at position {position} of {self.path} ends beyond the segment")
             if start:
                 position += start
                 self._on_read(start)

@@ -1,4 +1,8 @@
-"""Inputs and results of a cleaning pass, as picklable values exchanged with the cleaner process."""
+"""Inputs and results of a cleaning pass, as picklable values exchanged with the cleaner process.
+
+A pass compacts one log, one group of adjacent sealed (non-active) segments at a time. The broker installs each group by
+replacing its source segments with the cleaned ones.
+"""
 
 from typing import NamedTuple
 
@@ -32,7 +36,9 @@ class CleaningTask(NamedTuple):
 
     directory: str
     tp: TopicPartition
-    truncation_count: int  # if the log's count differs at install time, offsets may have been reused
+    # Number of times the log has been truncated. If it changes during the pass, offsets may have been reused, so the
+    # output is discarded.
+    truncation_count: int
     sources: tuple[SourceSegment, ...]  # every sealed segment below first_uncleanable_offset, ascending
     txn_indexes: tuple[TxnIndexSource, ...]
     active_producers: tuple[LastRecord, ...]
@@ -70,7 +76,7 @@ class CleanedGroup(NamedTuple):
 class CleaningProgress(NamedTuple):
     """Progress of a pass. `finished` is a group that may be installed while the pass continues."""
 
-    bytes_read: int  # offset map and copy phases combined
+    bytes_read: int  # read to build the offset map and to copy the segments
     bytes_to_read: int  # decreases if the offset map fills up early
     bytes_written: int
     finished: CleanedGroup | None = None
@@ -86,7 +92,7 @@ class CleaningStats(NamedTuple):
     bytes_written: int
     records_read: int
     records_written: int
-    invalid_records: int  # without a key
+    invalid_records: int  # records dropped because they have no key
     map_ns: int
     total_ns: int
 

@@ -1,1 +1,4 @@
-"""Scheduled delivery: the delivery watermark of a log and the scans that advance it."""
+"""Scheduled delivery, which hides each batch from consumers until the time in its timestamp.
+
+This package maintains the delivery watermark, the offset below which consumers may read.
+"""

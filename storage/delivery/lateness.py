@@ -1,4 +1,7 @@
-"""Background measurement of delivery lateness.
+"""Background measurement of the delivery lateness metric.
+
+On a topic with scheduled delivery, a batch is pending (hidden from consumers) until its timestamp is due. It is
+released (made visible) when the delivery watermark moves past it. Its lateness is the release time minus the due time.
 
 To release a large backlog quickly, the watermark skips batches without reading them. Their lateness is measured here
 afterwards. Batches that have been deleted or cannot be read are left out.
@@ -20,7 +23,10 @@ from odradek.storage.segment.segment import SegmentView
 from odradek.storage.segment.views import LogView, lookup_position
 
 MAX_STEPS: Final = 65_536
-"""Work limit of one scan, about 50 ms, since a latency-sensitive search may be queued after it."""
+"""Work limit of one scan, where a step is the cost of checking one batch header.
+
+This is about 50 ms. It is kept short because a search that consumers are waiting for may be queued behind the scan.
+"""
 MAX_SEGMENTS: Final = 16
 _CHUNK_STEPS: Final = 4_096
 
@@ -31,13 +37,13 @@ class ReleasedRange(NamedTuple):
     first_offset: int
     end_offset: int
     previous_cutoff_ms: int
-    """Batches with a larger timestamp were observed as pending."""
+    """The largest timestamp that was due when the watermark last stopped. Only later batches are measured."""
     cutoff_ms: int
     """The largest timestamp that was due at the time of the release."""
 
 
 class LatenessScan:
-    """An immutable plan to measure the lateness of one released range."""
+    """A background task that measures the lateness of one released range."""
 
     __slots__ = ("_fs", "_released", "_views")
 

@@ -1,8 +1,12 @@
-"""Background search for the next pending batch of a scheduled topic's log.
+"""Background search for the next pending batch of a topic with scheduled delivery.
 
-The search finds the first batch at or after an offset whose max timestamp is above a cutoff. It skips ahead using the
-time indexes and otherwise scans batch headers. It tries fallbacks that are too slow for the owner thread, and stops at
-unreadable data. The owner thread must check `is_valid` before using the result; see `odradek.storage.segment.views`.
+A batch is due, and may be shown to consumers, if its max timestamp is at or below a cutoff derived from the current
+time. Otherwise it is pending. The search finds the first pending batch at or after an offset. It skips ahead using the
+time indexes and otherwise scans batch headers. If an index is wrong, it rescans the whole segment, which would be too
+slow for the event loop thread. It stops at unreadable data.
+
+The log can change during the search, so the event loop thread must check `is_valid` before using the result; see
+`odradek.storage.segment.views`.
 """
 
 from __future__ import annotations
@@ -25,11 +29,14 @@ from odradek.storage.errors import CorruptIndex, LogClosed
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import LOG_SUFFIX
-from odradek.storage.segment.segment import LogSegment, SegmentView, TimestampTrust
+from odradek.storage.segment.segment import LogSegment, SegmentView, TimeIndexState
 from odradek.storage.segment.views import LogView, lookup_position, open_time_index
 
 MAX_SEGMENTS: Final = 1024
-"""Segments per search. Each view costs the owner thread 1-2 µs; the next search covers the rest."""
+"""Maximum number of segments per search. The next search covers the rest.
+
+Capturing the state of each segment blocks the event loop for 1-2 µs.
+"""
 
 
 class PendingSearchResult(NamedTuple):
@@ -45,7 +52,7 @@ class PendingSearchResult(NamedTuple):
 
 
 class PendingBatchSearch:
-    """An immutable plan to find the next pending batch."""
+    """A search for the next pending batch. It captures its inputs on creation and may run in any thread."""
 
     __slots__ = ("_cutoff_ms", "_end_offset", "_fs", "_offset", "_position", "_segments", "_views", "now_ms")
 
@@ -67,11 +74,14 @@ class PendingBatchSearch:
         self._views = LogView(log, self._segments)
 
     def is_valid(self, log: LocalLog) -> bool:
-        """Return whether the planned segments are unchanged. Owner thread only."""
+        """Return whether the captured segments are unchanged. Call on the event loop thread."""
         return self._views.is_valid(log)
 
     def run(self) -> PendingSearchResult:
         """Run the search. Blocks on disk I/O and CPU; may run in any thread.
+
+        Returns:
+            The offset at which the search stopped, with the pending batch or read error found there, if any.
 
         Raises:
             LogClosed: A segment file no longer exists.
@@ -116,10 +126,10 @@ class PendingBatchSearch:
         self, file: LogFile, view: SegmentView, end_offset: int
     ) -> tuple[bool, tuple[int, int] | None]:
         """Return whether the whole segment is due and, if not, its last due time index entry, if any."""
-        if view.timestamp_trust is TimestampTrust.INVALID:
+        if view.time_index_state is TimeIndexState.INVALID:
             return False, None
         cutoff_ms, largest, offset = self._cutoff_ms, view.largest_timestamp, view.offset_of_largest_timestamp
-        if largest is not None and largest <= cutoff_ms and view.timestamp_trust is TimestampTrust.VERIFIED:
+        if largest is not None and largest <= cutoff_ms and view.time_index_state is TimeIndexState.VERIFIED:
             return True, None
         with open_time_index(self._fs, view) as time_index:
             if time_index is None:
@@ -158,7 +168,10 @@ def _find_batch_position(file: LogFile, offset: int, start: int) -> int | None:
 
 
 def _count_searchable_segments(segments: Sequence[LogSegment], unwritten: LogFile) -> int:
-    """Count the segments through the first one with buffered data, which must not be skipped unread."""
+    """Count the segments up to and including the first one that has buffered appends.
+
+    The search cannot see buffered appends, so continuing into the next segment could skip a pending batch.
+    """
     for count, segment in enumerate(segments, 1):
         if segment.log is unwritten:
             return count

@@ -1,5 +1,8 @@
 """Scanning a segment for the first pending batch, and verifying the time index used to skip ahead.
 
+On a topic with scheduled delivery, a batch is pending (hidden from consumers) until its max timestamp is due, and is
+then released to them.
+
 A scan reads a bounded number of batch headers. It stops at a read error or an invalid header, so batches before the
 problem are released and none is skipped unread.
 
@@ -25,8 +28,8 @@ from odradek.protocol.records.batch import (
     BatchHeader,
 )
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, parse_any_header
-from odradek.storage.segment.segment import LogSegment, TimestampTrust
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, parse_header_any_magic
+from odradek.storage.segment.segment import LogSegment, TimeIndexState
 
 SPOT_CHECK_BATCHES: Final = 8
 """The number of batches checked after the last indexed batch, and again at the end of the segment."""
@@ -46,7 +49,7 @@ def verify_largest_timestamp(segment: LogSegment, end_offset: int) -> bool:
     or CorruptIndex.
     """
     segment.ensure_indexes_loaded()
-    if segment.timestamp_trust is TimestampTrust.UNVERIFIED:
+    if segment.time_index_state is TimeIndexState.UNVERIFIED:
         largest, offset = segment.largest_timestamp, segment.offset_of_largest_timestamp
         positions = segment.offset_index.lookup(offset), segment.last_indexed_position()
         if is_time_index_inconsistent(segment.log, end_offset, (largest, offset), positions):
@@ -55,10 +58,10 @@ def verify_largest_timestamp(segment: LogSegment, end_offset: int) -> bool:
                 segment.time_index.file.path,
                 largest,
             )
-            segment.timestamp_trust = TimestampTrust.INVALID
+            segment.time_index_state = TimeIndexState.INVALID
         else:
-            segment.timestamp_trust = TimestampTrust.VERIFIED
-    return segment.timestamp_trust is TimestampTrust.VERIFIED
+            segment.time_index_state = TimeIndexState.VERIFIED
+    return segment.time_index_state is TimeIndexState.VERIFIED
 
 
 def is_time_index_inconsistent(
@@ -139,51 +142,51 @@ def scan_until_pending(
         position: Position of the first batch.
         next_offset: Lower bound for the last offset of the first batch.
         bounds: The timestamp cutoff and offset limit.
-        steps: Approximate work limit.
+        steps: Approximate work limit, where checking one header costs one step.
         due_timestamps: If given, receives the timestamp of each due batch. Transaction markers are left out, since they
             carry the commit time and not a delivery time.
 
     Returns:
         The point at which the scan stopped, including any read error.
     """
-    end, window_pos = log.size, 0
+    end, chunk_pos = log.size, 0
     cutoff_ms, end_offset = bounds
     unpack = _HEADER_FIELDS.unpack_from
     try:
         while position < end and steps > 0:
-            window_pos = 0
-            window = log.read(position, HEADER_WINDOW_BYTES)
-            size = len(window)
+            chunk_pos = 0
+            chunk = log.read(position, HEADER_WINDOW_BYTES)
+            size = len(chunk)
             steps -= READ_STEPS
-            while window_pos < size:
-                if size - window_pos >= HEADER_SIZE:
-                    base_offset, length, magic, attributes, delta, timestamp = unpack(window, window_pos)
+            while chunk_pos < size:
+                if size - chunk_pos >= HEADER_SIZE:
+                    base_offset, length, magic, attributes, delta, timestamp = unpack(chunk, chunk_pos)
                 elif position + size < end:
-                    break  # partial header; the next window starts with it
+                    break  # The header is incomplete, so the next read starts with it.
                 else:
                     length, magic, attributes = 0, 0, 0
                 if magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
-                    header = parse_any_header(window, window_pos)
+                    header = parse_header_any_magic(chunk, chunk_pos)
                     base_offset, length, delta = header.base_offset, header.batch_length, 0
                     timestamp = header.max_timestamp
                 last_offset = base_offset + delta
-                batch_end = window_pos + length + LOG_OVERHEAD
+                batch_end = chunk_pos + length + LOG_OVERHEAD
                 if not next_offset <= last_offset < end_offset or position + batch_end > end:
-                    raise CorruptBatch(f"invalid batch at byte {position + window_pos} of {log.path}")
+                    raise CorruptBatch(f"invalid batch at byte {position + chunk_pos} of {log.path}")
                 if timestamp > cutoff_ms:
-                    return TimestampScanResult(position + window_pos, next_offset, timestamp, steps, None)
+                    return TimestampScanResult(position + chunk_pos, next_offset, timestamp, steps, None)
                 if due_timestamps is not None and not attributes & CONTROL_BIT:
                     due_timestamps.append(timestamp)
                 next_offset = last_offset + 1
-                window_pos = batch_end
+                chunk_pos = batch_end
                 steps -= 1
                 if steps <= 0:
                     break
-            if not window_pos:
-                raise CorruptBatch(f"{size} bytes at {position} of {log.path} are too few for a batch")
-            position += window_pos
+            if not chunk_pos:
+                raise CorruptBatch(f"incomplete batch header ({size} bytes) at position {position} of {log.path}")
+            position += chunk_pos
     except (OSError, CorruptBatch) as error:
-        return TimestampScanResult(position + window_pos, next_offset, None, steps, error)
+        return TimestampScanResult(position + chunk_pos, next_offset, None, steps, error)
     return TimestampScanResult(position, next_offset, None, steps, None)
 
 

@@ -1,4 +1,4 @@
-"""The delivery watermark of a scheduled topic's log. Consumers may read only below it.
+"""The delivery watermark of a log with scheduled delivery. Consumers may read only below it.
 
 A batch is due once its max timestamp plus the clock uncertainty has passed. Until then it is pending and blocks all
 later batches. The watermark is the offset of the first pending batch (or any offset in a gap before it), or the log end
@@ -8,6 +8,10 @@ The tracked value is a lower bound. `advance` raises it with a bounded amount of
 the time index within a segment. If that is not enough, the watermark is lagging and a `PendingBatchSearch` continues in
 another thread. The watermark can therefore be too low but never too high. Only truncation lowers it; a clock change
 does not.
+
+The tracker also feeds the lateness metric, which is the time at which a batch was released minus the time at which it
+was due. Offset ranges that the watermark skips without reading are queued as unmeasured, and a background
+`LatenessScan` adds them to the metric later. Lateness has no effect on delivery.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ from odradek.storage.delivery.timestamp_scan import (
 )
 from odradek.storage.errors import CorruptIndex, InvalidTimestamp
 from odradek.storage.segment.local_log import LocalLog
-from odradek.storage.segment.segment import LogSegment, TimestampTrust
+from odradek.storage.segment.segment import LogSegment, TimeIndexState
 
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
@@ -52,10 +56,11 @@ WARNING_INTERVAL_MS: Final = 3_600_000
 """Minimum interval per partition between warnings about batches that are already past retention."""
 _NO_PREVIOUS_CUTOFF: Final = LONG_MAX
 MIN_STEPS: Final = 16
-"""Steps granted even when the shared budget is exhausted: one read and a few headers."""
-_PROBE_STEPS: Final = 64  # scanned before using the time index, since the next pending batch is usually close
+"""The minimum work limit of an advance, even if its `ScanBudget` is used up: one read and a few headers."""
+# Headers to scan before consulting the time index, since the next pending batch is usually close.
+_PROBE_STEPS: Final = 64
 _INDEX_LOOKUP_STEPS: Final = 32
-_INDEX_LOAD_STEPS: Final = 96  # reads the last entries of two indexes and a few headers
+_INDEX_LOAD_STEPS: Final = 96  # The cost of reading the last entries of two indexes and a few headers.
 
 
 def _format_delivery_time(time_ms: int) -> str:
@@ -75,7 +80,14 @@ class ScanBudget:
 
 
 class DeliveryTracker:
-    """Maintains the delivery watermark of one log. Owner thread only."""
+    """Maintains the delivery watermark of one log.
+
+    Not thread-safe; use it on the event loop thread.
+
+    Args:
+        log: The log to track.
+        released_offset: Offset below which all batches are already visible to consumers; 0 if unknown.
+    """
 
     __slots__ = (
         "_cursor",
@@ -99,10 +111,12 @@ class DeliveryTracker:
         self.pending_timestamp: int | None = None
         self._cursor: tuple[LogSegment, int] | None = None  # segment and position of the first unreleased batch
         self._pending_since_ms = 0  # when the watermark last stopped at a pending batch
-        self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF  # during a release: newer batches were observed as pending
+        # The largest timestamp that was due when the watermark last stopped. Only batches with later timestamps count
+        # in the lateness metric. Set only while the watermark is catching up.
+        self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
         self._measured_offset = 0  # the current advance has reported lateness below this offset
         self._unmeasured_ranges: list[ReleasedRange] = []  # released without reading each batch
-        self._largest_timestamp: int | None = None  # of the whole log; None until computed
+        self._largest_timestamp: int | None = None  # The largest timestamp in the log; None until computed.
         self._next_warning_ms = 0  # rate-limits the warning about expired batches
         self.has_failed = False  # the last scan failed; logged once until a scan succeeds
 
@@ -113,7 +127,7 @@ class DeliveryTracker:
         return None if pending_timestamp is None else pending_timestamp + self._log.config.delivery_clock_uncertainty_ms
 
     @property
-    def pending_count(self) -> int:
+    def unreleased_count(self) -> int:
         """The number of unreleased offsets. May be an overestimate while the watermark is lagging."""
         return self._log.offsets.log_end_offset - self.watermark
 
@@ -186,7 +200,10 @@ class DeliveryTracker:
             self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF  # reached the next pending batch or the log end
 
     def _clear_pending(self) -> bool:
-        """Clear `pending_timestamp` and return whether it was set. If inlined, mypyc narrows it to None."""
+        """Clear `pending_timestamp` and return whether it was set.
+
+        This is a separate method because mypyc would otherwise assume that the attribute stays None in the caller.
+        """
         was_known = self.pending_timestamp is not None
         self.pending_timestamp = None
         return was_known
@@ -210,9 +227,10 @@ class DeliveryTracker:
         return steps
 
     def _locate_cursor(self, cutoff_ms: int) -> None:
-        """Locate the first unreleased batch, or leave it to a background search if the result is doubtful.
+        """Find the segment and file position of the first unreleased batch.
 
-        Trusting a bad index could skip pending batches. No lookup is needed if the whole segment is due.
+        If the offset index leads to a batch beyond the watermark, the lookup is left to a background search, because
+        trusting a corrupt index could skip pending batches. No lookup is needed if the whole segment is due.
         """
         segments, watermark = self._log.segments, self.watermark
         segment = segments.floor(watermark) or segments.first()
@@ -228,7 +246,7 @@ class DeliveryTracker:
         segment.ensure_indexes_loaded()
         if segment.largest_timestamp > cutoff_ms:
             return False
-        if segment.timestamp_trust is TimestampTrust.UNVERIFIED:
+        if segment.time_index_state is TimeIndexState.UNVERIFIED:
             self._log.segments.mark_used(segment)
         return verify_largest_timestamp(segment, self._log.segment_end_offset(segment))
 
@@ -260,7 +278,7 @@ class DeliveryTracker:
 
     def _lookup_scan_start(self, segment: LogSegment, cutoff_ms: int) -> ScanStart | None:
         """Return how far the time index allows skipping, or None if it is unusable or does not help."""
-        if segment.timestamp_trust is TimestampTrust.INVALID:
+        if segment.time_index_state is TimeIndexState.INVALID:
             return None
         try:
             entry = segment.time_index.lookup(cutoff_ms)
@@ -306,7 +324,7 @@ class DeliveryTracker:
     # --- background scans ---
 
     def plan_search(self, now_ms: int) -> PendingBatchSearch | None:
-        """Plan a background search for the next pending batch.
+        """Create a background search for the next pending batch.
 
         Args:
             now_ms: Current time in epoch milliseconds.
@@ -350,7 +368,11 @@ class DeliveryTracker:
         return bool(self._unmeasured_ranges)
 
     def plan_lateness_scan(self) -> LatenessScan | None:
-        """Plan a background lateness scan of the oldest queued range, or return None if there is none."""
+        """Remove the oldest unmeasured range from the queue and create a lateness scan for it.
+
+        Returns:
+            A scan that may run in any thread, or None if no range is queued or the log is closed.
+        """
         log = self._log
         while self._unmeasured_ranges and not log.is_closed:
             released = self._unmeasured_ranges.pop(0)
@@ -360,7 +382,11 @@ class DeliveryTracker:
         return None
 
     def requeue_range(self, released: ReleasedRange) -> None:
-        """Put the remainder of a lateness scan back at the front of the queue."""
+        """Put the remainder of a lateness scan back at the front of the queue.
+
+        Args:
+            released: The unscanned range that `LatenessScan.run` returned.
+        """
         self._unmeasured_ranges.insert(0, released)
 
     # --- appends ---
@@ -383,7 +409,7 @@ class DeliveryTracker:
         max_delay_ms = config.delivery_max_delay_ms
         if 0 <= max_delay_ms < max_timestamp - now_ms:
             raise InvalidTimestamp(
-                f"The batch is to be delivered at {_format_delivery_time(max_timestamp)}, which is "
+                f"Delivery time {_format_delivery_time(max_timestamp)} is "
                 f"{max_timestamp - now_ms} ms from now; delivery.max.delay.ms allows {max_delay_ms} ms"
             )
         if config.delivery_schedule_monotonic:
@@ -394,9 +420,9 @@ class DeliveryTracker:
                 )
             if largest > max_timestamp:
                 raise InvalidTimestamp(
-                    f"The batch is to be delivered at {_format_delivery_time(max_timestamp)}, before one in the log "
-                    f"that is to be delivered at {_format_delivery_time(largest)}; "
-                    "delivery.schedule.monotonic forbids that"
+                    f"Delivery time {_format_delivery_time(max_timestamp)} is earlier than the partition's "
+                    f"latest delivery time {_format_delivery_time(largest)} "
+                    "(delivery.schedule.monotonic=true)"
                 )
         if 0 <= config.retention_ms < now_ms - max_timestamp:
             self._maybe_warn_expired(max_timestamp, now_ms)
@@ -436,7 +462,16 @@ class DeliveryTracker:
     def on_append(
         self, segment: LogSegment, position: int, base_offset: int, last_offset: int, max_timestamp: int, now_ms: int
     ) -> None:
-        """Track an appended batch, releasing it immediately if it is due and nothing before it is pending."""
+        """Track an appended batch, releasing it immediately if it is due and nothing before it is pending.
+
+        Args:
+            segment: The segment that the batch was written to.
+            position: Byte position of the batch in that segment.
+            base_offset: First offset of the batch.
+            last_offset: Last offset of the batch, inclusive.
+            max_timestamp: Delivery time of the batch in epoch milliseconds.
+            now_ms: Current time in epoch milliseconds.
+        """
         if self._largest_timestamp is not None and self._largest_timestamp < max_timestamp:
             self._largest_timestamp = max_timestamp
         if self.watermark == base_offset:
@@ -455,7 +490,11 @@ class DeliveryTracker:
     # --- truncation and log start offset ---
 
     def truncate_to(self, offset: int) -> None:
-        """Lower the watermark after a truncation, since new batches will reuse the offsets from `offset`."""
+        """Lower the watermark after a truncation, since new batches will reuse the offsets from `offset`.
+
+        Args:
+            offset: The log end offset after the truncation.
+        """
         self.watermark = min(self.watermark, offset)
         self._unmeasured_ranges = [
             released._replace(end_offset=min(released.end_offset, offset))
@@ -465,17 +504,29 @@ class DeliveryTracker:
         self._clear_cached_state()
 
     def reset_to(self, offset: int) -> None:
-        """Set the watermark after a full truncation or when the log start offset has passed it."""
+        """Set the watermark after a full truncation or when the log start offset has passed it.
+
+        Args:
+            offset: The new watermark.
+        """
         self.watermark = offset
         self._clear_cached_state()
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
-        """Raise the watermark to at least the new log start offset."""
+        """Raise the watermark to at least the new log start offset.
+
+        Args:
+            log_start_offset: The new log start offset.
+        """
         if log_start_offset > self.watermark:
             self.reset_to(log_start_offset)
 
     def inherit_from(self, previous: DeliveryTracker) -> None:
-        """Continue from the tracker of the log that this one replaces in a log directory move."""
+        """Continue from the tracker of the log that this one replaces in a log directory move.
+
+        Args:
+            previous: The tracker of the replaced log, which has the same records.
+        """
         self._clear_cached_state()
         self.watermark, self.pending_timestamp = previous.watermark, previous.pending_timestamp
         self._pending_since_ms, self._largest_timestamp = previous._pending_since_ms, previous._largest_timestamp

@@ -1,14 +1,15 @@
 """Storage operations of a log directory move: create, drop and promote future logs.
 
-The swap runs while appends are paused and the future log is complete and flushed:
+The future log replaces the current log in three steps, which run while appends are paused and the future log is
+complete and flushed:
 
 1. `retire` renames the current log to `-delete`. It continues to serve reads.
 2. `LogDir.sync` makes that rename durable.
 3. `promote` renames the future log to the partition's name and makes it the current log.
 
 A crash therefore leaves either both logs or only the future log, but never two logs with the partition's name. Before
-step 1 the caller must assign the partition to the destination in the metadata, so that startup knows to promote a lone
-future log. If step 3 fails, `restore` undoes step 1.
+step 1 the caller must assign the partition to the destination in the metadata, so that startup promotes the future log
+if it finds no current log. If step 3 fails, `restore` undoes step 1.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class FutureLogManager:
 
         Raises:
             LogClosed: The partition has no current log, or it is already in `log_dir`.
-            StorageFailure: No future log was created. The caller must take the directory offline on the owner thread.
+            StorageFailure: No future log was created. The caller must take the directory offline on the event loop
+                thread.
         """
         current = self._registry.logs.get(tp)
         if current is None or self._registry.dir_by_partition.get(tp) is log_dir:
@@ -78,7 +80,7 @@ class FutureLogManager:
         return future_log
 
     def _sync_previous_drop(self, tp: TopicPartition) -> None:
-        """Make an earlier drop durable, so that a power failure cannot leave two future logs."""
+        """Fsync the rename of the last dropped future log, so that a power failure cannot leave two future logs."""
         previous_dir = self._unsynced_drops.get(tp)
         if previous_dir is None:
             return
@@ -87,9 +89,10 @@ class FutureLogManager:
         self._unsynced_drops.pop(tp, None)
 
     def drop_future(self, tp: TopicPartition, *, delay_ms: int) -> None:
-        """Unregister a future log, rename it after any running step and unlink it after `delay_ms`.
+        """Unregister a future log, rename it to `-delete` and unlink it after `delay_ms`.
 
-        No new future log may be created for the partition until that step has ended.
+        If an executor thread is copying data into the log, the rename is deferred until it finishes. No new future log
+        may be created for the partition until then.
 
         Raises:
             StorageFailure: The rename failed.
@@ -100,7 +103,7 @@ class FutureLogManager:
         self._unsynced_drops[tp] = future_log.log_dir
         future_log.detach(partial(self._renamer.delete, future_log.log, future_log.log_dir, delay_ms))
 
-    # --- the swap ---
+    # --- replacing the current log ---
 
     def retire(self, tp: TopicPartition) -> RetiredLog:
         """Rename the current log to `-delete`. Raises StorageFailure if the rename fails."""
@@ -133,7 +136,7 @@ class FutureLogManager:
         self._registry.add(tp, future_log.log, future_log.log_dir)
         self._unsynced_drops.pop(tp, None)
         if retired is not None:
-            retired.log.close_without_flush()  # in-flight reads have pinned their files
+            retired.log.close_without_flush()  # in-flight reads keep their files open
             if retired.log_dir.is_online:
                 self._renamer.schedule_deletion(retired.log, retired.log_dir, retired.log.config.file_delete_delay_ms)
         return future_log.log

@@ -5,10 +5,11 @@ Loading has four phases:
 1. `prepare` checks for the clean shutdown file, reads the checkpoints and lists the logs.
 2. `begin` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown file.
 3. `run_worker` loads logs from a queue in each worker thread. All operations on shared state are atomic.
-4. LogManager.finish_loading registers the logs on the owner thread, in listing order so that it is deterministic.
+4. LogManager.finish_loading registers the logs on the event loop thread, in directory name order so that it is
+   deterministic.
 
 The caller provides the threads: LogManager.load_all uses the calling thread and the broker uses its executors. An I/O
-error takes the directory offline, while unrecoverable corruption aborts startup. The first error in listing order is
+error takes the directory offline, while unrecoverable corruption aborts startup. The first error in name order is
 reported, and all logs before it have been loaded.
 """
 
@@ -95,7 +96,13 @@ OpenLog = Callable[[LogToLoad, "LogDirLoader", LoadProgress], PartitionLog]
 
 
 class LogDirLoader:
-    """Loads the logs of one directory. Its progress may be read from any thread."""
+    """Loads the logs of one directory. Its progress may be read from any thread.
+
+    Args:
+        fs: File system that holds the directory.
+        log_dir: The directory, already opened and locked.
+        open_log: Opens and recovers one log. Called concurrently from the worker threads.
+    """
 
     def __init__(self, fs: FileSystem, log_dir: LogDir, open_log: OpenLog) -> None:
         self._fs = fs
@@ -112,7 +119,8 @@ class LogDirLoader:
         self.log_start_offsets: Mapping[TopicPartition, int] = {}
         self.high_watermarks: Mapping[TopicPartition, int] = {}
         self.cleaner_offsets: Mapping[TopicPartition, int] = {}
-        self.has_stale_recovery_points = False  # one exceeds its log end offset; set by LogManager
+        # Set by LogManager if a checkpointed recovery point exceeds the end offset of its log.
+        self.has_stale_recovery_points = False
         # Updated by run_worker.
         self._queue: deque[LogToLoad] = deque()
         self.workers: list[LoadProgress] = []  # one per thread, written only by that thread
@@ -165,7 +173,7 @@ class LogDirLoader:
         if self.failure is not None:
             return
         try:
-            self.log_dir.write_identity()
+            self.log_dir.persist_meta_properties()
             self.log_dir.begin_loading(DATA_LOGS)
             self.log_dir.remove_stale_tmp_files(CHECKPOINT_FILES)
         except (StorageFailure, OSError) as error:
@@ -275,7 +283,8 @@ def to_storage_failure(operation: str, error: StorageFailure | OSError, path: st
 class LogFactory:
     """Opens logs and supplies the resources that all logs of a broker share.
 
-    A future log is written outside the owner thread, so it uses private resources until it is promoted.
+    A future log is written by executor threads, and the shared resources are not thread-safe. It therefore uses its own
+    until it is promoted to the current log.
     """
 
     __slots__ = (
@@ -305,7 +314,7 @@ class LogFactory:
         self._rng = rng
         self.producer_id_expiration_ms = producer_id_expiration_ms  # dynamically reconfigurable
         self.stats = stats
-        self.page_cache = page_cache  # this and the following fields: owner thread only
+        self.page_cache = page_cache  # This field and the following ones may be used only on the event loop thread.
         self.open_files = open_files
         self.deletions = FileDeletionQueue()
 
@@ -323,7 +332,8 @@ class LogFactory:
             log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
         )
         if log_to_load.is_future:
-            # even after a clean shutdown: an earlier one may not have been
+            # This is needed even after a clean shutdown, because the data above the recovery point may date from an
+            # earlier crash and may not have been verified since.
             log.mark_unverified_from(parameters.recovery_point)
         return log
 

@@ -1,7 +1,10 @@
-"""A single log directory: its lock, identity, checkpoint files and online state.
+"""A single log directory: its lock, `meta.properties`, checkpoint files and online state.
 
 The directory is kept open so that a replacement at the same path can be detected. It goes offline at the first I/O
 error and stays offline until restart. Nothing is written to an offline directory, in particular no clean shutdown file.
+A directory can hold two kinds of logs, which are loaded separately: the data logs (topic partitions) and the cluster
+metadata log. Checkpoints are written only after every kind that it holds has been loaded.
+
 See KIP-112, KIP-858 and Kafka's LogManager.
 """
 
@@ -38,18 +41,19 @@ class LogDir:
     Args:
         fs: File system that holds the directory.
         path: Absolute path without a trailing slash.
-        component: Name of the first component to be loaded from it: the data logs or the metadata log.
+        log_kind: The kind of logs that it holds: the data logs or the metadata log. Use `register_log_kind` if it holds
+            both.
     """
 
     __slots__ = (
+        "_are_properties_persisted",
         "_fs",
         "_handle",
         "_has_started_loading",
-        "_is_identity_persisted",
         "_last_checkpoints",
         "_lock",
-        "_opened_components",
-        "_unloaded_components",
+        "_opened_log_kinds",
+        "_unloaded_log_kinds",
         "failure",
         "had_clean_shutdown",
         "is_new",
@@ -57,17 +61,17 @@ class LogDir:
         "properties",
     )
 
-    def __init__(self, fs: FileSystem, path: str, component: str = DATA_LOGS) -> None:
+    def __init__(self, fs: FileSystem, path: str, log_kind: str = DATA_LOGS) -> None:
         self._fs = fs
         self.path = path
-        self.properties: MetaProperties | None = None  # set by assign_identity
-        self.is_new = False  # the directory was unformatted; set by assign_identity
-        self._is_identity_persisted = False  # meta.properties matches `properties`
+        self.properties: MetaProperties | None = None  # set by init_meta_properties
+        self.is_new = False  # the directory was unformatted; set by init_meta_properties
+        self._are_properties_persisted = False  # meta.properties matches `properties`
         self._has_started_loading = False  # set by begin_loading
         self.had_clean_shutdown = False  # set by check_clean_shutdown
         self.failure: StorageFailure | None = None  # the error that took the directory offline
-        self._unloaded_components = {component}  # these cannot be closed cleanly at shutdown
-        self._opened_components: set[str] = set()  # loading has started, so their files may have changed
+        self._unloaded_log_kinds = {log_kind}  # not fully loaded yet, so they may still need recovery
+        self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
         self._lock: DirLock | None = None
         self._handle: DirHandle | None = None  # held as long as the lock
         self._last_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # by file name; avoids redundant writes
@@ -170,10 +174,10 @@ class LogDir:
         except OSError as error:
             raise StorageFailure(f"cannot sync {self.path}: {error}", self.path) from error
 
-    def assign_identity(self, cluster_id: str, node_id: int, rng: Rng) -> None:
-        """Set the directory's identity in memory.
+    def init_meta_properties(self, cluster_id: str, node_id: int, rng: Rng) -> None:
+        """Set the directory's cluster ID, node ID and directory ID in memory.
 
-        Nothing is written until `write_identity`, because startup validation may still fail.
+        Nothing is written until `persist_meta_properties`, because startup validation may still fail.
 
         Args:
             cluster_id: ID of the cluster.
@@ -184,20 +188,20 @@ class LogDir:
         self.is_new = self.is_new or stored is None
         directory_id = stored.directory_id if stored is not None else None
         properties = MetaProperties(cluster_id, node_id, directory_id or random_uuid(rng.random_bytes))
-        self._is_identity_persisted = properties == stored
+        self._are_properties_persisted = properties == stored
         self.properties = properties
 
-    def write_identity(self) -> None:
-        """Write `meta.properties` if `assign_identity` changed it. Blocks on disk I/O.
+    def persist_meta_properties(self) -> None:
+        """Write `meta.properties` if `init_meta_properties` changed it. Blocks on disk I/O.
 
         Raises:
             StorageFailure: The write failed.
         """
         properties = self.properties
-        if self._is_identity_persisted or properties is None:
+        if self._are_properties_persisted or properties is None:
             return
-        self._guarded_write(lambda: write_meta_properties(self._fs, self.path, properties))
-        self._is_identity_persisted = True
+        self._write_or_raise_storage_failure(lambda: write_meta_properties(self._fs, self.path, properties))
+        self._are_properties_persisted = True
 
     def check_clean_shutdown(self) -> bool:
         """Return whether the last shutdown was clean, without modifying the directory.
@@ -209,13 +213,13 @@ class LogDir:
             self.had_clean_shutdown = has_clean_shutdown(self._fs, self.path)
         return self.had_clean_shutdown
 
-    def begin_loading(self, component: str) -> None:
-        """Record that a component starts loading; the first call removes the clean shutdown file.
+    def begin_loading(self, log_kind: str) -> None:
+        """Record that one kind of logs starts loading; the first call removes the clean shutdown file.
 
-        From now on a crash counts as an unclean shutdown, as does a shutdown before the component is fully loaded.
+        From now on a crash counts as an unclean shutdown, as does a shutdown before these logs are fully loaded.
 
         Args:
-            component: Name of the component. None of its files may be open yet.
+            log_kind: The data logs or the metadata log. None of their files may be open yet.
 
         Raises:
             StorageFailure: The file could not be removed.
@@ -226,15 +230,25 @@ class LogDir:
             except OSError as error:
                 raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
             self._has_started_loading = True
-        self._opened_components.add(component)
+        self._opened_log_kinds.add(log_kind)
 
-    def register_component(self, component: str) -> None:
-        """Declare that another component will be loaded from this directory."""
-        self._unloaded_components.add(component)
+    def register_log_kind(self, log_kind: str) -> None:
+        """Declare that the directory holds another kind of logs.
 
-    def mark_loaded(self, component: str) -> None:
-        """Record that a component is fully loaded."""
-        self._unloaded_components.discard(component)
+        No checkpoint is written until `mark_loaded` has been called for that kind too.
+
+        Args:
+            log_kind: The data logs or the metadata log.
+        """
+        self._unloaded_log_kinds.add(log_kind)
+
+    def mark_loaded(self, log_kind: str) -> None:
+        """Record that all logs of one kind are loaded.
+
+        Args:
+            log_kind: The value that was passed to `begin_loading`.
+        """
+        self._unloaded_log_kinds.discard(log_kind)
 
     # --- checkpoints ---
 
@@ -252,21 +266,27 @@ class LogDir:
     def write_checkpoint(self, name: str, offsets: Mapping[TopicPartition, int]) -> None:
         """Atomically replace a checkpoint file if its offsets changed. Blocking; may run in any thread.
 
-        Does nothing until all components are loaded, because the file would be incomplete.
+        Does nothing until all logs are loaded, because the file would be incomplete.
 
         Raises:
-            StorageFailure: The write failed. The caller must take the directory offline on the owner thread.
+            StorageFailure: The write failed. The caller must take the directory offline on the event loop thread.
         """
         snapshot = dict(offsets)
-        if self._last_checkpoints.get(name) == snapshot or not self.is_online or self._unloaded_components:
+        if self._last_checkpoints.get(name) == snapshot or not self.is_online or self._unloaded_log_kinds:
             return
         path = os.path.join(self.path, name)
-        self.ensure_present()  # never checkpoint into an empty mount point, whose logs are elsewhere
-        self._guarded_write(lambda: write_offsets(self._fs, path, snapshot))
+        self.ensure_present()  # If the disk was unmounted, the checkpoint must not be written to the empty mount point.
+        self._write_or_raise_storage_failure(lambda: write_offsets(self._fs, path, snapshot))
         self._last_checkpoints[name] = snapshot
 
     def may_have_checkpoint_entry(self, tp: TopicPartition) -> bool:
-        """Return whether a checkpoint file may contain an entry for the partition, possibly a stale one."""
+        """Return whether a checkpoint file may contain an entry for the partition, possibly a stale one.
+
+        Always True until this process has written the recovery point checkpoint.
+
+        Args:
+            tp: The partition, whose log need not be in this directory any more.
+        """
         return RECOVERY_POINT_CHECKPOINT not in self._last_checkpoints or any(
             tp in rows for rows in self._last_checkpoints.values()
         )
@@ -274,8 +294,9 @@ class LogDir:
     def mark_clean_shutdown(self, broker_epoch: int) -> None:
         """Write the clean shutdown file, after all logs are closed and checkpointed.
 
-        The file is not written if loading was interrupted, because some logs may still need recovery. Components that
-        were never opened are unchanged since the previous shutdown, so an aborted startup restores the file.
+        The file is not written if loading was interrupted, because some logs may still need recovery. Logs that were
+        never opened are unchanged, so if the previous shutdown was clean, a startup that is aborted before opening them
+        writes the file again.
 
         Args:
             broker_epoch: Epoch to record, or -1 if unknown.
@@ -284,12 +305,10 @@ class LogDir:
             StorageFailure: The write failed.
         """
         incomplete = (
-            self._unloaded_components & self._opened_components
-            if self.had_clean_shutdown
-            else self._unloaded_components
+            self._unloaded_log_kinds & self._opened_log_kinds if self.had_clean_shutdown else self._unloaded_log_kinds
         )
         if self.is_online and self._has_started_loading and not incomplete:
-            self._guarded_write(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
+            self._write_or_raise_storage_failure(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
 
     def release(self) -> None:
         """Release the lock and the directory handle. The lock file is harmless and is left in place."""
@@ -305,11 +324,11 @@ class LogDir:
         for name in names:
             self._fs.unlink(os.path.join(self.path, name + TMP_SUFFIX))
 
-    def _guarded_write(self, write: Callable[[], None]) -> None:
+    def _write_or_raise_storage_failure(self, write: Callable[[], None]) -> None:
         try:
             write()
         except OSError as error:
-            raise StorageFailure(f"cannot write in {self.path}: {error}", self.path) from error
+            raise StorageFailure(f"cannot write to {self.path}: {error}", self.path) from error
 
     def __repr__(self) -> str:
         return f"LogDir({self.path!r}, {'online' if self.is_online else 'offline'})"

@@ -4,8 +4,9 @@ Startup requires distinct, unlocked directories with matching cluster and node I
 directories go offline, and at least one must remain. Unrecognized files and directories are never modified.
 
 LogManager is a facade over `registry` (log locations and checkpoints), `loader` (opening and closing), `placement`
-(directory selection), `future_logs` (moves), `renames` (deletion) and `reconciliation` (startup checks). The "owner
-thread" is the thread that mutates the logs; in the broker, the event loop. See Kafka's LogManager, KIP-112 and KIP-858.
+(directory selection), `future_logs` (log directory moves), `renames` (deletion) and `reconciliation` (startup checks).
+Unless stated otherwise, methods that modify the logs must be called on one thread, which in the broker is the event
+loop thread. See Kafka's LogManager, KIP-112 and KIP-858.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from odradek.storage.dirs.reconciliation import (
     LogReconciler,
     ensure_distinct_dirs,
     ensure_no_duplicate_logs,
-    resolve_identities,
+    resolve_meta_properties,
 )
 from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpointWriter
 from odradek.storage.dirs.renames import LogRenamer
@@ -63,7 +64,7 @@ class LogManager:
         dirs: The paths in `log.dirs`.
         producer_id_expiration_ms: Idle time after which producer state is removed.
         stats: Statistics shared by all logs; None creates new ones.
-        page_cache: Page cache budget shared by all logs; None uses the default.
+        page_cache: Limit on the written data kept in the page cache, shared by all logs; None uses the default.
         open_files: Open file cache shared by all logs; None uses the default.
     """
 
@@ -106,7 +107,7 @@ class LogManager:
         self._rng = rng
         self.dirs = [LogDir(fs, normalize_path(path)) for path in dirs]
         self.stats = stats or StorageStats()
-        self.page_cache = page_cache or PageCacheBudget()  # owner thread only
+        self.page_cache = page_cache or PageCacheBudget()  # use only on the event loop thread
         self.open_files = OpenSegmentCache() if open_files is None else open_files
         self._log_factory = LogFactory(
             fs,
@@ -117,7 +118,8 @@ class LogManager:
             page_cache=self.page_cache,
             open_files=self.open_files,
         )
-        self.deletions = self._log_factory.deletions  # deleted segments of all logs; owner thread only
+        # Deleted segment files of all logs that are waiting to be unlinked. Use only on the event loop thread.
+        self.deletions = self._log_factory.deletions
         self._registry = LogRegistry(self.dirs)
         self.logs: Mapping[TopicPartition, PartitionLog] = self._registry.logs  # current logs
         self.future_logs: Mapping[TopicPartition, FutureLog] = self._registry.future_logs
@@ -130,7 +132,11 @@ class LogManager:
         self.loaders: list[LogDirLoader] = []  # set by begin_loading
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
-        """Update producer.id.expiration.ms for existing logs and logs created later."""
+        """Update producer.id.expiration.ms for existing logs and logs created later.
+
+        Args:
+            expiration_ms: Idle time after which a producer's state is removed.
+        """
         self._log_factory.producer_id_expiration_ms = expiration_ms
         for log in [*self.logs.values(), *(future_log.log for future_log in self.future_logs.values())]:
             log.set_producer_id_expiration_ms(expiration_ms)
@@ -160,7 +166,7 @@ class LogManager:
                 raise NoUsableDir(f"log.dirs: {reasons}") from failures[0][1]
             for log_dir, failure in failures:
                 log_dir.fail(failure)
-            return resolve_identities(
+            return resolve_meta_properties(
                 self._fs, self._rng, list(self.online_dirs()), node_id=node_id, new_cluster_id=new_cluster_id
             )
         except StorageError:
@@ -180,7 +186,11 @@ class LogManager:
         return failures
 
     def online_dirs(self) -> Iterator[LogDir]:
-        """Iterate over the online directories in configured order."""
+        """Iterate over the directories that have not failed.
+
+        Returns:
+            An iterator in the order of `log.dirs`.
+        """
         return self._registry.online_dirs()
 
     # --- loading: see storage.dirs.loader ---
@@ -235,7 +245,8 @@ class LogManager:
         """Check the prepared loaders for duplicate logs. Reads `partition.metadata` of any duplicates.
 
         Raises:
-            DuplicateLog: Two directories hold a used log of one partition, and their topic IDs do not differ.
+            DuplicateLog: Two directories hold a log of the same partition, both logs have been written to, and their
+                topic IDs are equal or unknown.
         """
         ensure_no_duplicate_logs(self._fs, self.loaders)
 
@@ -277,8 +288,8 @@ class LogManager:
     def _resume_deletions(self) -> None:
         """Schedule deletions interrupted by the last shutdown, unless a directory is offline.
 
-        A crash during a move can leave the old log renamed to `-delete` while its replacement is in the offline
-        directory.
+        A crash during a log directory move can leave the old log renamed to `-delete` while its replacement is in the
+        offline directory.
         """
         pending = [(loader.log_dir, path) for loader in self.loaders for path in loader.deleted_paths]
         if pending and any(not log_dir.is_online for log_dir in self.dirs):
@@ -324,7 +335,12 @@ class LogManager:
     # --- create and delete ---
 
     def set_preferred_dir(self, tp: TopicPartition, path: str) -> None:
-        """Set the directory in which the partition's log will be created, replacing any earlier preference."""
+        """Set the directory in which the partition's log will be created, replacing any earlier preference.
+
+        Args:
+            tp: The partition, which need not exist yet.
+            path: A path from `log.dirs`.
+        """
         self._placement.set_preferred_dir(tp, path)
 
     @property
@@ -370,7 +386,7 @@ class LogManager:
             config: The log config.
             directory_id: The directory assigned by the metadata, or the zero UUID if there is none.
             on_failure: Called for each directory that fails. The default takes it offline, which is only safe on the
-                owner thread.
+                event loop thread.
 
         Returns:
             The new log.
@@ -431,14 +447,18 @@ class LogManager:
         return self._registry.log_sizes()
 
     def dir_for_partition(self, tp: TopicPartition) -> LogDir | None:
-        """Return the directory that holds a partition's current log, or None."""
+        """Return the directory that holds a partition's current log, or None if it has no online log.
+
+        Args:
+            tp: The partition. Its future log, if any, is ignored.
+        """
         return self._registry.dir_by_partition.get(tp)
 
     def delete(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
         """Close a partition's current and future logs, rename them to `-delete` and schedule their deletion.
 
-        The rename becomes durable with the next purge of `deleted_logs`; after an earlier power failure, startup finds
-        a stray log. Pinned file regions remain readable.
+        The rename becomes durable with the next call to `deleted_logs.purge`. If power fails before then, startup finds
+        the log under its old name and marks it as stray. In-flight reads keep their files open and can complete.
 
         Args:
             tp: The partition to delete.
@@ -455,7 +475,11 @@ class LogManager:
             self.drop_future(tp, delay_ms=delay_ms)
 
     def mark_stray(self, tp: TopicPartition) -> None:
-        """Close a log that is not in the metadata and rename it to `-stray`, keeping its files."""
+        """Close a log that is not in the metadata and rename it to `-stray`, keeping its files.
+
+        Args:
+            tp: The partition. Nothing happens if it has no current log.
+        """
         removed = self._registry.pop(tp)
         if removed is not None:
             self._renamer.mark_stray(*removed)
@@ -470,6 +494,9 @@ class LogManager:
             log_dir: The destination directory.
             config: The log config.
 
+        Returns:
+            The empty future log, which starts at the current log's start offset.
+
         Raises:
             LogClosed: The partition has no current log, or it is already in `log_dir`.
             StorageFailure: An I/O error occurred.
@@ -481,6 +508,10 @@ class LogManager:
     def drop_future(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
         """Rename the partition's future log, if any, to `-delete` and unlink it after `delay_ms`.
 
+        Args:
+            tp: The partition whose log directory move is abandoned.
+            delay_ms: Delay before the files are unlinked.
+
         Raises:
             StorageFailure: The rename failed.
         """
@@ -488,6 +519,9 @@ class LogManager:
 
     def retire(self, tp: TopicPartition) -> RetiredLog:
         """Rename the partition's current log to `-delete` while it continues to serve reads.
+
+        Args:
+            tp: The partition whose future log is about to replace its current log. Appends must be paused.
 
         Returns:
             A handle to pass to `promote` or `restore`.
@@ -498,7 +532,11 @@ class LogManager:
         return self._future_log_manager.retire(tp)
 
     def restore(self, tp: TopicPartition, retired: RetiredLog) -> None:
-        """Undo the call to `retire` that returned `retired`.
+        """Undo `retire` by renaming the log back to the partition's name.
+
+        Args:
+            tp: The partition whose future log could not be promoted.
+            retired: The result of `retire`.
 
         Raises:
             StorageFailure: The rename failed.
@@ -507,6 +545,10 @@ class LogManager:
 
     def promote(self, tp: TopicPartition, retired: RetiredLog) -> PartitionLog:
         """Replace the retired log with the partition's future log.
+
+        Args:
+            tp: The partition, whose future log must be complete and flushed.
+            retired: The result of `retire`. That log is closed, and unlinked after file.delete.delay.ms.
 
         Returns:
             The new current log.
@@ -517,7 +559,7 @@ class LogManager:
         return self._future_log_manager.promote(tp, retired)
 
     def take_due_deletions(self, now_ms: int) -> list[tuple[LogDir, Callable[[], None]]]:
-        """Dequeue the deleted segment files whose delay has expired. Call on the owner thread.
+        """Dequeue the deleted segment files whose delay has expired. Call on the event loop thread.
 
         Args:
             now_ms: Monotonic time.
@@ -552,11 +594,20 @@ class LogManager:
         self._checkpoints.write_cleaner_offsets()
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
-        """Return a log's first dirty offset, or None if it was never cleaned."""
+        """Return a log's first dirty offset, or None if it was never cleaned.
+
+        Args:
+            tp: The log's partition.
+        """
         return self._registry.cleaner_offsets.get(tp)
 
     def set_cleaner_checkpoint(self, tp: TopicPartition, offset: int) -> None:
-        """Set a log's first dirty offset in memory; `checkpoint_cleaner_offsets` persists it."""
+        """Set a log's first dirty offset in memory; `checkpoint_cleaner_offsets` persists it.
+
+        Args:
+            tp: The log's partition. Nothing happens if it has no current log.
+            offset: The offset below which the log has been compacted.
+        """
         if tp in self.logs:
             self._registry.cleaner_offsets[tp] = offset
 
@@ -565,13 +616,21 @@ class LogManager:
     def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
         """Take a directory offline because of `failure` and close its logs.
 
+        Args:
+            log_dir: The directory. It may already be offline.
+            failure: The cause, which is logged if it is the directory's first failure.
+
         Returns:
             The partitions whose current log was in the directory.
         """
         return self._registry.handle_log_dir_failure(log_dir, failure)
 
     def dir_for_path(self, path: str | None) -> LogDir | None:
-        """Return the log directory that contains `path`, typically from a StorageFailure, or None."""
+        """Return the log directory that contains `path`, or None if there is none.
+
+        Args:
+            path: An absolute path, typically `StorageFailure.path`. None matches no directory.
+        """
         return self._registry.dir_for_path(path)
 
     def close(self, *, clean: bool = True, broker_epoch: int = -1) -> None:
@@ -628,5 +687,9 @@ class LogManager:
 
 
 def normalize_path(path: str) -> str:
-    """Return the absolute path without a trailing slash, as used for comparison and display."""
+    """Return the absolute path without a trailing slash, as used for comparison and display.
+
+    Args:
+        path: A configured directory, absolute or relative to the working directory. Symlinks are not resolved.
+    """
     return os.path.abspath(path)

@@ -11,7 +11,7 @@ from odradek.storage.types import TopicPartition
 MAX_PREFERRED_DIRS = 10_000
 """Bounds the stored preferences, because clients can name any number of nonexistent partitions."""
 EVICTION_BATCH_SIZE = MAX_PREFERRED_DIRS // 10
-"""Preferences evicted together at the limit; finding the oldest costs the same for one or many."""
+"""Number of preferences evicted at the limit. Each eviction copies all keys, so many are evicted together."""
 
 
 class LogDirSelector:
@@ -29,7 +29,8 @@ class LogDirSelector:
         """Set the directory for a log that does not exist yet, evicting the oldest entries at the limit."""
         self.preferred_dirs.pop(tp, None)
         if len(self.preferred_dirs) >= MAX_PREFERRED_DIRS:
-            for oldest in tuple(self.preferred_dirs)[:EVICTION_BATCH_SIZE]:  # copied: other threads remove entries
+            # Iterate over a copy, because other threads remove entries.
+            for oldest in tuple(self.preferred_dirs)[:EVICTION_BATCH_SIZE]:
                 self.preferred_dirs.pop(oldest, None)
         self.preferred_dirs[tp] = path
 

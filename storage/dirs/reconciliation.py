@@ -1,7 +1,7 @@
 """Validates the log directories at startup and reconciles their logs with the cluster metadata.
 
-Directory identities and duplicate logs are checked before any log is opened. Topic ID conflicts and future logs are
-resolved once the metadata provides the topics and directory assignments. See KAFKA-16234 and KIP-858.
+The IDs in `meta.properties` and duplicate logs are checked before any log is opened. Topic ID conflicts and future logs
+are resolved once the metadata provides the topics and directory assignments. See KAFKA-16234 and KIP-858.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def ensure_distinct_dirs(fs: FileSystem, dirs: Sequence[LogDir]) -> None:
         seen[canonical] = log_dir.path
 
 
-def resolve_identities(
+def resolve_meta_properties(
     fs: FileSystem, rng: Rng, dirs: Sequence[LogDir], *, node_id: int, new_cluster_id: str | None
 ) -> str:
     """Validate the directories' `meta.properties` and assign missing IDs in memory. Blocks on disk I/O.
@@ -86,7 +86,7 @@ def resolve_identities(
         directory_ids.add(properties.directory_id)
     cluster_id = cluster_id or new_cluster_id or format_uuid(random_uuid(rng.random_bytes))
     for log_dir in dirs:
-        log_dir.assign_identity(cluster_id, node_id, rng)
+        log_dir.init_meta_properties(cluster_id, node_id, rng)
     return cluster_id
 
 
@@ -169,7 +169,7 @@ class LogReconciler:
             self._renamer.mark_stray(log, log_dir)
 
     def reconcile_future_logs(self, is_current: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
-        """Resolve the future logs left by interrupted moves.
+        """Resolve the future logs left by interrupted log directory moves.
 
         - If the topic was deleted or recreated, or the current log is in the same directory, mark it as stray.
         - If the current log exists, keep the future log so that the move resumes.
@@ -213,4 +213,6 @@ class LogReconciler:
             logger.error("cannot promote future log partition=%s dir=%s reason=%s", future_log.tp, future_path, failure)
         else:
             self._renamer.deleted_logs.mark_unsynced(future_log.log_dir)
-            logger.info("promoted future log partition=%s dir=%s end=%d", future_log.tp, log.path, log.log_end_offset)
+            logger.info(
+                "promoted future log partition=%s dir=%s log_end_offset=%d", future_log.tp, log.path, log.log_end_offset
+            )

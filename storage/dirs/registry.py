@@ -28,12 +28,17 @@ from odradek.storage.types import TopicPartition
 class FutureLog:
     """A copy of a partition's log that is being built in another log directory (KIP-113).
 
-    The move appends to it in sequential steps. During a step the log belongs to an executor thread, otherwise to the
-    thread that owns the logs. Closing is deferred until the step ends, because a descriptor closed during a write could
-    be reused for another file.
+    Data is copied into it in sequential steps of bounded size. During a step only an executor thread may access the
+    log, and between steps only the event loop thread. Closing is deferred until the step ends, because a descriptor
+    closed during a write could be reused for another file.
 
-    Until it is promoted, a future log has its own statistics, deletion queue and open file cache. All methods except
-    `unlink_deleted_segments` must be called on the owner thread.
+    Until it is promoted to the current log, a future log has its own statistics, deletion queue and open file cache.
+    All methods except `unlink_deleted_segments` must be called on the event loop thread.
+
+    Args:
+        fs: File system that holds the log.
+        log: The open log in the partition's `-future` directory.
+        log_dir: The destination log directory.
     """
 
     __slots__ = ("_deferred_cleanup", "_fs", "is_busy", "is_detached", "log", "log_dir")
@@ -212,7 +217,7 @@ class OffsetCheckpointWriter:
     takes precedence.
 
     All methods block on disk I/O and may run in any thread. They raise StorageFailure only after writing the other
-    directories; the caller must take the failed directory offline on the thread that owns the logs.
+    directories; the caller must take the failed directory offline on the event loop thread.
     """
 
     __slots__ = ("_registry",)

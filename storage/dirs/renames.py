@@ -37,7 +37,11 @@ class LogDeletionQueue:
         self._unsynced_dirs: set[LogDir] = set()  # directories with renames since their last fsync
 
     def mark_unsynced(self, log_dir: LogDir) -> None:
-        """Record a rename in `log_dir`, so that the next purge fsyncs the directory."""
+        """Record a rename in `log_dir`, so that the next purge fsyncs the directory.
+
+        Args:
+            log_dir: The log directory in which a partition directory was renamed.
+        """
         self._unsynced_dirs.add(log_dir)
 
     def schedule(self, due_ms: int, log_dir: LogDir, path: str) -> None:
@@ -137,7 +141,7 @@ class LogRenamer:
             logger.error("cannot rename stray log partition=%s reason=%s", log.tp, failure)
 
     def _close_and_rename(self, log: PartitionLog, log_dir: LogDir, suffix: str) -> bool:
-        log.close_without_flush()  # no flush is needed
+        log.close_without_flush()  # The log will not be served again, so it needs no flush.
         if not log_dir.is_online:
             return False
         self.rename(log, log_dir, self.unique_dir_name(log.tp, suffix))

@@ -21,7 +21,11 @@ class Clock(Protocol):
 
 
 def monotonic_ms(clock: Clock) -> int:
-    """Return the monotonic time in milliseconds, for delays that must ignore wall clock changes."""
+    """Return the monotonic time in milliseconds, for delays that must ignore wall clock changes.
+
+    Args:
+        clock: The clock to read.
+    """
     return clock.monotonic_ns() // 1_000_000
 
 
@@ -33,7 +37,11 @@ class Rng(Protocol):
         ...
 
     def random_bytes(self, count: int) -> bytes:
-        """Return `count` random bytes for identifiers."""
+        """Return `count` random bytes for identifiers.
+
+        Args:
+            count: Length of the result.
+        """
         ...
 
 
@@ -60,7 +68,11 @@ class SystemRng:
         return int.from_bytes(os.urandom(4), "big", signed=True)
 
     def random_bytes(self, count: int) -> bytes:
-        """Return `count` random bytes."""
+        """Return `count` random bytes.
+
+        Args:
+            count: Length of the result.
+        """
         return os.urandom(count)
 
 

@@ -29,33 +29,71 @@ class DiskSpace(NamedTuple):
 
 
 class File(Protocol):
-    """An open file with positional I/O. Closing is deferred while the file is pinned."""
+    """An open file with positional I/O.
+
+    `pin` and `unpin` count the operations that still use the descriptor, such as a response being sent from the file.
+    `close` is deferred until that count is zero.
+    """
 
     fd: int
     path: str
 
     def read_at(self, size: int, position: int) -> bytes:
-        """Read `size` bytes at `position`, or fewer at end of file. May block on disk I/O."""
+        """Read a byte range. May block on disk I/O.
+
+        Args:
+            size: Number of bytes to read.
+            position: Byte position to start at.
+
+        Returns:
+            `size` bytes, or fewer at end of file.
+        """
         ...
 
     def read_into(self, buffer: memoryview, position: int) -> int:
-        """Read into `buffer` at `position` and return the byte count, which is short only at end of file."""
+        """Read into an existing buffer.
+
+        Args:
+            buffer: Writable destination. Its length is the number of bytes to read.
+            position: Byte position in the file to start at.
+
+        Returns:
+            The number of bytes read, which is less than requested only at end of file.
+        """
         ...
 
     def write_at(self, data: Buffer, position: int) -> None:
-        """Write all of `data` at `position` to the page cache, or raise OSError."""
+        """Write all of `data` at `position` to the page cache, or raise OSError.
+
+        Args:
+            data: The bytes to write. They are not durable until `sync`.
+            position: Byte position in the file.
+        """
         ...
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
-        """Write all `buffers` consecutively starting at `position`, or raise OSError."""
+        """Write all `buffers` consecutively starting at `position`, or raise OSError.
+
+        Args:
+            buffers: Any number of buffers, in file order.
+            position: Byte position of the first buffer in the file.
+        """
         ...
 
     def truncate(self, size: int) -> None:
-        """Set the file size. Extending the file creates a zero-filled hole."""
+        """Set the file size. Extending the file creates a zero-filled hole.
+
+        Args:
+            size: New size in bytes.
+        """
         ...
 
     def reserve(self, size: int) -> None:
-        """Allocate disk blocks up to `size` without changing the file size, or raise OSError."""
+        """Allocate disk blocks up to `size` without changing the file size, or raise OSError.
+
+        Args:
+            size: Number of bytes to allocate, counted from the start of the file.
+        """
         ...
 
     def size(self) -> int:
@@ -127,6 +165,9 @@ class DirHandle(Protocol):
     def is_same_dir(self, path: str) -> bool:
         """Return whether `path` exists and refers to this directory. Blocks on disk I/O.
 
+        Args:
+            path: The path under which the directory was opened.
+
         Raises:
             OSError: The path could not be checked.
         """
@@ -141,27 +182,58 @@ class FileSystem(Protocol):
     """Path-based file and directory operations. All paths are absolute."""
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> File:
-        """Open an existing file, or create it when missing and `create` is set."""
+        """Open a regular file without truncating it.
+
+        Args:
+            path: The file to open.
+            create: Create a missing file instead of raising FileNotFoundError.
+            writable: If False, open the file read-only.
+
+        Returns:
+            The open file, which the caller must close.
+        """
         ...
 
     def open_direct(self, path: str) -> DirectFile | None:
-        """Open an existing file with O_DIRECT; return None if the file system does not support it."""
+        """Open an existing file with O_DIRECT; return None if the file system does not support it.
+
+        Args:
+            path: The file to open for writing.
+        """
         ...
 
     def read_file(self, path: str) -> bytes:
-        """Return the contents of a file, or raise FileNotFoundError."""
+        """Return the contents of a file, or raise FileNotFoundError.
+
+        Args:
+            path: A regular file that is small enough to hold in memory.
+        """
         ...
 
     def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
-        """Create or replace the content of `path` in place and, by default, fdatasync it."""
+        """Create or replace the content of `path` in place and, by default, fdatasync it.
+
+        Args:
+            path: The file to write. The replacement is not atomic.
+            data: The complete new contents.
+            sync: Whether to make the contents durable. A new directory entry also needs `sync_dir`.
+        """
         ...
 
     def list_dir(self, path: str) -> list[DirEntry]:
-        """Return the entries sorted by name."""
+        """Return the entries sorted by name.
+
+        Args:
+            path: The directory to list, without recursion.
+        """
         ...
 
     def exists(self, path: str) -> bool:
-        """Return whether the path exists, following symlinks."""
+        """Return whether the path exists, following symlinks.
+
+        Args:
+            path: A file or directory.
+        """
         ...
 
     def is_dir(self, path: str) -> bool:
@@ -169,35 +241,69 @@ class FileSystem(Protocol):
         ...
 
     def file_size(self, path: str) -> int:
-        """Return the size of a file in bytes."""
+        """Return the size of a file in bytes.
+
+        Args:
+            path: An existing file.
+        """
         ...
 
     def mtime_ms(self, path: str) -> int:
-        """Return the modification time in wall-clock milliseconds."""
+        """Return the modification time in wall-clock milliseconds.
+
+        Args:
+            path: An existing file.
+        """
         ...
 
     def set_mtime_ms(self, path: str, mtime_ms: int) -> None:
-        """Set the modification time."""
+        """Set the modification time.
+
+        Args:
+            path: An existing file.
+            mtime_ms: Milliseconds since the Unix epoch.
+        """
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """Atomically rename `source`, replacing any file at `target`."""
+        """Atomically rename `source`, replacing any file at `target`.
+
+        Args:
+            source: An existing file or directory.
+            target: The new path on the same file system. It is not durable until `sync_dir`.
+        """
         ...
 
     def unlink(self, path: str) -> None:
-        """Remove a file if it exists."""
+        """Remove a file if it exists.
+
+        Args:
+            path: The file. Open handles to it remain usable.
+        """
         ...
 
     def make_dirs(self, path: str) -> None:
-        """Create a directory and its parents if they do not exist."""
+        """Create a directory and its parents if they do not exist.
+
+        Args:
+            path: The directory to create.
+        """
         ...
 
     def remove_dir(self, path: str) -> None:
-        """Remove an empty directory if it exists."""
+        """Remove an empty directory if it exists.
+
+        Args:
+            path: The directory to remove.
+        """
         ...
 
     def sync_dir(self, path: str) -> None:
-        """Make creations, renames and removals in `path` durable."""
+        """Make creations, renames and removals in `path` durable.
+
+        Args:
+            path: The directory to fsync. The contents of its files are not synced.
+        """
         ...
 
     def drop_cached(self, path: str, position: int, size: int) -> None:
@@ -205,17 +311,39 @@ class FileSystem(Protocol):
         ...
 
     def lock(self, path: str) -> DirLock:
-        """Acquire an exclusive file lock, or raise BlockingIOError if another process holds it."""
+        """Acquire an exclusive file lock, or raise BlockingIOError if another process holds it.
+
+        Args:
+            path: The lock file, which is created if it is missing.
+
+        Returns:
+            The lock, which is held until it is released or the process exits.
+        """
         ...
 
     def open_dir(self, path: str) -> DirHandle:
-        """Open a directory so that its removal or replacement can be detected later."""
+        """Open a directory so that its removal or replacement can be detected later.
+
+        Args:
+            path: An existing directory.
+
+        Returns:
+            A handle that the caller must close.
+        """
         ...
 
     def space(self, path: str) -> DiskSpace:
-        """Return the disk space of the file system that contains `path`. Blocks on disk I/O."""
+        """Return the disk space of the file system that contains `path`. Blocks on disk I/O.
+
+        Args:
+            path: An existing file or directory.
+        """
         ...
 
     def realpath(self, path: str) -> str:
-        """Return the canonical path, with symlinks resolved."""
+        """Return the canonical path, with symlinks resolved.
+
+        Args:
+            path: The path to resolve, which need not exist.
+        """
         ...

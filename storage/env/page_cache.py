@@ -39,6 +39,11 @@ class AlignedBufferPool:
 def load(fd: int, position: int, size: int) -> None:
     """Read [position, position + size) into the page cache. Blocking; call from an executor.
 
+    Args:
+        fd: File descriptor, which must stay open during the call.
+        position: Byte position to start at.
+        size: Number of bytes. Reading stops early at end of file.
+
     Raises:
         OSError: The read failed.
     """
@@ -51,7 +56,13 @@ def load(fd: int, position: int, size: int) -> None:
 
 
 def read_ahead_end(position: int, size: int, max_bytes: int) -> int:
-    """Return the end position to prefetch to: the end of the read plus min(size, max_bytes)."""
+    """Return the end position to prefetch to: the end of the read plus min(size, max_bytes).
+
+    Args:
+        position: Byte position of the current read.
+        size: Size of the current read in bytes.
+        max_bytes: Maximum number of bytes to prefetch beyond it.
+    """
     return position + size + min(size, max_bytes)
 
 
@@ -59,6 +70,11 @@ def advise_will_need(fd: int, position: int, end: int) -> None:
     """Ask the kernel to prefetch [position, end), up to the end of the file. Errors are ignored.
 
     May block on the disk's request queue; call from an executor.
+
+    Args:
+        fd: File descriptor, which must stay open during the call.
+        position: Byte position to start at.
+        end: Exclusive end position.
     """
     try:
         end = min(end, os.fstat(fd).st_size)

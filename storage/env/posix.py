@@ -25,7 +25,11 @@ def default_run_sync(sync: Callable[[int], None], fd: int, path: str) -> None:
 
 
 class PosixFile:
-    """A file descriptor. Pins defer `close`, so that a file region stays valid while it is being sent."""
+    """An open file descriptor.
+
+    `pin` and `unpin` count the operations that still use the descriptor, such as a response being sent from the file.
+    `close` is deferred until that count is zero.
+    """
 
     __slots__ = ("_is_close_requested", "_pin_count", "_run_sync", "fd", "path")
 
@@ -263,14 +267,21 @@ class PosixFileSystem:
             if error.errno == errno.EINVAL:
                 return None
             raise
-        block_bytes = _platform.direct_block_bytes(fd)
+        block_bytes = _platform.get_direct_io_alignment(fd)
         if block_bytes is None or DIRECT_WRITE_CHUNK_BYTES % block_bytes:
             os.close(fd)
             return None
         return PosixDirectFile(fd, path, block_bytes, self._buffer_pool)
 
     def read_file(self, path: str) -> bytes:
-        """Return the contents of a file."""
+        """Return the contents of a file.
+
+        Args:
+            path: A regular file that is small enough to hold in memory.
+
+        Raises:
+            OSError: The file is missing, unreadable or not a regular file.
+        """
         fd, size = _open_regular_file(path, READ_ONLY)  # avoids a file object: startup reads thousands of small files
         try:
             data = pread(fd, size, 0)
@@ -309,7 +320,11 @@ class PosixFileSystem:
         return entries
 
     def exists(self, path: str) -> bool:
-        """Return whether the path exists."""
+        """Return whether the path exists.
+
+        Args:
+            path: A file or directory. Symlinks are followed.
+        """
         return os.path.exists(path)
 
     def is_dir(self, path: str) -> bool:
@@ -329,7 +344,7 @@ class PosixFileSystem:
         os.utime(path, ns=(mtime_ms * 1_000_000, mtime_ms * 1_000_000))
 
     def rename(self, source: str, target: str) -> None:
-        """Atomically rename."""
+        """Atomically rename `source`, replacing any file at `target`."""
         os.rename(source, target)
 
     def unlink(self, path: str) -> None:
@@ -359,7 +374,13 @@ class PosixFileSystem:
             os.close(fd)
 
     def drop_cached(self, path: str, position: int, size: int) -> None:
-        """Evict the clean pages of a byte range from the page cache."""
+        """Evict the clean pages of a byte range from the page cache.
+
+        Args:
+            path: The file. A missing file is ignored.
+            position: Byte position at which the range starts.
+            size: Length of the range in bytes.
+        """
         try:
             fd, _ = _open_regular_file(path, READ_ONLY)
         except FileNotFoundError:

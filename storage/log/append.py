@@ -4,7 +4,7 @@ A leader append runs these steps in order:
 
 1. Validate, so that a rejected batch changes nothing.
 2. Check the size against segment.bytes, so that an oversized batch does not cause a roll.
-3. On a scheduled topic, check the delivery time of a client batch, also before any roll. Duplicates are
+3. On a topic with scheduled delivery, check the delivery time of a client batch, also before any roll. Duplicates are
    acknowledged regardless of their timestamp. No other append can happen between this step and step 7.
 4. Roll if needed. As in Kafka this precedes the producer checks: a roll is harmless, but its producer snapshot
    must not include the new batch.
@@ -59,7 +59,7 @@ from odradek.storage.log.validator import ValidatedBatch, validate
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
-from odradek.storage.segment.log_file import RecentHeaders, has_valid_crc, parse_any_header
+from odradek.storage.segment.log_file import RecentHeaders, has_valid_crc, parse_header_any_magic
 from odradek.storage.segment.segment import LogSegment, check_index_size
 from odradek.storage.types import AppendOrigin
 
@@ -122,7 +122,7 @@ class BatchSet:
 
     def _first_offset(self, data: memoryview) -> int:
         """Return a lower bound for the first offset. A legacy message stores only its last offset."""
-        header = parse_any_header(data, 0)
+        header = parse_header_any_magic(data, 0)
         if header.magic >= MAGIC_V2:
             return header.base_offset
         return max(self.first_offset, self.last_offset - MAX_RELATIVE_OFFSET)
@@ -134,11 +134,11 @@ class BatchSet:
         batch_end = position + parse_prefix(data, position).size_bytes
         if batch_end > len(data):
             return position
-        header = parse_any_header(data, position)
+        header = parse_header_any_magic(data, position)
         if not has_valid_crc(header, data[position:batch_end]):
-            raise CorruptRecord(f"batch at {header.base_offset} has a wrong CRC")
+            raise CorruptRecord(f"batch at offset {header.base_offset} has a wrong CRC")
         if header.base_offset < self.end_offset:
-            raise InvalidRecord(f"batch at {header.base_offset} is below the log end offset {self.end_offset}")
+            raise InvalidRecord(f"batch at offset {header.base_offset} is below the log end offset {self.end_offset}")
         self.batches.append((position, header.last_offset, header.max_timestamp))
         self.end_offset = header.next_offset
         return batch_end
@@ -162,9 +162,9 @@ class BatchSet:
             if batch_end > size or magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
                 break
             if crc32c(data[position + CRC_START : batch_end]) != crc:
-                raise CorruptRecord(f"batch at {base_offset} has a wrong CRC")
+                raise CorruptRecord(f"batch at offset {base_offset} has a wrong CRC")
             if base_offset < end_offset:
-                raise InvalidRecord(f"batch at {base_offset} is below the log end offset {end_offset}")
+                raise InvalidRecord(f"batch at offset {base_offset} is below the log end offset {end_offset}")
             if epoch != latest_epoch:
                 self.epochs.append((epoch, base_offset))
                 latest_epoch = epoch
@@ -209,7 +209,7 @@ def should_roll(
 
 
 def roll(state: LogState, new_base_offset: int) -> LogSegment:
-    """Seal the active segment and create a new one. Blocks on file creation.
+    """Close the active segment to appends and create a new one. Blocks on file creation.
 
     An empty active segment with the same base offset is recreated.
 
@@ -221,15 +221,17 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
     active = state.segments.active
     is_replaced = active.base_offset == new_base_offset
     if is_replaced:
-        assert active.log.size == 0, f"{active} cannot be replaced by a segment of the same base"
+        assert active.log.size == 0, f"{active} is not empty, so it cannot be recreated"
         state.segments.remove(active)
         active.unlink()
     else:
-        state.unsynced_files += active.file_paths()  # the recovery point may already be at its end
+        # If the recovery point is already at the end of this segment, the next flush would skip its files.
+        state.unsynced_files += active.file_paths()
         active.seal()
         state.segments.mark_used(active)
         state.producers.map_end_offset = new_base_offset
-        take_snapshot(state.fs, state.path, state.producers, sync=False)  # loading detects and replaces a partial write
+        # No fsync is needed, because loading detects and replaces a partially written snapshot.
+        take_snapshot(state.fs, state.path, state.producers, sync=False)
     segment = state.new_segment(new_base_offset)
     segment.create_files()
     state.segments.add(segment)

@@ -29,6 +29,9 @@ class LogCompaction:
             checkpoint: Cleaner checkpoint offset, or None if the log was never cleaned.
             now_ms: Current time in epoch milliseconds.
 
+        Returns:
+            The offset range that has not been compacted yet and is eligible for cleaning.
+
         Raises:
             StorageFailure: An I/O error occurred.
         """
@@ -56,7 +59,7 @@ class LogCompaction:
         )
 
     def begin_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
-        """Prepare to install a cleaned group.
+        """Prepare to replace a group of source segments with their cleaned versions.
 
         Args:
             group: The cleaned segments and their sources.
@@ -80,6 +83,9 @@ class LogCompaction:
 
     def install(self, result: CleaningResult) -> bool:
         """Synchronously install every group of a completed pass. Blocks on disk I/O.
+
+        Args:
+            result: The cleaned segment groups that the cleaning task produced.
 
         Returns:
             False if the log is closed or the sources of any group have changed.

@@ -1,8 +1,10 @@
 """Copying a live log to its future log in another log directory.
 
-Each step is planned on the owner thread, run in any thread and completed on the owner thread. While a step runs, its
-thread owns the future log and holds only a pinned region of the source. Batches keep their offsets and bytes; the
-future log builds its own segments, indexes, epochs and producer state.
+The copy proceeds in steps (`CopyStep`), each of which copies one byte range of a source segment. `LogCopier.plan`
+creates a step on the event loop thread, the step runs in any thread, and its result is applied on the event loop
+thread. While a step runs, its thread has exclusive use of the future log. It accesses the source only through a file
+region, which keeps the file open. Batches keep their offsets and bytes; the future log builds its own segments,
+indexes, epochs and producer state.
 
 The source acts as the leader. The first step truncates the future log to the common prefix: logs with the same leader
 epoch at an offset are identical up to that offset (KIP-101), which equal end offsets do not guarantee. Later
@@ -63,6 +65,11 @@ class CopyStep:
     """One copy step: truncate the future log, append a region and update its offsets.
 
     Call `run_chunk` until it returns False.
+
+    Args:
+        copier: The copier that created the step.
+        truncation_offset: Offset to truncate the future log to first, or None to keep its data.
+        truncate_fully: Whether to empty the future log and restart it at the source's log start offset.
     """
 
     __slots__ = (
@@ -166,14 +173,14 @@ class CopyStep:
             copier.unflushed_bytes = 0
 
     def release(self) -> None:
-        """Release the source region. Idempotent; owner thread only."""
+        """Release the source region. Idempotent; call on the event loop thread."""
         region, self._region = self._region, None
         if region is not None:
             region.release()
 
 
 class LogCopier:
-    """Copies one log to its future log. Used on the owner thread, except for calls from `CopyStep`.
+    """Copies one log to its future log. Used on the event loop thread, except for calls from `CopyStep`.
 
     Args:
         source: The current log. It may have only one active copier.
@@ -227,7 +234,7 @@ class LogCopier:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the future log can be promoted: caught up, flushed and with the same log start offset."""
+        """Whether the future log can replace the source: caught up, flushed and with the same log start offset."""
         state = self._target_state
         return (
             self.is_caught_up
@@ -236,7 +243,11 @@ class LogCopier:
         )
 
     def is_nearly_caught_up(self, max_bytes: int) -> bool:
-        """Return whether at most `max_bytes` remain, so that appends can be paused to finish the copy."""
+        """Return whether at most `max_bytes` remain, so that appends can be paused to finish the copy.
+
+        Args:
+            max_bytes: The most data that may be copied while appends are paused.
+        """
         return self.is_caught_up or (
             self._is_divergence_checked and self._truncation_offset is None and self.remaining_bytes <= max_bytes
         )
@@ -327,7 +338,10 @@ class LogCopier:
         return cursor
 
     def on_step_completed(self, step: CopyStep) -> None:
-        """Release a successful step and advance the cursor.
+        """Advance the copy position after a successful step, and release the step's file region.
+
+        Args:
+            step: A step from `plan` whose `run_chunk` has returned False.
 
         Raises:
             CorruptRecord: The source file is shorter than expected.
@@ -336,7 +350,7 @@ class LogCopier:
         if step.is_short_read and self._truncation_offset is None:
             self._cursor = None
             raise CorruptRecord(f"{step.path} is shorter than expected")
-        self._target_state.first_unverified_offset = None  # truncated by the first step
+        self._target_state.first_unverified_offset = None  # The first step truncated any unverified data.
         self.copied_bytes += step.copied_bytes
         self._min_read_bytes = step.needed_bytes
         cursor = step.cursor
@@ -345,7 +359,11 @@ class LogCopier:
         )
 
     def on_step_failed(self, step: CopyStep) -> None:
-        """Release a failed step. The next step checks for divergence again."""
+        """Release the file region of a failed step. The next step checks for divergence again.
+
+        Args:
+            step: A step from `plan` that did not finish.
+        """
         step.release()
         self._cursor = None
         self._is_divergence_checked = False
@@ -370,7 +388,7 @@ class LogCopier:
 
     def delete_segments_below_log_start(self) -> None:
         """Delete the future log's segments that are entirely below its log start offset."""
-        removal = detach_segments_below_log_start(self._target_state)
-        if removal is not None:
-            removal.rename()
-            complete_deletion(self._target_state, removal)
+        deletion = detach_segments_below_log_start(self._target_state)
+        if deletion is not None:
+            deletion.rename()
+            complete_deletion(self._target_state, deletion)

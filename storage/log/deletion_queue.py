@@ -1,8 +1,8 @@
 """Delayed unlinking of `.deleted` files.
 
-All logs of a broker share one queue, which is accessed only on the owner thread. The unlinking itself may run in any
-thread. Deadlines are monotonic and fixed when scheduled, so changes to `file.delete.delay.ms` or the wall clock do not
-affect them. The queue is lost in a crash; loading a log removes its `.deleted` files.
+All logs of a broker share one queue, which is accessed only on the event loop thread. The unlinking itself may run in
+any thread. Deadlines are monotonic and fixed when scheduled, so changes to `file.delete.delay.ms` or the wall clock do
+not affect them. The queue is lost in a crash; loading a log removes its `.deleted` files.
 """
 
 from __future__ import annotations
@@ -34,7 +34,14 @@ class FileDeletionQueue:
             heappush(self._pending, (due_ms, self._sequence, paths))
 
     def pop_due(self, now_ms: int) -> list[str]:
-        """Remove and return the paths due at monotonic `now_ms`, earliest first, for the caller to unlink."""
+        """Remove the files whose deadline has passed from the queue.
+
+        Args:
+            now_ms: Current time on the monotonic clock, in milliseconds.
+
+        Returns:
+            The paths that the caller must unlink, earliest deadline first.
+        """
         due: list[str] = []
         while self._pending and self._pending[0][0] <= now_ms:
             due += heappop(self._pending)[2]
@@ -52,6 +59,10 @@ class FileDeletionQueue:
 def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:
     """Unlink files, ignoring missing ones. Blocks on disk I/O; may run in any thread.
 
+    Args:
+        fs: The file system that holds the log.
+        paths: The files to unlink, usually from `FileDeletionQueue.pop_due`.
+
     Raises:
         StorageFailure: A file could not be unlinked.
     """
@@ -63,7 +74,15 @@ def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:
 
 
 def remove_log_files(fs: FileSystem, path: str) -> None:
-    """Remove the files in a partition directory, and the directory unless it has subdirectories."""
+    """Remove the files in a partition directory, and the directory unless it has subdirectories.
+
+    Args:
+        fs: The file system that holds the log.
+        path: The partition directory.
+
+    Raises:
+        OSError: Listing the directory or unlinking a file failed. A failure to remove the directory is only logged.
+    """
     for entry in fs.list_dir(path):
         if not entry.is_dir:
             fs.unlink(os.path.join(path, entry.name))

@@ -4,8 +4,9 @@ A direct write blocks on the disk, so a log owned by the event loop buffers appe
 thread, one write at a time and in order. Appends that arrive during a write are combined into the next one. Records
 stay above the high watermark until their write completes, so data that a process crash would lose is never exposed.
 
-A sealed segment with unwritten data stays ahead of its successor in the queue, and its last write trims it. If the
-process dies before that, recovery finds the incomplete tail and drops the later segments.
+A rolled segment with unwritten data stays ahead of the next segment in the queue, and its last write removes the
+padding at the end of the file. If the process dies before that, recovery finds that the segment is incomplete and
+deletes the later segments.
 """
 
 from __future__ import annotations
@@ -38,16 +39,19 @@ class DirectWritePlan:
             raise StorageFailure(f"cannot write: {error}", self.file.path) from error
 
     def complete(self) -> None:
-        """Apply a successful write to the file's state. Owner thread only."""
+        """Apply a successful write to the file's state. Call on the event loop thread."""
         self.file.on_write_completed(self._write)
 
     def release(self) -> None:
-        """Unpin the files after a failed write. Owner thread only."""
+        """Drop the references that keep the files open, after a failed write. Call on the event loop thread."""
         self._write.release()
 
 
 class LogDirectWriter:
-    """Plans and completes the direct writes of one log. Owner thread only."""
+    """Creates the direct writes of one log and applies their results.
+
+    Not thread-safe; use it on the event loop thread.
+    """
 
     __slots__ = ("_queue", "_state")
 
@@ -56,7 +60,9 @@ class LogDirectWriter:
         self._queue = state.write_queue
 
     def enable_deferred_writes(self) -> None:
-        """Buffer direct I/O appends from now on. The caller must write them using `plan`."""
+        """Buffer direct I/O appends from now on. The caller must write them by running the writes
+        that `plan` returns.
+        """
         self._queue.is_deferred = True
 
     @property
@@ -67,8 +73,8 @@ class LogDirectWriter:
     @property
     def unwritten_bytes(self) -> int:
         """The number of buffered bytes."""
-        tails = (file.direct_appender for file in self._queue.files)
-        return sum(tail.cache.end - tail.written_bytes for tail in tails if tail is not None)
+        appenders = (file.direct_appender for file in self._queue.files)
+        return sum(appender.cache.end - appender.written_bytes for appender in appenders if appender is not None)
 
     @property
     def written_end_offset(self) -> int:
@@ -88,12 +94,20 @@ class LogDirectWriter:
         return None if write is None else DirectWritePlan(file, write, _file_end_offset(self._state, file))
 
     def on_write_completed(self, plan: DirectWritePlan) -> None:
-        """Complete a successful write, allowing its records to become visible."""
+        """Complete a successful write, allowing its records to become visible.
+
+        Args:
+            plan: The write, after its `run` returned.
+        """
         plan.complete()
         self._queue.written_end_offset = min(plan.target_offset, self._state.offsets.log_end_offset)
 
     def on_write_failed(self, plan: DirectWritePlan) -> None:
-        """Release a failed write. The log is unusable afterwards."""
+        """Release the files of a failed write. The log is unusable afterwards.
+
+        Args:
+            plan: The write whose `run` raised.
+        """
         plan.release()
 
     def drain(self) -> None:

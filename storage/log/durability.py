@@ -1,14 +1,15 @@
 """Log flushes and writeback.
 
-Both are planned on the owner thread, run in any thread and completed on the owner thread. A plan is immutable and pins
-its files, so the log stays usable while it runs.
+For both, the event loop thread creates a plan, which is an immutable list of the files to fsync. The plan runs in any
+thread, and its result is applied on the event loop thread. A plan pins its files (holds a reference that keeps them
+open), so the log stays usable while it runs.
 
 A flush makes batches, indexes, the leader epoch checkpoint and directory entries durable. Only then does
 the recovery point advance.
 
-A writeback fsyncs the active `.log` after each window of appended bytes, so that dirty pages do not build up. It does
-not cover indexes or directory entries and so does not move the recovery point. It is not used with direct I/O or for
-logs that flush on every append.
+A writeback fsyncs the active `.log` whenever a configured number of bytes (the writeback window) has been appended, so
+that dirty pages do not build up. It does not cover indexes or directory entries and so does not move the recovery
+point. It is not used with direct I/O or for logs that flush on every append.
 
 A failed fsync is never retried. The kernel may have dropped the dirty pages, so the log directory goes offline.
 """
@@ -30,8 +31,17 @@ from odradek.storage.segment.segment import LogSegment
 class FlushPlan:
     """The files to fsync so that everything below `target_offset` is durable.
 
-    The active segment's files are pinned. Sealed segments are opened by path one at a time to bound descriptor use, and
-    are skipped if they have been deleted.
+    The active segment's files are pinned. Sealed (rolled) segments are opened by path one at a time to bound descriptor
+    use, and are skipped if they have been deleted.
+
+    Args:
+        fs: The file system that holds the log.
+        files: Open files of the active segment.
+        sealed_paths: Paths of the other files to fsync.
+        directories: The partition directory and possibly its parent; empty if no directory entries changed.
+        target_offset: The recovery point after a successful flush.
+        segment_sizes: Each flushed segment and the size of its `.log` in bytes.
+        epoch_checkpoint: The leader epoch checkpoint to write, or None if it is up to date.
     """
 
     __slots__ = ("_directories", "_files", "_fs", "_sealed_paths", "epoch_checkpoint", "segment_sizes", "target_offset")
@@ -52,10 +62,10 @@ class FlushPlan:
         self._fs = fs
         self._files = files
         self._sealed_paths = sealed_paths
-        self._directories = directories  # empty if no directory entries changed
+        self._directories = directories
         self.target_offset = target_offset
-        self.segment_sizes = segment_sizes  # each segment and the `.log` size being flushed
-        self.epoch_checkpoint = epoch_checkpoint  # None if the checkpoint is up to date
+        self.segment_sizes = segment_sizes
+        self.epoch_checkpoint = epoch_checkpoint
 
     def run(self) -> None:
         """Fsync the files, write the epoch checkpoint and fsync the directories, from any thread.
@@ -104,14 +114,18 @@ class FlushPlan:
         return len(self.segment_sizes) > bool(self._files)
 
     def release(self) -> None:
-        """Unpin the files. Idempotent; owner thread only."""
+        """Unpin the files. Idempotent; call on the event loop thread."""
         files, self._files = self._files, []
         for file in files:
             file.unpin()
 
 
 class WritebackPlan:
-    """An fsync of one pinned `.log` file, covering the bytes below position `end`."""
+    """An fsync of one pinned `.log` file, covering the bytes below position `end`.
+
+    Args:
+        segment: The active segment. Its current size becomes `end`.
+    """
 
     __slots__ = ("_file", "end", "segment")
 
@@ -133,12 +147,15 @@ class WritebackPlan:
             raise StorageFailure(f"cannot write back: {error}", self._file.path) from error
 
     def release(self) -> None:
-        """Unpin the file. Call exactly once, on the owner thread."""
+        """Unpin the file. Call exactly once, on the event loop thread."""
         self._file.unpin()
 
 
 class LogDurability:
-    """Plans and completes the flushes and writebacks of one log. Owner thread only."""
+    """Plans and completes the flushes and writebacks of one log.
+
+    Not thread-safe; use it on the event loop thread.
+    """
 
     __slots__ = ("_state",)
 
@@ -182,7 +199,11 @@ class LogDurability:
         return config.flush_on_append or self._state.offsets.log_end_offset - flushed_offset >= config.flush_messages
 
     def ms_until_flush(self, now_ms: int) -> int | None:
-        """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required."""
+        """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
+        """
         state = self._state
         interval_ms = state.config.flush_ms
         if interval_ms >= LONG_MAX or state.offsets.recovery_point >= state.offsets.log_end_offset:
@@ -240,7 +261,11 @@ class LogDurability:
         return plan
 
     def on_flush_completed(self, plan: FlushPlan) -> None:
-        """Release a successful flush and advance the recovery point, unless the log has been closed."""
+        """Unpin the files of a successful flush and advance the recovery point, unless the log has been closed.
+
+        Args:
+            plan: The result of `plan_flush`, after its `run` returned.
+        """
         if self._state.is_closed:
             plan.release()
         else:
@@ -259,7 +284,11 @@ class LogDurability:
             state.track_synced_pages(segment, size)
 
     def on_flush_failed(self, plan: FlushPlan) -> None:
-        """Release a failed flush without advancing the recovery point."""
+        """Unpin the files of a failed flush without advancing the recovery point.
+
+        Args:
+            plan: The result of `plan_flush` whose `run` raised.
+        """
         state = self._state
         plan.release()
         if plan.epoch_checkpoint is not None:
@@ -284,7 +313,10 @@ class LogDurability:
         state.stats.flush_ns += state.clock.monotonic_ns() - start_ns
 
     def plan_writeback(self) -> WritebackPlan | None:
-        """Plan the fsync of a full writeback window and start the next one. Return None if not full.
+        """Plan an fsync of the active `.log` if its writeback window is full, and start the next window.
+
+        Returns:
+            The plan, or None if the window is not full or the file uses direct I/O.
 
         Raises:
             StorageFailure: The file cannot be opened.
@@ -303,7 +335,11 @@ class LogDurability:
         return plan
 
     def on_writeback_completed(self, plan: WritebackPlan) -> None:
-        """Release a successful writeback and update the page cache budget, unless the log has been closed."""
+        """Unpin the file of a successful writeback and make its synced pages eligible for page cache eviction.
+
+        Args:
+            plan: The result of `plan_writeback`, after its `run` returned.
+        """
         plan.release()
         if not self._state.is_closed:
             self._state.track_synced_pages(plan.segment, plan.end)

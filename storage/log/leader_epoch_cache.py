@@ -4,9 +4,9 @@ An append updates only the cache. The next flush writes the checkpoint before th
 first batch, because recovery can restore epochs only from batches above the recovery point. Epochs without batches need
 not be saved, since loading drops them. Loading also repeats any truncation lost in a crash.
 
-A truncation writes the checkpoint immediately on the owner thread, possibly while a flush is writing an older version.
-Each uses its own temporary file and the older write is abandoned. If it is too late for that, the next flush rewrites
-the checkpoint.
+A truncation writes the checkpoint immediately on the event loop thread, possibly while a flush is writing an older
+version. Each uses its own temporary file and the older write is abandoned. If the older write has already renamed its
+file, the next flush rewrites the checkpoint.
 
 Source: Kafka's LeaderEpochFileCache; KIP-101, KIP-279, KAFKA-15305.
 """
@@ -47,7 +47,7 @@ class LeaderEpochCache:
         self._fs = fs
         self._directory = directory
         self._entries: list[tuple[int, int]] = []  # (epoch, start offset)
-        self.latest_epoch = NO_EPOCH  # of the last entry; read on each append
+        self.latest_epoch = NO_EPOCH  # The epoch of the last entry, cached because every append reads it.
         self._first_unsaved_offset = _NO_UNSAVED_OFFSET  # lowest start offset missing from the checkpoint
         self.version = 0  # incremented whenever a truncation writes the checkpoint
         self._has_stale_entries = False  # the checkpoint has entries below the log start offset
@@ -191,7 +191,7 @@ class LeaderEpochCache:
 
 @dataclass(frozen=True, slots=True)
 class EpochCheckpointWrite:
-    """A pending checkpoint write, with the entries as of the time it was planned."""
+    """A pending checkpoint write, with a copy of the entries taken when it was created."""
 
     _cache: LeaderEpochCache
     directory: str

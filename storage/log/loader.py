@@ -3,10 +3,11 @@
 These passes restore the log's invariants after a crash at any point:
 
 1. Remove temporary files: pending deletions and incomplete cleaner output.
-2. Complete interrupted swaps, replacing the source segments with the cleaned ones.
+2. Finish interrupted compactions, replacing the source segments with the `.swap` files.
 3. Find the segments and remove orphaned indexes. A segment with a missing offset index or a corrupt transaction
    index is recovered.
-4. After an unclean shutdown, recover all segments from the recovery point. The log ends at the first truncation.
+4. After an unclean shutdown, recover all segments from the recovery point. If one has to be truncated, delete all later
+   ones.
 5. After a clean shutdown, trust the files, or validate only the active segment if so configured.
 6. If there is no segment, or the log ends below its start offset, create an empty segment at the start offset.
 7. Determine the log start offset and truncate the leader epoch cache.
@@ -62,7 +63,7 @@ from odradek.storage.segment.names import (
     parse_segment_file,
     segment_file_name,
 )
-from odradek.storage.segment.recovery import recover_segment, reseal
+from odradek.storage.segment.recovery import recover_segment, repair_rolled_segment
 from odradek.storage.segment.scan import OffsetOverflow
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.segment.txn_index import AbortedTxn, encode_aborted_txns
@@ -96,7 +97,7 @@ def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None
         logger.warning("truncating corrupt segment path=%s valid_bytes=%d", segment.log.path, position)
         segment.log.truncate(position)
         return
-    logger.warning("splitting segment path=%s reason=%s at=%d", segment.log.path, overflow, offset)
+    logger.warning("splitting segment path=%s reason=%s split_offset=%d", segment.log.path, overflow, offset)
     lower, upper = _split_txn_index(segment, offset)
     source = segment.log.open()
     _write_split_segment(state, source, segment.base_offset, 0, position, lower)
@@ -322,13 +323,14 @@ def _recover(
         if segment in needs_recovery:
             _rebuild_producer_state_at(state, parameters, segment.base_offset)
             _recover_and_replay(state, segment, progress)
-            state.unsynced_files += segment.file_paths()  # a flush would skip files below the recovery point
+            # A flush would otherwise skip these files, because they are below the recovery point.
+            state.unsynced_files += segment.file_paths()
         if not parameters.had_clean_shutdown or segment.has_invalid_index_sizes():
             segment.ensure_indexes_loaded()
         next_segment = state.segments.next_segment(segment)
         if not parameters.had_clean_shutdown and next_segment is not None and next_segment in unflushed[:1]:
-            reseal(segment, next_segment.base_offset)
-            state.unsynced_files += segment.file_paths()  # a flush would start after this segment
+            repair_rolled_segment(segment, next_segment.base_offset)
+            state.unsynced_files += segment.file_paths()  # A flush would otherwise start after this segment.
         _check_offset_overflow(state, segment)
         segment.release_files()
     if not segments or (parameters.had_clean_shutdown and segments[-1] not in needs_recovery):
@@ -356,7 +358,10 @@ def _unflushed_segments(state: LogState, parameters: LoadParameters) -> list[Log
 
 
 def _check_offset_overflow(state: LogState, segment: LogSegment) -> None:
-    """Raise OffsetOverflow if a trusted segment overflows. Reads it only if the next base allows that."""
+    """Raise OffsetOverflow if a segment has offsets too far above its base offset to be indexed.
+
+    The segment is read only if the next segment's base offset is far enough away to make an overflow possible.
+    """
     next_segment = state.segments.next_segment(segment)
     if next_segment is None or next_segment.base_offset - segment.base_offset <= MAX_RELATIVE_OFFSET + 1:
         return
@@ -369,7 +374,7 @@ def _check_offset_overflow(state: LogState, segment: LogSegment) -> None:
 
 
 def _validate_active(segment: LogSegment, progress: LoadProgress) -> None:
-    """Validate the active segment after a clean shutdown, trusting producer state up to any truncation."""
+    """Validate the active segment after a clean shutdown, without replaying its batches into the producer state."""
     result = recover_segment(segment, lambda header, batch: None, progress, latest_epoch=MAX_EPOCH)
     if result.truncated_bytes:
         segment.txn_index.truncate_to(result.next_offset)
@@ -445,7 +450,10 @@ def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
             state.segments.active.activate()
             return log_end_offset
         logger.warning(
-            "log end offset is below log start offset path=%s end=%d start=%d", state.path, log_end_offset, start
+            "log end offset is below log start offset path=%s log_end_offset=%d log_start_offset=%d",
+            state.path,
+            log_end_offset,
+            start,
         )
     truncate_fully(state, start)
     return start
@@ -463,7 +471,7 @@ def _load_producer_state(
     snapshot_offsets = remove_stray_snapshots(state.fs, state.path, state.segments.base_offsets(), snapshot_offsets)
     if is_rebuilt and state.producers.map_end_offset <= log_end_offset:
         state.producers.map_end_offset = log_end_offset
-        state.producers.remove_expired(state.clock.now_ms())  # as loading a snapshot would
+        state.producers.remove_expired(state.clock.now_ms())  # Loading a snapshot also drops expired producers.
     elif parameters.had_clean_shutdown and not snapshot_offsets:
         state.producers.reset(log_start_offset)
         write_empty_snapshots(state, log_end_offset)

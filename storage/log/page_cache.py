@@ -1,11 +1,12 @@
 """Limits how much written log data stays in the kernel page cache.
 
-All logs share one FIFO. Each completed fsync adds the full pages it covered, and the oldest pages of any log are then
-evicted until the total fits the budget of the log that added them. A partial page is left for a later fsync, because
-evicting a dirty page has no effect. Ranges of closed or deleted files are discarded.
+All logs share one FIFO queue of page ranges. Each completed fsync adds the full pages that it covered. The oldest pages
+of any log are then evicted until the total fits the budget, which is the byte limit configured for the log that was
+just synced. A partial page is left for a later fsync, because evicting a dirty page has no effect. Ranges of closed or
+deleted files are discarded.
 
-This module only does the bookkeeping, on the owner thread. `pop_evictions` returns the ranges to pass to the kernel
-from any thread. Eviction affects only performance, since evicted pages are read from disk.
+This module only does the bookkeeping, on the event loop thread. `pop_evictions` returns the ranges to pass to the
+kernel from any thread. Eviction affects only performance, since evicted pages are read from disk.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The public interface of one partition's log.
 
-A log is not thread-safe; only the plans it returns may run in other threads. I/O errors are raised as StorageFailure.
+A log is not thread-safe. For slow work, the `plan_*` methods capture the inputs and return an object whose `run` method
+may be called in another thread. I/O errors are raised as StorageFailure.
+
+On a topic with scheduled delivery, consumers may read only below the delivery watermark, the offset of the first batch
+whose timestamp is not yet due. The records below it are called released.
 """
 
 from __future__ import annotations
@@ -12,9 +16,7 @@ from typing import Final
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import LOG_OVERHEAD
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.delivery.watermark import (
-    DeliveryTracker,
-)
+from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import Buffer, FileSystem
 from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange, StorageFailure
@@ -29,7 +31,7 @@ from odradek.storage.log.reader import FetchSlice, LogReader
 from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
 from odradek.storage.log.state import LogState
 from odradek.storage.log.timestamp_search import (
-    AppendTimeLookup,
+    RecordTimestampLookup,
     TimestampAndOffset,
     TimestampSearch,
     plan_max_timestamp_search,
@@ -51,7 +53,11 @@ _REPLICATION: Final = AppendOrigin.REPLICATION
 
 
 class PartitionLog:
-    """The log of one partition, comparable to Kafka's UnifiedLog. Create it with `open`."""
+    """The log of one partition, comparable to Kafka's UnifiedLog. Create it with `open`.
+
+    Args:
+        state: The internal state of a log that has already been loaded.
+    """
 
     __slots__ = (
         "_appender",
@@ -117,7 +123,7 @@ class PartitionLog:
             producer_id_expiration_ms: Idle time after which a producer's state is removed.
             stats: Shared counters, or None for private ones.
             deletions: Shared queue of files to unlink, or None for a private one.
-            page_cache: Shared page cache budget, or None for a private one.
+            page_cache: Shared limit on page cache usage, or None for a private one.
             open_files: Shared limit on open segments, or None for no limit.
             progress: Receives recovery progress. If given, the caller must add it to `stats`.
 
@@ -171,6 +177,9 @@ class PartitionLog:
 
     def assign_topic_id(self, topic_id: bytes) -> None:
         """Store the topic ID of a log that has none or lost its partition.metadata. Blocks on disk I/O.
+
+        Args:
+            topic_id: The 16-byte topic ID.
 
         Raises:
             StorageFailure: The write failed.
@@ -236,7 +245,10 @@ class PartitionLog:
 
     @property
     def recovery_point_to_checkpoint(self) -> int:
-        """The recovery point, excluding the unverified part of a future log. Thread-safe."""
+        """The recovery point to write to the checkpoint file. Thread-safe.
+
+        For a future log, it is capped at the offset passed to `mark_unverified_from`.
+        """
         recovery_point, unverified_offset = self._offsets.recovery_point, self._state.first_unverified_offset
         return recovery_point if unverified_offset is None else min(recovery_point, unverified_offset)
 
@@ -252,7 +264,7 @@ class PartitionLog:
 
     @property
     def first_segment_base_offset(self) -> int:
-        """The base offset of the oldest segment, including detached ones that are not yet renamed."""
+        """The base offset of the oldest segment, including removed segments not yet renamed to `.deleted`."""
         state = self._state
         first = state.segments.first().base_offset
         return min(first, *state.pending_deletion_offsets) if state.pending_deletion_offsets else first
@@ -311,7 +323,11 @@ class PartitionLog:
         )
 
     def advance_high_watermark(self, offset: int) -> bool:
-        """Advance the high watermark, at most to the end of written data, and return whether it moved."""
+        """Advance the high watermark, at most to the end of written data, and return whether it moved.
+
+        Args:
+            offset: The proposed high watermark. A value at or below the current one is ignored.
+        """
         offsets = self._offsets
         if self._write_queue.files:
             offset = min(offset, self._write_queue.written_end_offset)
@@ -395,32 +411,61 @@ class PartitionLog:
         self._state.ensure_open()
         return plan_max_timestamp_search(self._state, max_offset)
 
-    def plan_append_time_lookup(self, offsets: Iterable[int]) -> AppendTimeLookup:
-        """Plan a lookup of the append times of `offsets` that may run in any thread.
+    def plan_record_timestamp_lookup(self, offsets: Iterable[int]) -> RecordTimestampLookup:
+        """Plan a lookup of the timestamps of the batches that contain the given offsets.
+
+        Args:
+            offsets: The offsets to look up, in any order.
+
+        Returns:
+            A lookup that may run in any thread. Check `is_search_valid` before using its result.
 
         Raises:
             LogClosed: The log is closed.
             StorageFailure: The active segment's index cannot be read.
         """
         self._state.ensure_open()
-        return self._state.with_storage_errors("read append times from", lambda: AppendTimeLookup(self._state, offsets))
+        return self._state.with_storage_errors(
+            "read timestamps from", lambda: RecordTimestampLookup(self._state, offsets)
+        )
 
-    def is_search_valid(self, search: TimestampSearch | AppendTimeLookup) -> bool:
-        """Return False if the log was closed, truncated or compacted since `search` was planned."""
+    def is_search_valid(self, search: TimestampSearch | RecordTimestampLookup) -> bool:
+        """Return False if the log was closed, truncated or compacted since `search` was planned.
+
+        Args:
+            search: A search or lookup created by this log.
+        """
         return not self._state.is_closed and search.is_valid(self._state)
 
     # --- leader epochs ---
 
     def assign_epoch(self, epoch: int) -> None:
-        """Start a leader epoch at the log end offset. It is checkpointed when its first batch is flushed."""
+        """Start a leader epoch at the log end offset. It is checkpointed when its first batch is flushed.
+
+        Args:
+            epoch: The new leader epoch. Negative values are ignored.
+        """
         self._state.epochs.assign(epoch, self._offsets.log_end_offset)
 
     def epoch_for_offset(self, offset: int) -> int:
-        """Return the leader epoch of the record at `offset`, -1 when unknown."""
+        """Return the leader epoch of the record at `offset`, -1 when unknown.
+
+        Args:
+            offset: The offset to look up.
+        """
         return self._state.epochs.epoch_for_offset(offset)
 
     def end_offset_for_epoch(self, epoch: int) -> tuple[int, int]:
-        """Return (epoch found, end offset) for OffsetForLeaderEpoch and fetch divergence."""
+        """Find where a leader epoch ends, for OffsetForLeaderEpoch and fetch divergence checks.
+
+        Args:
+            epoch: The requested leader epoch.
+
+        Returns:
+            The largest known epoch at or below `epoch` and its exclusive end offset. If `epoch` precedes all known
+            epochs, `epoch` and the start offset of the earliest one. (-1, -1) if it is negative or above the latest
+            epoch.
+        """
         return self._state.epochs.end_offset_for(epoch, self._offsets.log_end_offset)
 
     def epoch_entries(self) -> list[tuple[int, int]]:
@@ -430,21 +475,36 @@ class PartitionLog:
     # --- producers ---
 
     def active_producers(self) -> Iterator[ProducerStateEntry]:
-        """Iterate over the producer state entries, for DescribeProducers."""
+        """Iterate over the producer state entries, for DescribeProducers.
+
+        Returns:
+            One entry per producer. The entries are not copies and must not be modified.
+        """
         return iter(list(self._state.producers.producers.values()))
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
-        """Set the idle time after which a producer's state is removed."""
+        """Set the idle time after which a producer's state is removed.
+
+        Args:
+            expiration_ms: The value of producer.id.expiration.ms.
+        """
         self._state.producers.expiration_ms = expiration_ms
 
     def expire_producers(self, now_ms: int) -> int:
-        """Remove the producers that have expired at `now_ms` (epoch ms) and return their number."""
+        """Remove the expired producers and return their number.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
+        """
         return self._state.producers.remove_expired(now_ms)
 
     # --- retention and truncation ---
 
     def increment_log_start_offset(self, offset: int) -> bool:
         """Advance the log start offset and return whether it moved.
+
+        Args:
+            offset: The new log start offset. A value at or below the current one is ignored.
 
         Raises:
             OffsetOutOfRange: offset is above the high watermark.
@@ -454,7 +514,7 @@ class PartitionLog:
         return advance_log_start(self._state, offset)
 
     def delete_old_segments(self, now_ms: int) -> SegmentDeletion | None:
-        """Detach the oldest segments that breach retention.ms, retention.bytes or the log start offset.
+        """Remove the oldest segments that breach retention.ms, retention.bytes or the log start offset.
 
         Blocks on index reads, and on a roll if every segment is deletable.
 
@@ -463,7 +523,7 @@ class PartitionLog:
 
         Returns:
             The pending deletion, or None if nothing is deletable or the log is closed. The caller must run its `rename`
-            (in any thread), call `complete_deletion` and repeat, since each call is bounded.
+            (in any thread), call `complete_deletion` and repeat, since each call removes a limited number of segments.
 
         Raises:
             StorageFailure: A file operation failed.
@@ -479,7 +539,11 @@ class PartitionLog:
         return self._state.deletions
 
     def complete_deletion(self, deletion: SegmentDeletion) -> None:
-        """Schedule the renamed files of `deletion` for unlinking after file.delete.delay.ms."""
+        """Schedule the renamed files of `deletion` for unlinking after file.delete.delay.ms.
+
+        Args:
+            deletion: The result of `delete_old_segments`, after its `rename` has run.
+        """
         complete_deletion(self._state, deletion)
 
     def truncate_to(self, offset: int) -> bool:
@@ -512,7 +576,15 @@ class PartitionLog:
         page_cache: PageCacheBudget,
         open_files: OpenSegmentCache,
     ) -> None:
-        """Replace private accounting with the broker-wide objects. Queued deletions become due immediately."""
+        """Switch a future log from its own counters and caches to the broker-wide ones when it becomes current.
+
+        Args:
+            stats: The broker's storage counters.
+            deletions: The broker's queue of files to unlink. Files that this log has already queued become due
+                immediately.
+            page_cache: The broker's limit on page cache usage.
+            open_files: The broker's limit on open segments.
+        """
         state = self._state
         paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(MAX_OFFSET)]
         deletions.schedule(monotonic_ms(state.clock), paths)
@@ -523,12 +595,20 @@ class PartitionLog:
         state.track_open_files(open_files)
 
     def mark_unverified_from(self, offset: int) -> None:
-        """Mark a loaded future log as possibly having gaps from `offset`, so that part is copied again."""
+        """Mark a loaded future log as possibly having gaps from `offset`, so that part is copied again.
+
+        Args:
+            offset: The first offset that may not have been flushed before an unclean shutdown.
+        """
         if offset < self._offsets.log_end_offset:
             self._state.first_unverified_offset = offset
 
     def inherit_delivery_state(self, previous: PartitionLog) -> None:
-        """Inherit the delivery watermark of the `previous` log, which has the same records."""
+        """Inherit the delivery watermark of the `previous` log, which has the same records.
+
+        Args:
+            previous: The log that this one replaces in a log directory move.
+        """
         self._state.inherit_delivery_state(previous._state)
 
     def flush(self) -> None:
@@ -573,13 +653,20 @@ class PartitionLog:
         self._release_files()
 
     def delete(self) -> None:
-        """Delete the log's files and, if then empty, its directory. Pinned regions stay readable."""
+        """Delete the log's files and, if then empty, its directory.
+
+        File regions that readers already hold stay readable.
+        """
         self._state.is_closed = True
         self._release_files()
         self._state.with_storage_errors("remove", lambda: remove_log_files(self._state.fs, self._state.path))
 
     def move_to_directory(self, path: str) -> None:
-        """Update paths after the partition directory was renamed to `path`. Open files stay open."""
+        """Update paths after the partition directory was renamed to `path`. Open files stay open.
+
+        Args:
+            path: The new path of the partition directory.
+        """
         state = self._state
         state.path = path
         state.unsynced_files = [os.path.join(path, os.path.basename(file)) for file in state.unsynced_files]

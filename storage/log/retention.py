@@ -1,16 +1,16 @@
 """Log retention: selecting old segments and deleting them.
 
-`find_deletable_segments` is a pure decision. Deletion then runs in this order:
+`find_deletable_segments` selects the segments without changing the log. Deletion then runs in this order:
 
-1. Detach the segments on the owner thread, so that no new read finds a file about to be renamed. Pinned regions
-   stay readable.
+1. Detach the segments (remove them from the in-memory log) on the event loop thread, so that no new read finds a file
+   about to be renamed. File regions that readers already hold stay readable.
 2. Fsync the directory if it has unsynced entries. If a power failure kept the deletions but lost the newly rolled
    segment, the log would restart at offset 0.
 3. Rename the files to `.deleted`, oldest segment first and `.log` before indexes. An interruption then leaves no
    gap, only orphaned indexes that loading removes.
 4. Fsync the directory. Only now may the checkpoint drop a log start offset that was within a deleted segment, and
    only now may the file names be reused.
-5. Schedule the unlink on the owner thread.
+5. Schedule the unlink on the event loop thread.
 
 Steps 2 to 4 may run in any thread.
 
@@ -36,7 +36,7 @@ from odradek.storage.segment.names import DELETED_SUFFIX, SEGMENT_SUFFIXES, SNAP
 from odradek.storage.segment.segment import LogSegment
 
 MAX_SEGMENTS_PER_DECISION = 32
-"""Bounds one check, since loading the indexes of an idle segment takes about 50 µs."""
+"""Maximum segments selected per retention check, since loading each segment's indexes takes about 50 µs."""
 
 FUTURE_TOLERANCE_MS = 3_600_000
 """Timestamps further in the future than this cause a warning. The default config rejects them."""
@@ -72,7 +72,7 @@ class RetentionBounds(NamedTuple):
 
     log_start_offset: int
     released_end_offset: int
-    """The high watermark, or the delivery watermark if that is lower."""
+    """The high watermark or, with scheduled delivery, the first offset not yet visible to consumers if lower."""
     log_end_offset: int
 
 
@@ -161,7 +161,15 @@ class _SegmentSelector:
 
 
 class SegmentDeletion:
-    """The files of detached segments, to be renamed to `.deleted`."""
+    """The files of detached segments, to be renamed to `.deleted`.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        segments: The segments to delete, oldest first; at least one.
+        retained_snapshots: Base offsets whose producer snapshots must be kept.
+        sync_before_rename: Whether the directory has unsynced entries and must be fsynced first.
+    """
 
     __slots__ = (
         "_directory",
@@ -267,7 +275,7 @@ def _maybe_warn_future_timestamp(state: LogState, decision: RetentionDecision, n
 def detach_segments(
     state: LogState, segments: Sequence[LogSegment], *, retained_snapshots: Collection[int] = ()
 ) -> SegmentDeletion:
-    """Remove segments from the log, close their files and clear cached positions. Owner thread only.
+    """Remove segments from the log, close their files and clear cached positions. Not thread-safe.
 
     Args:
         state: The log. At least one segment must remain.
@@ -281,7 +289,8 @@ def detach_segments(
     deletion = SegmentDeletion(
         state.fs, state.path, segments, retained_snapshots=retained_snapshots, sync_before_rename=state.is_dir_dirty
     )
-    state.pending_deletion_offsets.append(deletion.first_base_offset)  # first, as the checkpoint thread reads it
+    # Record this before removing the segments, because the checkpoint thread reads both concurrently.
+    state.pending_deletion_offsets.append(deletion.first_base_offset)
     for segment in segments:
         state.segments.remove(segment)
         segment.release_files()
@@ -301,7 +310,7 @@ def detach_segments_below_log_start(state: LogState) -> SegmentDeletion | None:
 
 
 def complete_deletion(state: LogState, deletion: SegmentDeletion) -> None:
-    """Schedule the renamed files for unlinking after file.delete.delay.ms. Owner thread only."""
+    """Schedule the renamed files for unlinking after file.delete.delay.ms. Not thread-safe."""
     state.pending_deletion_offsets.remove(deletion.first_base_offset)
     state.deletions.schedule(monotonic_ms(state.clock) + state.config.file_delete_delay_ms, deletion.renamed_paths)
 

@@ -1,7 +1,10 @@
 """The state shared by the components of one log.
 
-`config` may be replaced at any time, and `path` changes when the directory is renamed. The comment on each other
-mutable field names its writer.
+`config` may be replaced at any time, and `path` changes when the directory is renamed. The comments on the other fields
+say which component updates them.
+
+On a topic with scheduled delivery, the delivery watermark is the offset of the first batch whose timestamp is not yet
+due. Batches below it are released, which means visible to consumers.
 """
 
 from __future__ import annotations
@@ -74,18 +77,19 @@ class LogState(LocalLog):
         self.topic_id: bytes | None = None
         self.open_files: OpenSegmentCache | None = None  # set after loading; recovery limits its own open files
         self.is_dir_dirty = False  # files were created or renamed since the directory was last synced
-        self.is_parent_dir_dirty = False  # the directory's own entry needs an fsync; loader and flush
+        # The parent directory needs an fsync to make this directory durable. Set by the loader and cleared by a flush.
+        self.is_parent_dir_dirty = False
         self.unsynced_files: list[str] = []  # small files that the next flush must make durable
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_truncated: Callable[[int], None] = ignore_truncation  # set by LogCopier
         self.epochs = LeaderEpochCache(fs, path)  # written by assign_epoch, truncation and replicated appends
-        self.delivery: DeliveryTracker | None = None  # scheduled topics only
+        self.delivery: DeliveryTracker | None = None  # None unless the topic uses scheduled delivery.
         self.released_offset = 0  # the delivery watermark when scheduled delivery was last disabled
         self.warned_segment_base_offset = -1  # last segment reported by retention for a future timestamp
-        # Future logs only: a power failure may have left gaps from this offset on. Set by PartitionLog after loading;
-        # cleared by LogCopier and on promotion.
+        # Future logs only: a power failure may have left gaps from this offset on. Set by PartitionLog after loading,
+        # and cleared by LogCopier or when the future log becomes the current log.
         self.first_unverified_offset: int | None = None
         self.pending_deletion_offsets: list[int] = []  # first base offset of each deletion not yet renamed
         self.producers = producers  # written by appends, recovery and truncation
@@ -114,15 +118,15 @@ class LogState(LocalLog):
         return segment
 
     def track_open_files(self, open_files: OpenSegmentCache) -> None:
-        """Register all current and future segments with the broker-wide open segment limit."""
+        """Register the existing segments, and any created later, with the broker-wide open segment limit."""
         self.open_files = open_files
         for segment in self.segments:
             segment.track_open_files(open_files)
 
     def track_synced_pages(self, segment: LogSegment, end: int) -> None:
-        """Add a `.log` that was fsynced up to position `end` to the page cache budget.
+        """Count the pages of a `.log` that was fsynced up to position `end` against the page cache limit.
 
-        Called after a flush or writeback. Detached segments and direct I/O writes are not counted.
+        Called after a flush or writeback. Segments removed from the log and direct I/O writes are not counted.
         """
         if segment.log.is_direct:
             segment.page_cache_position = end
@@ -144,7 +148,7 @@ class LogState(LocalLog):
             self.delivery = DeliveryTracker(self, self.released_offset)
 
     def inherit_delivery_state(self, previous: LogState) -> None:
-        """Transfer the delivery state of the `previous` log to its promoted future log."""
+        """Take over the delivery state of the `previous` log, which this log replaces in a log directory move."""
         self.released_offset = previous.released_offset
         if self.delivery is not None and previous.delivery is not None:
             self.delivery.inherit_from(previous.delivery)

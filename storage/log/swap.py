@@ -2,15 +2,15 @@
 
 1. stage (any thread): rename `.cleaned` to `.swap`, highest base offset first. A crash during this step leaves a
    `.cleaned` file at or below every `.swap` file of the group, so recovery removes them all and keeps the old segments.
-2. switch (owner thread): replace the old segments with the `.swap` segments in memory. From now on, recovery deletes
-   the old segments and completes the renames.
+2. switch (event loop thread): replace the old segments with the `.swap` segments in memory. From now on, recovery
+   deletes the old segments and completes the renames.
 3. mark_sources_deleted (any thread): rename the old files to `.deleted`, along with producer snapshots that no longer
    match a segment's base offset.
-4. commit (owner thread): remove the `.swap` suffix, lowest base offset first and `.log` before its indexes, because
-   recovery deletes every unsuffixed file in the range of a `.log.swap`. Schedule the old files for deletion.
+4. commit (event loop thread): remove the `.swap` suffix, lowest base offset first and `.log` before its indexes,
+   because recovery deletes every unsuffixed file in the range of a `.log.swap`. Schedule the old files for deletion.
 5. sync (any thread): make the renames durable. Only then may the cleaner checkpoint cover the group.
 
-Groups must be installed sequentially in ascending order, and nothing else may detach or rename the log's segments in
+Groups must be installed sequentially in ascending order, and nothing else may remove or rename the log's segments in
 the meantime. No `.cleaned` file from an earlier pass may exist, because recovery would treat any `.swap` file above it
 as incomplete.
 
@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 class SegmentSwap:
     """Installs one cleaned group. Call each step once, in the order given in the module docstring."""
 
-    __slots__ = ("_directory", "_group", "_has_missing_files", "_installed", "_removal", "_state", "_truncation_count")
+    __slots__ = ("_deletion", "_directory", "_group", "_has_missing_files", "_installed", "_state", "_truncation_count")
 
     def __init__(self, state: LogState, group: CleanedGroup, truncation_count: int) -> None:
         self._state = state
@@ -60,7 +60,7 @@ class SegmentSwap:
         self._truncation_count = truncation_count
         self._directory = state.path
         self._has_missing_files = False  # set by stage
-        self._removal: SegmentDeletion | None = None  # set by switch
+        self._deletion: SegmentDeletion | None = None  # set by switch
         self._installed: list[LogSegment] = []  # set by switch
 
     def is_valid(self) -> bool:
@@ -111,7 +111,7 @@ class SegmentSwap:
             return False
         state = self._state
         base_offsets = {segment.base_offset for segment in self._group.segments}
-        self._removal = detach_segments(state, sources, retained_snapshots=base_offsets)
+        self._deletion = detach_segments(state, sources, retained_snapshots=base_offsets)
         for cleaned in self._group.segments:
             segment = state.new_segment(cleaned.base_offset, cleaned.log_bytes)
             segment.set_index_sizes(cleaned.index_bytes, cleaned.time_index_bytes, cleaned.txn_index_bytes)
@@ -126,8 +126,8 @@ class SegmentSwap:
         Raises:
             StorageFailure: A rename failed.
         """
-        assert self._removal is not None, "switch() must be called first"
-        self._removal.rename()
+        assert self._deletion is not None, "switch() must be called first"
+        self._deletion.rename()
 
     def commit(self) -> None:
         """Step 4: remove the `.swap` suffixes and schedule deletion of the sources. One rename per file.
@@ -135,13 +135,13 @@ class SegmentSwap:
         Raises:
             StorageFailure: A rename failed.
         """
-        assert self._removal is not None, "switch() must be called first"
+        assert self._deletion is not None, "switch() must be called first"
         try:
             for segment in self._installed:
                 segment.change_file_suffix("")
         except OSError as error:
             raise StorageFailure(f"cannot install cleaned segments: {error}", self._directory) from error
-        complete_deletion(self._state, self._removal)
+        complete_deletion(self._state, self._deletion)
 
     def sync(self) -> None:
         """Step 5: fsync the partition directory. Blocking; may run in any thread.
@@ -195,9 +195,9 @@ def remove_temp_files(fs: FileSystem, directory: str) -> None:
     parsed = {name: parse_segment_file(name) for name in entries}
     cleaned = [file.base_offset for file in parsed.values() if file is not None and file.suffix == CLEANED_SUFFIX]
     leftovers = [name for name in entries if _is_leftover(name, parsed[name], min(cleaned, default=None))]
-    pending = sum(name.endswith(DELETED_SUFFIX) for name in leftovers)
-    if pending:
-        logger.info("removing files of pending deletions path=%s count=%d", directory, pending)
+    deleted_count = sum(name.endswith(DELETED_SUFFIX) for name in leftovers)
+    if deleted_count:
+        logger.info("removing files of pending deletions path=%s count=%d", directory, deleted_count)
     for name in leftovers:
         level = logging.DEBUG if name.endswith(DELETED_SUFFIX) else logging.INFO
         logger.log(level, "removing a left-over file path=%s", os.path.join(directory, name))

@@ -1,11 +1,10 @@
 """Lookups from timestamp to offset and from offset to timestamp.
 
-A lookup is planned on the owner thread, which captures the candidate segments (see `odradek.storage.segment.views`). It
-then runs
-in any thread, opening the files by path, while the log stays in use. Afterwards the owner thread checks `is_valid` and
-plans again if necessary.
+A lookup is created ("planned") on the event loop thread, which captures the state of the candidate segments (see
+`odradek.storage.segment.views`). It then runs in any thread, opening the files by path, while the log stays in use.
+Afterwards the event loop thread checks `is_valid` and repeats the lookup if the segments have changed.
 
-A timestamp search reads the `.log` in windows of odradek.log.timestamp.scan.window.bytes and reads only matching
+A timestamp search reads the `.log` in chunks of odradek.log.timestamp.scan.window.bytes and reads only matching
 batches in full. Indexes provide a starting point; if one is missing or corrupt, the segment is scanned from the
 beginning.
 
@@ -27,18 +26,18 @@ from odradek.protocol.records.batch import (
     BatchHeader,
 )
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch, RecordBodyTooLarge
-from odradek.protocol.records.legacy import iter_legacy_records
+from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.protocol.records.record import find_by_timestamp, read_uncompressed_records
 from odradek.storage.env.fs import File, FileSystem, read_incrementally
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
 from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import max_decompressed_size
-from odradek.storage.segment.log_file import LogFile, parse_any_header
+from odradek.storage.segment.log_file import LogFile, parse_header_any_magic
 from odradek.storage.segment.names import LOG_SUFFIX
 from odradek.storage.segment.segment import LogSegment, SegmentView
 from odradek.storage.segment.views import LogView, lookup_position, open_time_index
 
-UNKNOWN_APPEND_TIME = -1
+UNKNOWN_TIMESTAMP = -1
 """Reported for v0 records, which have no timestamp, and for a producer timestamp of 0."""
 
 
@@ -50,14 +49,18 @@ class _LookupTarget(NamedTuple):
     position: int | None
 
 
-class AppendTimeLookup:
-    """An immutable plan to look up the append time of some offsets, without decoding records.
+class RecordTimestampLookup:
+    """A lookup of the timestamps at the given offsets, which reads only batch headers.
 
     The result is the batch timestamp: the log append time on LogAppendTime topics, otherwise the create time of the
     first record. An offset removed by compaction resolves to the next batch.
 
     The active segment's index is searched during planning, because its newest entries are only in memory and reads keep
     it cached. `run` reads the indexes of sealed segments and all batch headers.
+
+    Args:
+        state: The log's internal state.
+        offsets: The offsets to look up, in any order.
     """
 
     __slots__ = ("_fs", "_targets", "_views")
@@ -79,7 +82,7 @@ class AppendTimeLookup:
         self._views = LogView(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
-        """Return whether the planned segments are unchanged. Owner thread only."""
+        """Return whether the captured segments are unchanged. Call on the event loop thread."""
         return self._views.is_valid(state)
 
     def run(self) -> dict[int, int | None]:
@@ -87,7 +90,7 @@ class AppendTimeLookup:
 
         Returns:
             Epoch milliseconds by offset. The value is None if there is no batch at or after the offset, and
-            UNKNOWN_APPEND_TIME if the batch has no timestamp.
+            UNKNOWN_TIMESTAMP if the batch has no timestamp.
 
         Raises:
             LogClosed: A segment file no longer exists.
@@ -104,7 +107,7 @@ class AppendTimeLookup:
             raise LogClosed(f"{self._views.path}: {error}") from error
         except OSError as error:
             raise StorageFailure(
-                f"cannot read append times from {self._views.path}: {error}", self._views.path
+                f"cannot read timestamps from {self._views.path}: {error}", self._views.path
             ) from error
         except CorruptBatch as error:
             raise CorruptRecord(f"{self._views.path}: {error}") from error
@@ -146,7 +149,7 @@ def batch_timestamp(header: BatchHeader) -> int:
     """Return the log append time of a batch, or else the create time of its first record."""
     if header.attributes & (LOG_APPEND_TIME_BIT | DELETE_HORIZON_BIT):  # a delete horizon overwrites base_timestamp
         return header.max_timestamp
-    return header.base_timestamp if header.base_timestamp > 0 else UNKNOWN_APPEND_TIME
+    return header.base_timestamp if header.base_timestamp > 0 else UNKNOWN_TIMESTAMP
 
 
 class TimestampAndOffset(NamedTuple):
@@ -158,7 +161,15 @@ class TimestampAndOffset(NamedTuple):
 
 
 class TimestampSearch:
-    """An immutable plan to find a record by timestamp."""
+    """A search for a record by timestamp. It captures its inputs on creation and may run in any thread.
+
+    Args:
+        state: The log's internal state.
+        segments: The segments to search, oldest first.
+        timestamp: Target time in epoch milliseconds, or None to find the largest timestamp.
+        start_offset: Inclusive lower bound of the result.
+        max_offset: Exclusive upper bound of the result.
+    """
 
     __slots__ = (
         "_config",
@@ -186,7 +197,7 @@ class TimestampSearch:
         self._views = LogView(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
-        """Return whether the planned segments and log start offset still apply. Owner thread only."""
+        """Return whether the captured segments and log start offset still apply. Call on the event loop thread."""
         if self._timestamp is not None and state.offsets.log_start_offset > self._start_offset:
             return False
         return self._views.is_valid(state)
@@ -293,13 +304,13 @@ class TimestampSearch:
         self, header: BatchHeader, batch: bytes, timestamp: int, start_offset: int
     ) -> tuple[int, int] | None:
         if header.magic < MAGIC_V2:
-            for record in iter_legacy_records(batch):
+            for record in decode_legacy_records(batch):
                 if record.timestamp >= timestamp and record.offset >= start_offset:
                     return record.timestamp, record.offset
             return None
-        section = read_uncompressed_records(batch, 0, header, max_size=max_decompressed_size(self._config))
+        record_bytes = read_uncompressed_records(batch, 0, header, max_size=max_decompressed_size(self._config))
         limit = self._config.max_decompressed_message_bytes if header.codec else NO_DECOMPRESSED_LIMIT
-        return find_by_timestamp(header, section, timestamp, start_offset, max_body_bytes=limit)
+        return find_by_timestamp(header, record_bytes, timestamp, start_offset, max_body_bytes=limit)
 
 
 def _iter_matching_batches(
@@ -318,27 +329,27 @@ def _iter_matching_batches(
     """
     window_bytes = max(min(window_bytes, buffer_bytes), HEADER_SIZE)
     while position < end:
-        window = file.read_at(min(window_bytes, end - position), position)
-        if not window:
+        chunk = file.read_at(min(window_bytes, end - position), position)
+        if not chunk:
             raise CorruptBatch(f"unexpected end of file at byte {position} of {end}")
-        window_pos = 0
-        while window_pos < len(window):
-            if len(window) - window_pos < HEADER_SIZE and position + len(window) < end:
-                break  # partial header; the next window starts with it
-            header = parse_any_header(window, window_pos)
-            batch_end = window_pos + header.size_bytes
+        chunk_pos = 0
+        while chunk_pos < len(chunk):
+            if len(chunk) - chunk_pos < HEADER_SIZE and position + len(chunk) < end:
+                break  # The header is incomplete, so the next read starts with it.
+            header = parse_header_any_magic(chunk, chunk_pos)
+            batch_end = chunk_pos + header.size_bytes
             if position + batch_end > end:
                 return
             if predicate(header):
-                batch = window[window_pos:batch_end]
-                missing_bytes = batch_end - window_pos - len(batch)
+                batch = chunk[chunk_pos:batch_end]
+                missing_bytes = batch_end - chunk_pos - len(batch)
                 if missing_bytes:
-                    batch += read_incrementally(file, missing_bytes, position + len(window), initial_bytes=buffer_bytes)
+                    batch += read_incrementally(file, missing_bytes, position + len(chunk), initial_bytes=buffer_bytes)
                 yield header, batch
-            window_pos = batch_end
-        if not window_pos:
-            raise CorruptBatch(f"{len(window)} bytes at {position} of {end} are too few for a batch")
-        position += window_pos
+            chunk_pos = batch_end
+        if not chunk_pos:
+            raise CorruptBatch(f"incomplete batch header ({len(chunk)} bytes) at position {position}, file size {end}")
+        position += chunk_pos
 
 
 def plan_timestamp_search(state: LogState, timestamp: int, max_offset: int) -> TimestampSearch | None:

@@ -26,7 +26,12 @@ class LogTransactions:
         self._state.producers.verifications.is_required = True
 
     def has_ongoing_transaction(self, producer_id: int, producer_epoch: int) -> bool:
-        """Return whether a producer has an ongoing transaction at this epoch and so needs no verification."""
+        """Return whether a producer has an ongoing transaction at this epoch and so needs no verification.
+
+        Args:
+            producer_id: ID of the producer.
+            producer_epoch: The epoch in the producer's batch.
+        """
         return self._state.producers.has_ongoing_transaction(producer_id, producer_epoch)
 
     def maybe_start_verification(self, request: VerificationRequest) -> VerificationGuard | None:
@@ -45,7 +50,14 @@ class LogTransactions:
 
     @contextmanager
     def use_guard(self, guard: VerificationGuard | None) -> Iterator[None]:
-        """Allow an append in this context to start the verified transaction, if `guard` is still valid."""
+        """Allow an append in this context to start the verified transaction, if `guard` is still valid.
+
+        Args:
+            guard: The result of `maybe_start_verification`; None if the transaction was already ongoing.
+
+        Yields:
+            Nothing. The guard applies until the context exits.
+        """
         verifications = self._state.producers.verifications
         verifications.current_guard = guard
         try:
@@ -56,13 +68,22 @@ class LogTransactions:
     def check_marker_epoch(self, producer_id: int, producer_epoch: int, transaction_version: int) -> None:
         """Check the producer epoch of a transaction marker before appending it.
 
+        Args:
+            producer_id: ID of the producer.
+            producer_epoch: The producer epoch in the marker.
+            transaction_version: The marker's transaction version. The check applies from version 2.
+
         Raises:
             InvalidProducerEpoch: The marker belongs to an earlier transaction (KIP-1228).
         """
         self._state.producers.check_marker_epoch(producer_id, producer_epoch, transaction_version)
 
     def inherit_from(self, previous: LogTransactions) -> None:
-        """Inherit the verifications in progress from the log that this one replaces."""
+        """Inherit the verifications in progress from the log that this one replaces.
+
+        Args:
+            previous: The transaction state of the log that is replaced in a log directory move.
+        """
         self._state.producers.verifications.inherit_from(previous._state.producers.verifications)
 
     # --- reading ---

@@ -30,7 +30,8 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if offset < state.segments.first().base_offset:
         truncate_fully(state, offset)
         return True
-    state.truncate_delivery_state(offset)  # first, so that a failure cannot leave the watermark too high
+    # Lower the delivery watermark first, so that a failure below cannot leave it above the log end offset.
+    state.truncate_delivery_state(offset)
     LogDirectWriter(state).drain()
     later_segments = [segment for segment in state.segments if segment.base_offset > offset]
     for segment in reversed(later_segments):
@@ -87,7 +88,8 @@ def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = 
     segment.create_files()
     state.segments.replace_all(segment)
     if not is_new:
-        state.fs.sync_dir(state.path)  # before the log start checkpoint relies on the segment file names
+        # The new file name must be durable before the checkpoint omits the log start offset that the name implies.
+        state.fs.sync_dir(state.path)
     state.write_queue.written_end_offset = min(state.write_queue.written_end_offset, offset)
     start = offset if log_start_offset is None else log_start_offset
     state.epochs.clear()

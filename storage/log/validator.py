@@ -65,7 +65,7 @@ _TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
 _DECOMPRESSED_SIZE_FACTOR: Final = 4
 """Scales the decompression limit with max.message.bytes, so that raising it permits larger batches."""
 _COPY_THRESHOLD_BYTES: Final = 4096
-"""Below this size one copy into bytes is cheaper than slicing views of the frame for the CRC and for the scan."""
+"""Batches below this size are copied to bytes, which is cheaper than slicing views of the request buffer."""
 _MAX_RECORD_ERRORS: Final = 1000
 """Maximum record errors reported per batch, to bound the response size."""
 
@@ -91,7 +91,11 @@ class ValidatedBatch(NamedTuple):
 
 
 def may_compress(config: LogConfig) -> bool:
-    """Return whether the broker compresses uncompressed batches under this config."""
+    """Return whether the broker compresses uncompressed batches under this config.
+
+    Args:
+        config: The log config, whose compression.type decides.
+    """
     return config.compression_type not in ("producer", "uncompressed")
 
 
@@ -165,7 +169,8 @@ def validate(
     if first_null_key >= 0 and config.is_compact and not attributes & CONTROL_BIT:
         _reject_records(header, data, start, config, now_ms)
     if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
-        if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:  # scheduled topics use record timestamps
+        # Scheduled delivery always uses the record timestamps.
+        if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:
             lowest = highest = header.max_timestamp - base_timestamp
         highest += base_timestamp
         if (
@@ -268,9 +273,9 @@ def _decompress_records(
         max_size = config.max_message_bytes  # anything larger could not be stored
     try:
         if decompressed is not None and len(decompressed) <= max_size:
-            section = decompressed
+            record_bytes = decompressed
         else:
-            section = decompress(codec, payload, max_size=max_size)
+            record_bytes = decompress(codec, payload, max_size=max_size)
     except CorruptBatch as error:
         raise CorruptRecord(f"Record batch is corrupt: {error}") from error
     except DecompressedTooLarge as size_error:
@@ -278,20 +283,22 @@ def _decompress_records(
             raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
         raise InvalidRecord(f"Record batch decompresses to more than {max_size} bytes") from size_error
     limit = config.max_decompressed_message_bytes
-    if limit < NO_DECOMPRESSED_LIMIT and len(section) > limit:
+    if limit < NO_DECOMPRESSED_LIMIT and len(record_bytes) > limit:
         try:
-            largest = max_record_body_size(section, header.record_count)
+            largest = max_record_body_size(record_bytes, header.record_count)
         except (InvalidBatch, IndexError) as length_error:
             raise InvalidRecord("Record batch is malformed: record lengths do not add up") from length_error
         if largest > limit:
             raise InvalidRecord(f"A compressed record of {largest} bytes exceeds the configured limit of {limit}")
-    return section
+    return record_bytes
 
 
 def _check_timestamps(
     header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int, lowest: int
 ) -> None:
-    """Check each timestamp, since the min/max check does not exempt -1 or scheduled topics.
+    """Check each record's timestamp after the batch's minimum or maximum was found to be out of range.
+
+    The batch may still be valid, because the range does not apply to timestamp -1 or to topics with scheduled delivery.
 
     Delivery times are validated separately. A timestamp that underflows int64 is still rejected here, because it would
     wrap around to the far future on a client.
@@ -352,7 +359,7 @@ def _collect_record_errors(
 
 def _recompress(
     header: BatchHeader,
-    section: Buffer,
+    record_bytes: Buffer,
     config: LogConfig,
     target_codec: CompressionType,
     attributes: int,
@@ -360,9 +367,9 @@ def _recompress(
 ) -> ValidatedBatch:
     """Re-encode a batch with the topic's codec. Only sizes, codec and timestamps change."""
     payload = (
-        compress(target_codec, section, config.compression_level(target_codec.name.lower()))
+        compress(target_codec, record_bytes, config.compression_level(target_codec.name.lower()))
         if target_codec
-        else section
+        else record_bytes
     )
     new_header = header._replace(attributes=attributes & ~CODEC_MASK | target_codec, max_timestamp=max_timestamp)
     batch = assemble_batch(new_header, payload)

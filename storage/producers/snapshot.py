@@ -48,6 +48,12 @@ def encode_snapshot(entries: Iterable[ProducerStateEntry]) -> bytes:
 def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
     """Decode the content of a snapshot file.
 
+    Args:
+        data: The whole file.
+
+    Returns:
+        One entry per producer, with at most its last batch.
+
     Raises:
         CorruptSnapshot: The version, CRC or length is invalid.
     """
@@ -71,7 +77,12 @@ def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
 
 
 def snapshot_path(directory: str, offset: int) -> str:
-    """Return the path of the snapshot file for an offset."""
+    """Return the path of the snapshot file for an offset.
+
+    Args:
+        directory: Path of the partition directory.
+        offset: The exclusive log offset that the snapshot covers.
+    """
     return os.path.join(directory, segment_file_name(offset, SNAPSHOT_SUFFIX))
 
 
@@ -82,7 +93,11 @@ def list_snapshots(fs: FileSystem, directory: str) -> list[int]:
 
 
 def filter_snapshot_offsets(files: Iterable[SegmentFileName]) -> list[int]:
-    """Return the offsets of the snapshots among parsed file names, ascending."""
+    """Return the offsets of the snapshots among parsed file names, ascending.
+
+    Args:
+        files: The parsed names of the files in a partition directory.
+    """
     return sorted(name.base_offset for name in files if name.extension == SNAPSHOT_SUFFIX and not name.suffix)
 
 
@@ -157,7 +172,13 @@ def remove_stray_snapshots(
     """Delete snapshots that match no segment base offset and return the remaining offsets.
 
     The latest stray snapshot is kept if it is above every base offset, since a clean shutdown writes one at the log
-    end. Pass `snapshot_offsets` if the directory is already listed.
+    end.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        segment_base_offsets: Base offsets of the log's segments.
+        snapshot_offsets: Offsets of the existing snapshots in ascending order, or None to list the directory.
     """
     base_offsets = set(segment_base_offsets)
     offsets = list_snapshots(fs, directory) if snapshot_offsets is None else snapshot_offsets
@@ -170,7 +191,13 @@ def remove_stray_snapshots(
 
 
 def delete_snapshots_before(fs: FileSystem, directory: str, offset: int) -> None:
-    """Delete the snapshots below an offset, after retention removed their segments."""
+    """Delete the snapshot files below an offset.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        offset: The lowest snapshot offset to keep.
+    """
     for snapshot_offset in list_snapshots(fs, directory):
         if snapshot_offset < offset:
             fs.unlink(snapshot_path(directory, snapshot_offset))

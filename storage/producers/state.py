@@ -70,7 +70,15 @@ def batch_metadata_from_snapshot(
 
 
 class ProducerStateEntry:
-    """One producer's epoch, recent batches and ongoing transaction. Owned by `ProducerStateManager`."""
+    """One producer's epoch, recent batches and ongoing transaction. Owned by `ProducerStateManager`.
+
+    Args:
+        producer_id: ID of the producer.
+        producer_epoch: The latest producer epoch; -1 if unknown.
+        coordinator_epoch: Coordinator epoch of the latest transaction marker; -1 if there is none.
+        last_timestamp: Max timestamp of the latest batch or marker in epoch milliseconds, used for expiry.
+        current_txn_first_offset: First offset of the ongoing transaction; -1 if there is none.
+    """
 
     __slots__ = (
         "batches",
@@ -269,6 +277,11 @@ class ProducerStateManager:
         current epoch is stale. It is still accepted if no transaction is ongoing (a harmless retry) or the epoch is
         already the maximum.
 
+        Args:
+            producer_id: ID of the producer.
+            producer_epoch: The producer epoch in the marker.
+            transaction_version: The transaction version that the coordinator sent with the marker.
+
         Raises:
             InvalidProducerEpoch: The marker has the same epoch as the ongoing transaction.
         """
@@ -392,7 +405,12 @@ class ProducerStateManager:
     # -- open transactions --------------------------------------------------------------------------------
 
     def has_ongoing_transaction(self, producer_id: int, producer_epoch: int) -> bool:
-        """Return whether a producer has an ongoing transaction in this partition at this epoch."""
+        """Return whether a producer has an ongoing transaction in this partition at this epoch.
+
+        Args:
+            producer_id: ID of the producer.
+            producer_epoch: The epoch that the transaction must have.
+        """
         entry = self.producers.get(producer_id)
         return entry is not None and entry.current_txn_first_offset >= 0 and entry.producer_epoch == producer_epoch
 
@@ -415,31 +433,53 @@ class ProducerStateManager:
         return bool(self._ongoing_txns or self._unreplicated_txns)
 
     def unreplicated_transactions(self) -> dict[int, int]:
-        """Return first offset -> marker offset of unreplicated transactions, which a rebuild would lose."""
+        """Return first offset -> marker offset of the completed transactions not yet below the high watermark.
+
+        Snapshots do not store these, so a caller that rebuilds the state must save and restore them.
+        """
         return dict(self._unreplicated_txns)
 
     def restore_unreplicated_transactions(self, transactions: Mapping[int, int], *, end_offset: int) -> None:
-        """Restore the unreplicated transactions whose marker is below `end_offset`."""
+        """Restore the unreplicated transactions whose marker is below `end_offset`.
+
+        Args:
+            transactions: The result of `unreplicated_transactions` from before the state was rebuilt.
+            end_offset: The log end offset after the truncation.
+        """
         for first_offset, marker_offset in transactions.items():
             if marker_offset < end_offset:
                 self._unreplicated_txns[first_offset] = marker_offset
 
     def on_high_watermark_updated(self, high_watermark: int) -> None:
-        """Remove completed transactions whose marker is below the high watermark."""
+        """Remove completed transactions whose marker is below the high watermark.
+
+        Args:
+            high_watermark: The new high watermark.
+        """
         if self._unreplicated_txns:
             self._unreplicated_txns = {
                 first: last for first, last in self._unreplicated_txns.items() if last >= high_watermark
             }
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
-        """Remove transactions completed below the new log start offset. Idle producers keep their state."""
+        """Remove transactions completed below the new log start offset. Idle producers keep their state.
+
+        Args:
+            log_start_offset: The new log start offset.
+        """
         self.on_high_watermark_updated(log_start_offset)
         self.map_end_offset = max(self.map_end_offset, log_start_offset)
 
     # -- life cycle --------------------------------------------------------------------------------------------
 
     def load(self, entries: Iterable[ProducerStateEntry], *, offset: int, now_ms: int) -> None:
-        """Replace the state with a snapshot taken at `offset`, skipping expired producers."""
+        """Replace the state with a snapshot taken at `offset`, skipping expired producers.
+
+        Args:
+            entries: The decoded snapshot.
+            offset: The exclusive log offset that the snapshot covers.
+            now_ms: Current time in epoch milliseconds.
+        """
         self.reset(offset)
         self.last_snapshot_offset = offset
         for entry in entries:
@@ -450,7 +490,11 @@ class ProducerStateManager:
             self._ongoing_txns[entry.current_txn_first_offset] = entry.producer_id
 
     def reset(self, offset: int) -> None:
-        """Clear the state and set `map_end_offset` to `offset`."""
+        """Clear the state and set `map_end_offset` to `offset`.
+
+        Args:
+            offset: The offset from which batches will be applied next.
+        """
         self.producers.clear()
         self._ongoing_txns.clear()
         self._unreplicated_txns.clear()
@@ -460,7 +504,11 @@ class ProducerStateManager:
     def remove_expired(self, now_ms: int) -> int:
         """Remove expired producers without an ongoing transaction and return their number.
 
-        Future timestamps are clamped to `now_ms`, so that a record scheduled far ahead does not delay expiry.
+        Future timestamps are clamped to `now_ms`, so that a record with a timestamp far in the future does not delay
+        expiry.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
         """
         for entry in self.producers.values():
             if entry.last_timestamp > now_ms:

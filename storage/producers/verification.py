@@ -17,7 +17,14 @@ from odradek.storage.errors import InvalidTxnState, OutOfOrderSequence
 
 
 class VerificationGuard:
-    """One verification in progress. Compared by identity."""
+    """One verification in progress. Compared by identity.
+
+    Args:
+        producer_epoch: Epoch of the batch that started the verification.
+        lowest_sequence: Base sequence of that batch.
+        started_ms: Start time in epoch milliseconds, used for expiry.
+        supports_epoch_bump: Whether the producer uses transaction version 2 or later.
+    """
 
     __slots__ = ("lowest_sequence", "producer_epoch", "started_ms", "supports_epoch_bump")
 
@@ -61,7 +68,12 @@ class VerificationTracker:
         self.is_required = False  # set by the broker; false for a log that is only read or repaired
 
     def get_or_create_guard(self, request: VerificationRequest, now_ms: int) -> VerificationGuard:
-        """Return the producer's guard, creating one if necessary."""
+        """Return the producer's guard, creating one if necessary.
+
+        Args:
+            request: Producer fields of the batch to verify.
+            now_ms: Current time in epoch milliseconds.
+        """
         guard = self._by_producer.get(request.producer_id)
         if guard is None:
             guard = VerificationGuard(
@@ -107,7 +119,11 @@ class VerificationTracker:
         }
 
     def inherit_from(self, previous: "VerificationTracker") -> None:
-        """Inherit the verifications of the log that this one replaces."""
+        """Inherit the verifications of the log that this one replaces.
+
+        Args:
+            previous: The tracker of the log that is replaced in a log directory move.
+        """
         self._by_producer, self.is_required = previous._by_producer, previous.is_required
 
     def __len__(self) -> int:

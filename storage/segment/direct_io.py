@@ -1,4 +1,4 @@
-"""Direct I/O appends to a `.log` (preallocate=true), and the in-memory cache of its tail.
+"""Direct I/O appends to a `.log` (preallocate=true), and the in-memory "tail cache" of the latest appends.
 
 Direct writes must be block-aligned, so each consists of the previous partial block (kept in memory), the new bytes and
 zero padding. The file can therefore exceed its logical size by less than one block. The padding is never served, and
@@ -97,7 +97,12 @@ class TailCache:
 
 
 class DirectWrite:
-    """A write of all buffered appends. With `should_trim` it also trims the file to its logical size."""
+    """A write of all buffered appends. With `should_trim` it also trims the file to its logical size.
+
+    Args:
+        appender: The write state of the file. Its files stay open until `release` is called.
+        should_trim: Whether this is the last write, which removes the padding and the preallocated space.
+    """
 
     __slots__ = (
         "_buffers",
@@ -139,7 +144,7 @@ class DirectWrite:
             self._file.truncate(self.end)
 
     def release(self) -> None:
-        """Unpin the files. Owner thread only."""
+        """Drop the buffers and the references that keep the files open. Call on the event loop thread."""
         self._buffers = []
         self._direct.unpin()
         self._file.unpin()
@@ -162,7 +167,7 @@ class DirectAppender:
     )
 
     def __init__(self, file: File, direct: DirectFile, position: int, *, reserve_bytes: int, cache_bytes: int) -> None:
-        self.file = file  # the buffered handle: reads, syncs and truncations
+        self.file = file  # The handle without O_DIRECT, used for reads, fsyncs and truncations.
         self.direct = direct
         self.block_bytes = direct.block_bytes
         self.reserve_bytes = reserve_bytes  # 0 after a failed reservation, which is not retried
@@ -205,7 +210,7 @@ class DirectAppender:
         self.on_write_completed(write)
 
     def buffer_append(self, data: Buffer) -> None:
-        """Buffer `data` for the next planned write."""
+        """Buffer `data` for the next `DirectWrite`."""
         self.cache.push(bytes(data))
 
     def try_truncate_buffer(self, size: int) -> bool:
@@ -228,7 +233,7 @@ class DirectAppender:
         return size
 
     def on_write_completed(self, write: DirectWrite) -> None:
-        """Release a successful write and advance the written size."""
+        """Release the files of a successful write and advance the written size."""
         write.release()
         self._in_flight = None
         self.written_bytes = write.end
@@ -238,7 +243,7 @@ class DirectAppender:
         self.cache.evict(self.written_bytes)
 
     def on_write_failed(self, write: DirectWrite) -> None:
-        """Release a failed write."""
+        """Release the files of a failed write."""
         write.release()
         self._in_flight = None
 

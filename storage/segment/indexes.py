@@ -193,7 +193,7 @@ class IndexFile:
         self._close_file()
 
     def open_read_only(self) -> None:
-        """Open the existing file read-only, for use outside the owner thread. May raise OSError."""
+        """Open the existing file read-only, for use outside the event loop thread. May raise OSError."""
         self._file = self._fs.open(self.path, writable=False)
 
     def release(self) -> None:
@@ -218,7 +218,10 @@ class IndexFile:
 
 
 class _IndexPage(NamedTuple):
-    """A run of decoded entries. One page serves a sequential reader for megabytes of log."""
+    """Consecutive decoded index entries.
+
+    One page covers megabytes of log, so sequential reads rarely load another.
+    """
 
     first_slot: int
     offsets: array[int]
@@ -229,6 +232,12 @@ class OffsetIndex:
     """The `.index` file: a sparse map from offset to position. Mirrors Kafka's OffsetIndex.
 
     Each entry holds a batch's relative last offset (i32) and start position (i32), both ascending.
+
+    Args:
+        fs: The file system that holds the log.
+        path: Path of the index file.
+        base_offset: Base offset of the segment.
+        max_bytes: Maximum file size (segment.index.bytes).
     """
 
     __slots__ = ("_page", "base_offset", "file", "last_offset")
@@ -236,11 +245,18 @@ class OffsetIndex:
     def __init__(self, fs: FileSystem, path: str, base_offset: int, max_bytes: int) -> None:
         self.base_offset = base_offset
         self.file = IndexFile(fs, path, entry_size=OFFSET_ENTRY.size, max_bytes=max_bytes)
-        self.last_offset = base_offset  # of the last entry; base offset when there is none
+        self.last_offset = base_offset  # The offset in the last entry, or the base offset if the index is empty.
         self._page: _IndexPage | None = None  # most recently used page; cleared when entries are removed
 
     def load(self, size_bytes: int) -> None:
-        """Initialize from an existing trimmed file of the given size. May raise CorruptIndex."""
+        """Initialize from an existing file that has been trimmed to the size of its entries.
+
+        Args:
+            size_bytes: Size of the file.
+
+        Raises:
+            CorruptIndex: The file has a partial entry or is shorter than `size_bytes`.
+        """
         self.file.load(size_bytes)
         self._reload_last_entry()
 
@@ -251,7 +267,7 @@ class OffsetIndex:
         relative_offset, position = OFFSET_ENTRY.unpack(self.file.read_entries(self.file.count - 1, 1))
         if relative_offset <= 0:
             raise CorruptIndex(
-                self.file.path, f"last offset {self.base_offset + relative_offset} is not above the base"
+                self.file.path, f"last offset {self.base_offset + relative_offset} is not above the base offset"
             )
         if not 0 <= position < log_size:
             raise CorruptIndex(self.file.path, f"position {position} is outside a log of {log_size} bytes")
@@ -274,7 +290,11 @@ class OffsetIndex:
         self.last_offset = entries[-1][0]
 
     def lookup(self, offset: int) -> int:
-        """Return a position at or before the batch that holds `offset`."""
+        """Return a position at or before the batch that holds `offset`.
+
+        Args:
+            offset: An absolute offset. If it precedes the first entry, the result is 0.
+        """
         relative_offset = offset - self.base_offset
         page = self._page
         if page is None or not _page_covers(page, page.offsets, relative_offset, self.file.count):
@@ -413,8 +433,8 @@ class TimeIndex:
     def __init__(self, fs: FileSystem, path: str, base_offset: int, max_bytes: int) -> None:
         self.base_offset = base_offset
         self.file = IndexFile(fs, path, entry_size=TIME_ENTRY.size, max_bytes=max_bytes)
-        self.last_timestamp = NO_TIMESTAMP  # of the last entry
-        self.last_offset = base_offset  # of the last entry
+        self.last_timestamp = NO_TIMESTAMP  # The timestamp in the last entry.
+        self.last_offset = base_offset  # The offset in the last entry.
 
     def load(self, size_bytes: int) -> None:
         """Initialize from an existing trimmed file of the given size. May raise CorruptIndex."""
@@ -436,7 +456,10 @@ class TimeIndex:
         return self.file.count == 1 and self.last_timestamp == 0 and self.last_offset == self.base_offset
 
     def maybe_append(self, timestamp: int, offset: int, *, is_final: bool = False) -> None:
-        """Append an entry if the timestamp is newer. Segments roll early to leave a slot for the final one."""
+        """Append an entry if the timestamp is newer than that of the last entry.
+
+        `is_final` marks the entry written when the segment rolls or closes. One slot is always kept free for it.
+        """
         if timestamp <= self.last_timestamp or (self.file.is_full() and not is_final):
             return
         if self.file.count and offset < self.last_offset:
@@ -460,7 +483,14 @@ class TimeIndex:
         return self.file.count >= self.file.max_entries - 1
 
     def lookup(self, timestamp: int) -> tuple[int, int]:
-        """Return (timestamp, offset) of the last entry that is not newer; (-1, base offset) when there is none."""
+        """Find the last entry whose timestamp is at or before `timestamp`.
+
+        Args:
+            timestamp: Target time in epoch milliseconds.
+
+        Returns:
+            The entry's (timestamp, offset), or (-1, base offset) if there is none.
+        """
         slot = self.file.floor_slot(_INT64, 0, timestamp)
         return self.entry(slot) if slot >= 0 else (NO_TIMESTAMP, self.base_offset)
 

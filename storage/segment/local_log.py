@@ -14,7 +14,7 @@ from odradek.storage.segment.segment import LogSegment, LogSegments
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
-POSITION_CACHE_SIZE: Final = 128  # sequential consumers per partition that can avoid index lookups
+POSITION_CACHE_SIZE: Final = 128  # The number of sequential consumers per partition that can avoid index lookups.
 
 _T = TypeVar("_T")
 
@@ -23,6 +23,12 @@ class LogOffsets:
     """The offsets of one log. The methods maintain these invariants.
 
     log_start_offset <= last_stable_offset <= high_watermark <= log_end_offset, and recovery_point <= log_end_offset.
+
+    Args:
+        log_start_offset: The first offset that may be read.
+        log_end_offset: The offset of the next record.
+        recovery_point: The offset below which the log is flushed; capped at the log end offset.
+        high_watermark: The initial high watermark; clamped to the range of the log.
     """
 
     __slots__ = ("high_watermark", "last_stable_offset", "log_end_offset", "log_start_offset", "recovery_point")
@@ -36,12 +42,20 @@ class LogOffsets:
         self.last_stable_offset = self.high_watermark
 
     def advance_log_end_offset(self, log_end_offset: int) -> None:
-        """Advance the log end offset after an append."""
+        """Advance the log end offset after an append.
+
+        Args:
+            log_end_offset: The offset after the last appended record. It must not decrease.
+        """
         assert log_end_offset >= self.log_end_offset, (log_end_offset, self.log_end_offset)
         self.log_end_offset = log_end_offset
 
     def advance_high_watermark(self, offset: int) -> bool:
-        """Advance the high watermark, at most to the log end offset, and return whether it moved."""
+        """Advance the high watermark, at most to the log end offset, and return whether it moved.
+
+        Args:
+            offset: The proposed high watermark. A value at or below the current one is ignored.
+        """
         if offset > self.log_end_offset:
             offset = self.log_end_offset
         if offset <= self.high_watermark:
@@ -50,7 +64,16 @@ class LogOffsets:
         return True
 
     def advance_stable_high_watermark(self, offset: int) -> bool:
-        """Advance both the high watermark and the last stable offset. Requires no unstable transactions."""
+        """Advance the high watermark and the last stable offset together.
+
+        Use this only if no transaction holds back the last stable offset.
+
+        Args:
+            offset: The proposed high watermark; capped at the log end offset.
+
+        Returns:
+            True if the offsets moved.
+        """
         if offset > self.log_end_offset:
             offset = self.log_end_offset
         if offset <= self.high_watermark:
@@ -59,14 +82,23 @@ class LogOffsets:
         return True
 
     def update_last_stable_offset(self, first_unstable_offset: int | None) -> None:
-        """Derive the last stable offset from the high watermark and the oldest undecided transaction."""
+        """Derive the last stable offset from the high watermark and the oldest undecided transaction.
+
+        Args:
+            first_unstable_offset: First offset of the oldest open or unreplicated transaction, or None if there is
+                none.
+        """
         stable = self.high_watermark
         if first_unstable_offset is not None and first_unstable_offset < stable:
             stable = max(first_unstable_offset, self.log_start_offset)
         self.last_stable_offset = stable
 
     def advance_log_start(self, offset: int) -> bool:
-        """Advance the log start offset, which must not pass the high watermark. Return whether it moved."""
+        """Advance the log start offset, which must not pass the high watermark. Return whether it moved.
+
+        Args:
+            offset: The new log start offset. A value at or below the current one is ignored.
+        """
         assert offset <= self.high_watermark, (offset, self.high_watermark)
         if offset <= self.log_start_offset:
             return False
@@ -76,18 +108,31 @@ class LogOffsets:
         return True
 
     def advance_recovery_point(self, offset: int) -> None:
-        """Record that everything below `offset` is flushed."""
+        """Record that everything below `offset` is flushed.
+
+        Args:
+            offset: The new recovery point, at most the log end offset. A lower value than the current one is ignored.
+        """
         assert offset <= self.log_end_offset, (offset, self.log_end_offset)
         if offset > self.recovery_point:
             self.recovery_point = offset
 
     def truncate(self, offset: int) -> None:
-        """Lower all offsets to at most `offset`."""
+        """Lower all offsets to at most `offset`.
+
+        Args:
+            offset: The new log end offset.
+        """
         assert offset <= self.log_end_offset, (offset, self.log_end_offset)
         self._set_bounds(min(self.log_start_offset, offset), offset)
 
     def reset(self, log_start_offset: int, log_end_offset: int) -> None:
-        """Reset the offsets after a full truncation."""
+        """Reset the offsets after a full truncation.
+
+        Args:
+            log_start_offset: The new log start offset, which is also the new high watermark and recovery point.
+            log_end_offset: The new log end offset.
+        """
         self.recovery_point = log_start_offset
         self.high_watermark = log_start_offset
         self._set_bounds(log_start_offset, log_end_offset)
@@ -101,7 +146,18 @@ class LogOffsets:
 
 
 class LocalLog:
-    """A log's directory, config, segments and offsets, comparable to Kafka's LocalLog. Owner thread only."""
+    """A log's directory, config, segments and offsets, comparable to Kafka's LocalLog.
+
+    Not thread-safe; use it on the event loop thread.
+
+    Args:
+        fs: The file system that holds the log.
+        path: The partition directory.
+        tp: The topic and partition.
+        config: The log's config.
+        stats: The counters that the log updates.
+        segments: The segment collection, which the loader fills.
+    """
 
     __slots__ = (
         "config",
@@ -133,10 +189,11 @@ class LocalLog:
         self.path = path  # written by PartitionLog when its directory is renamed
         self.config = config  # replaced by PartitionLog on a config change
         self.is_closed = False  # set by PartitionLog on close, deletion or log directory failure
-        self.truncation_count = 0  # after a truncation an offset may refer to a different record
+        # Lets background reads detect a truncation, after which an offset may refer to a different record.
+        self.truncation_count = 0
         self.write_queue = WriteQueue()  # modified by appends and log.direct_writes
         self.segments = segments  # written by the loader, roll, truncation and retention
-        self.offsets = LogOffsets(0, 0, 0, 0)  # set by the loader, then moved through its own methods only
+        self.offsets = LogOffsets(0, 0, 0, 0)  # Set by the loader.
         # Offset -> location of the first batch that ends at or above it. Written by reads; cleared on segment deletion.
         self.position_cache: dict[int, tuple[LogSegment, int]] = {}
 
@@ -146,19 +203,36 @@ class LocalLog:
         return self.write_queue.written_end_offset if self.write_queue.files else self.offsets.log_end_offset
 
     def ensure_open(self) -> None:
-        """Raise LogClosed if the log is closed."""
+        """Check that the log is still usable.
+
+        Raises:
+            LogClosed: The log is closed, deleted or offline.
+        """
         if self.is_closed:
             raise LogClosed(str(self.tp))
 
     def cache_position(self, offset: int, segment: LogSegment, position: int) -> None:
-        """Cache the location of the first batch ending at or above `offset`, evicting the oldest if full."""
+        """Cache the location of the first batch ending at or above `offset`, evicting the oldest if full.
+
+        Args:
+            offset: The offset that a later read is expected to ask for.
+            segment: The segment that contains the batch.
+            position: Byte position of the batch in that segment.
+        """
         cache = self.position_cache
         if len(cache) >= POSITION_CACHE_SIZE and offset not in cache:
             del cache[next(iter(cache))]
         cache[offset] = (segment, position)
 
     def locate_offset(self, offset: int) -> tuple[LogSegment, int] | None:
-        """Return the segment and position of the first batch ending at or above `offset`. May block."""
+        """Find the first batch that ends at or above an offset. May block on disk I/O.
+
+        Args:
+            offset: The offset to look up.
+
+        Returns:
+            The batch's segment and byte position, or None if there is no such batch.
+        """
         segments = self.segments
         segment: LogSegment | None = segments.floor(offset) or segments.first()
         while segment is not None:
@@ -169,7 +243,11 @@ class LocalLog:
         return None
 
     def segment_end_offset(self, segment: LogSegment) -> int:
-        """Return the exclusive upper bound of a segment's offsets."""
+        """Return the exclusive upper bound of a segment's offsets.
+
+        Args:
+            segment: A segment of this log. For the active segment, the result is the log end offset.
+        """
         next_segment = self.segments.next_segment(segment)
         return self.offsets.log_end_offset if next_segment is None else next_segment.base_offset
 

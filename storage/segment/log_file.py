@@ -1,7 +1,7 @@
 """The `.log` file of a segment: consecutive record batches with no file header.
 
 The logical size is kept in memory, because a preallocated file may be longer, and reads never go beyond it. Scans read
-forward in windows to avoid a system call per batch.
+forward in large chunks (windows) to avoid a system call per batch.
 
 A preallocated file reserves space before its first append and uses direct I/O if the file system supports it (see
 `direct_io`). Reads, fsyncs and truncations always use the buffered handle.
@@ -57,7 +57,7 @@ _NO_BYTES: Final = memoryview(b"")
 
 
 class Preallocation(NamedTuple):
-    """The disk reservation and tail cache size of a preallocated `.log`."""
+    """The disk space to reserve for a preallocated `.log`, and the memory for caching its latest appends."""
 
     reserve_bytes: int
     cache_bytes: int
@@ -122,11 +122,15 @@ class LogFile:
         self.file: File | None = None  # open while in use
         self.writer: AppendTarget | None = None  # the file for buffered I/O, or self for direct I/O
         self.direct_appender: DirectAppender | None = None  # set while direct I/O is in use
-        self._is_reserved = False  # there is reserved space for trim to free
+        self._is_reserved = False  # Whether the file has preallocated space that `trim` must free.
         self.cache_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
     def open(self, *, create: bool = False) -> File:
-        """Return the open file, opening it when needed."""
+        """Return the open file, opening it when needed.
+
+        Args:
+            create: Whether to create the file if it does not exist.
+        """
         if self.file is None:
             self.file = self._fs.open(self.path, create=create)
             if self.cache_handle is not None:
@@ -193,7 +197,11 @@ class LogFile:
             self._queue.files.append(self)
 
     def on_write_completed(self, write: DirectWrite) -> None:
-        """Complete a direct write, and stop direct I/O if it was the final write that trims the file."""
+        """Complete a direct write, and stop direct I/O if it was the final write that trims the file.
+
+        Args:
+            write: The write, after its `run` returned.
+        """
         appender = self.direct_appender
         if appender is None:
             write.release()  # the file was closed meanwhile
@@ -229,7 +237,7 @@ class LogFile:
     def trim(self) -> None:
         """Truncate a preallocated file to its logical size and stop direct I/O.
 
-        If data is buffered, the next planned write does this instead. Blocks on disk I/O and may raise OSError.
+        If data is buffered, the next deferred write does this instead. Blocks on disk I/O and may raise OSError.
         """
         appender = self.direct_appender
         if appender is not None and appender.has_unwritten:
@@ -249,7 +257,15 @@ class LogFile:
     # --- read ---
 
     def region(self, position: int, end: int) -> Region:
-        """Return bytes [position, end) as a pinned file region, or as a memory region if they are cached."""
+        """Return a byte range as a file region, or as a memory region if the bytes are cached.
+
+        Args:
+            position: Start of the range.
+            end: End of the range, exclusive; at most the logical size.
+
+        Returns:
+            A region that the caller must release. A file region keeps the file open until then.
+        """
         assert 0 <= position <= end <= self.size, (position, end, self.size)
         appender = self.direct_appender
         if appender is not None and (position >= appender.cache.start or end > appender.written_bytes):
@@ -257,7 +273,12 @@ class LogFile:
         return FileRegion(self.file or self.open(), position, end - position)
 
     def read(self, position: int, size: int) -> bytes:
-        """Return up to `size` bytes, none beyond the logical end."""
+        """Return up to `size` bytes, none beyond the logical end.
+
+        Args:
+            position: Byte position to read from.
+            size: Maximum number of bytes.
+        """
         size = min(size, self.size - position)
         if self.direct_appender is not None:
             return self.direct_appender.read(position, position + size)
@@ -290,7 +311,9 @@ class LogFile:
                 if (base_offset + delta if magic >= MAGIC_V2 else base_offset) >= offset:
                     return position + window_pos
                 if length < MIN_LEGACY_LENGTH:
-                    raise CorruptBatch(f"batch length {length} at {position + window_pos} of {self.path}")
+                    raise CorruptBatch(
+                        f"invalid batch length {length} at position {position + window_pos} of {self.path}"
+                    )
                 window_pos += length + LOG_OVERHEAD
             position += window_pos
         return None
@@ -298,7 +321,14 @@ class LogFile:
     def end_of_batches(self, position: int, limit: int) -> tuple[int, int]:
         """Return the end positions of the first batch and of the last batch that ends by `limit`.
 
-        Scans from `position`. The second value is `position` if the first batch does not fit.
+        The second value is `position` if the first batch does not fit.
+
+        Args:
+            position: Byte position of the first batch.
+            limit: Byte position that the last batch must not extend beyond.
+
+        Raises:
+            CorruptBatch: A batch length is invalid.
         """
         first_end = window_start = position
         while window_start < self.size:
@@ -307,7 +337,9 @@ class LogFile:
             while window_pos + LOG_OVERHEAD <= len(window):
                 length = int.from_bytes(window[window_pos + 8 : window_pos + 12], "big", signed=True)
                 if length < MIN_LEGACY_LENGTH:
-                    raise CorruptBatch(f"batch length {length} at {window_start + window_pos} of {self.path}")
+                    raise CorruptBatch(
+                        f"invalid batch length {length} at position {window_start + window_pos} of {self.path}"
+                    )
                 batch_end = window_start + window_pos + length + LOG_OVERHEAD
                 if first_end == position:
                     first_end = batch_end
@@ -320,16 +352,37 @@ class LogFile:
         return first_end, min(window_start, self.size)
 
     def base_offset_at(self, position: int) -> int:
-        """Return the offset field of the batch that starts at `position`."""
+        """Return the offset field of the batch that starts at `position`.
+
+        Args:
+            position: Byte position of a batch.
+        """
         offset: int = _INT64.unpack(self.read(position, 8))[0]
         return offset
 
     def header_at(self, position: int) -> BatchHeader:
-        """Parse the batch header at `position` in any message format. Raises CorruptBatch if invalid."""
-        return parse_any_header(self.read(position, HEADER_SIZE), 0)
+        """Read and parse a batch header in any message format.
+
+        Args:
+            position: Byte position of the batch.
+
+        Returns:
+            The header. For a v0 or v1 message, the base offset is its last offset.
+
+        Raises:
+            CorruptBatch: The header is incomplete or invalid.
+        """
+        return parse_header_any_magic(self.read(position, HEADER_SIZE), 0)
 
     def headers(self, position: int = 0) -> Iterator[tuple[int, BatchHeader]]:
-        """Yield (position, header) for each complete batch from `position`. May raise CorruptBatch."""
+        """Yield (position, header) for each complete batch.
+
+        Args:
+            position: Byte position of the first batch.
+
+        Raises:
+            CorruptBatch: A header is invalid.
+        """
         end = self.size
         while position < end:
             window = self.read(position, HEADER_WINDOW_BYTES)
@@ -337,7 +390,7 @@ class LogFile:
             while window_pos < len(window):
                 if len(window) - window_pos < HEADER_SIZE and position + len(window) < end:
                     break  # possibly a partial header; the next window starts with it
-                header = parse_any_header(window, window_pos)
+                header = parse_header_any_magic(window, window_pos)
                 batch_end = position + window_pos + header.batch_length + LOG_OVERHEAD
                 if batch_end > end:
                     return
@@ -366,7 +419,7 @@ class LogFile:
             while window_pos < limit:
                 if limit - window_pos < HEADER_SIZE and position + limit < end:
                     break
-                header = parse_any_header(window, window_pos)
+                header = parse_header_any_magic(window, window_pos)
                 batch_end = window_pos + header.batch_length + LOG_OVERHEAD
                 if batch_end > limit:
                     if position + batch_end > end:
@@ -380,7 +433,11 @@ class LogFile:
             position += window_pos
 
     def truncate(self, size: int) -> None:
-        """Truncate the file and its logical size to `size` bytes."""
+        """Truncate the file and its logical size to `size` bytes.
+
+        Args:
+            size: The new size, which must be on a batch boundary.
+        """
         appender = self.direct_appender
         if appender is None:
             self.open().truncate(size)
@@ -392,7 +449,7 @@ class LogFile:
             self._dequeue()
 
     def close(self) -> None:
-        """Close the file and discard buffered data. Pinned descriptors stay open until released."""
+        """Close the file and discard buffered data. The descriptor stays open while a region or flush still uses it."""
         if self.direct_appender is not None:
             self.direct_appender.close()
             self._dequeue()
@@ -423,6 +480,9 @@ class RecentHeaders:
 
     After a producer's first batch, only its most recent data batches matter. A scan appends their unpacked headers to
     `buffers` directly and calls `emit` for any other batch.
+
+    Args:
+        on_batch: Called with each batch that affects producer state.
     """
 
     __slots__ = ("_on_batch", "buffers")
@@ -433,7 +493,12 @@ class RecentHeaders:
         self.buffers: dict[int, deque[tuple[int, ...]]] = {}
 
     def emit(self, header: BatchHeader, batch: memoryview) -> None:
-        """Pass a batch to the callback after its producer's buffered headers."""
+        """Pass a batch to the callback after its producer's buffered headers.
+
+        Args:
+            header: Header of the batch.
+            batch: The encoded batch, which the callback reads only for control batches.
+        """
         key = ~header.producer_id if header.is_transactional else header.producer_id
         self._drain(key)
         self._drain(~key)
@@ -451,8 +516,15 @@ class RecentHeaders:
             self._on_batch(header_from_fields(fields), _NO_BYTES)
 
 
-def parse_any_header(buffer: Buffer, position: int) -> BatchHeader:
-    """Parse a batch header. A legacy message is returned with its last offset as the base offset.
+def parse_header_any_magic(buffer: Buffer, position: int) -> BatchHeader:
+    """Parse the header of a v2 batch or of a legacy (v0 or v1) message.
+
+    Args:
+        buffer: Bytes read from a `.log` file.
+        position: Start of the batch in `buffer`.
+
+    Returns:
+        The header. For a legacy message, the base offset is its last offset.
 
     Raises:
         CorruptBatch: The header is incomplete, or its length or magic is invalid.
@@ -465,7 +537,7 @@ def parse_any_header(buffer: Buffer, position: int) -> BatchHeader:
         raise CorruptBatch(f"{len(buffer) - position} bytes are too few for a batch")
     offset, length, crc, magic, attributes = _LEGACY_HEADER.unpack_from(buffer, position)
     if length < MIN_LEGACY_LENGTH or not 0 <= magic < MAGIC_V2:
-        raise CorruptBatch(f"batch length {length}, magic {magic}")
+        raise CorruptBatch(f"invalid header: batch length {length}, magic {magic}")
     timestamp = -1
     if magic == 1 and len(buffer) - position >= _LEGACY_TIMESTAMP_OFFSET + 8:
         timestamp = _INT64.unpack_from(buffer, position + _LEGACY_TIMESTAMP_OFFSET)[0]
@@ -474,7 +546,12 @@ def parse_any_header(buffer: Buffer, position: int) -> BatchHeader:
 
 
 def has_valid_crc(header: BatchHeader, batch: memoryview) -> bool:
-    """Return whether the CRC of a complete batch or legacy message matches its header."""
+    """Return whether the CRC of a complete batch or legacy message matches its header.
+
+    Args:
+        header: The parsed header.
+        batch: The whole encoded batch, including the header.
+    """
     if header.magic == MAGIC_V2:
         return crc32c(batch[CRC_START:]) == header.crc
     return crc32(batch[_LEGACY_CRC_START:]) == header.crc

@@ -40,7 +40,7 @@ PARTITION_METADATA = "partition.metadata"
 
 CLUSTER_METADATA_TOPIC = "__cluster_metadata"
 REMOTE_INDEX_CACHE_DIR = "remote-log-index-cache"
-MAX_NAME_LENGTH = 255  # of one path component on the usual file systems
+MAX_NAME_LENGTH = 255  # The maximum length of one path component on common file systems.
 MAX_TOPIC_LENGTH = 249
 MAX_OFFSET = (1 << 63) - 1
 
@@ -63,19 +63,32 @@ class SegmentFileName(NamedTuple):
 
 
 class PartitionDirName(NamedTuple):
-    """A parsed directory name. `suffix` is empty for a current log; `tp` is None if it was shortened."""
+    """A parsed partition directory name.
+
+    `suffix` is empty for a current log. `tp` is None if the name was truncated and no longer identifies the partition.
+    """
 
     tp: TopicPartition | None
     suffix: str
 
 
 def segment_file_name(base_offset: int, extension: str, suffix: str = "") -> str:
-    """Return a segment file name, given an extension such as `.log` and a suffix such as `.swap`."""
+    """Return the name of one of a segment's files.
+
+    Args:
+        base_offset: Base offset of the segment.
+        extension: The file type, such as `.log`.
+        suffix: One of TEMPORARY_SUFFIXES, or empty for a live file.
+    """
     return f"{base_offset:020d}{extension}{suffix}"
 
 
 def parse_segment_file(name: str) -> SegmentFileName | None:
-    """Parse a segment file name, or return None if it is not one."""
+    """Parse a segment file name, or return None if it is not one.
+
+    Args:
+        name: A file name without its directory.
+    """
     match = _SEGMENT_FILE.fullmatch(name)
     if match is None or int(match[1]) > MAX_OFFSET:
         return None
@@ -83,24 +96,44 @@ def parse_segment_file(name: str) -> SegmentFileName | None:
 
 
 def is_kraft_snapshot(name: str) -> bool:
-    """Return whether a file is a KRaft metadata snapshot, which the log never modifies."""
+    """Return whether a file is a KRaft metadata snapshot, which the log never modifies.
+
+    Args:
+        name: A file name without its directory.
+    """
     return ".checkpoint" in name
 
 
 def partition_dir_name(tp: TopicPartition) -> str:
-    """Return the directory name of a partition's current log."""
+    """Return the directory name of a partition's current log.
+
+    Args:
+        tp: The topic and partition.
+    """
     return f"{tp.topic}-{tp.partition}"
 
 
 def suffixed_dir_name(tp: TopicPartition, unique_hex: str, suffix: str) -> str:
-    """Return the directory name of a future, deleted or stray log. The last two are shortened to fit."""
+    """Return the directory name of a future, deleted or stray log.
+
+    For deleted and stray logs, the topic name is truncated so that the result fits MAX_NAME_LENGTH.
+
+    Args:
+        tp: The topic and partition.
+        unique_hex: 32 hex digits that make the name unique.
+        suffix: `-future`, `-delete` or `-stray`.
+    """
     tail = f"-{tp.partition}.{unique_hex}{suffix}"
     topic = tp.topic if suffix == FUTURE_DIR_SUFFIX else tp.topic[: MAX_NAME_LENGTH - len(tail)]
     return topic + tail
 
 
 def is_valid_topic_name(topic: str) -> bool:
-    """Return whether a string is a valid topic name."""
+    """Return whether a string is a valid topic name.
+
+    Args:
+        topic: The name to check against Kafka's rules for length and characters.
+    """
     return (
         0 < len(topic) <= MAX_TOPIC_LENGTH
         and topic not in (".", "..")
@@ -109,7 +142,11 @@ def is_valid_topic_name(topic: str) -> bool:
 
 
 def parse_partition_dir(name: str) -> PartitionDirName | None:
-    """Parse a partition directory name, or return None if it is not one."""
+    """Parse a partition directory name, or return None if it is not one.
+
+    Args:
+        name: A directory name without its parent path.
+    """
     if name.endswith((DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, STRAY_DIR_SUFFIX)):
         match = _SUFFIXED_DIR.fullmatch(name)
         if match is not None:

@@ -4,7 +4,8 @@ Closing an idle segment is cheap and reopening it takes about ten microseconds, 
 with few descriptors. Eviction is second-chance FIFO: the oldest segment is closed unless it has grown, in which case it
 moves to the back.
 
-Only the owner thread evicts. Other threads pin the files they use or open them by path.
+Only the event loop thread evicts. Eviction does not affect other threads, because they either hold a reference that
+keeps the file open or open it themselves by path.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from odradek.storage.segment.segment import LogSegment
 from odradek.storage.stats import LoadProgress
 
 PADDING_PROBE_BYTES = 4096
-"""Bytes checked for zero padding, which is at most one block, or the rest of a Kafka-written segment."""
+"""The number of bytes after the last batch that must be zero for the rest of the file to count as padding."""
 
 logger = logging.getLogger(__name__)
 
@@ -78,19 +78,23 @@ def _is_zero_from(file: File, position: int) -> bool:
     zeros = bytes(min(WINDOW_BYTES, file.size() - position))
     chunk = bytearray(zeros)
     while bytes_read := file.read_into(memoryview(chunk), position):
-        del chunk[bytes_read:]  # the last one is shorter
+        del chunk[bytes_read:]  # The last chunk may be shorter.
         if chunk != zeros[:bytes_read]:  # much faster than any() or comparing memory views, which go byte by byte
             return False
         position += bytes_read
     return True
 
 
-def reseal(segment: LogSegment, next_base_offset: int) -> None:
-    """Redo the parts of sealing a segment that a machine crash may have lost. Blocks on disk I/O.
+def repair_rolled_segment(segment: LogSegment, next_base_offset: int) -> None:
+    """Redo the changes made when a segment rolled, which a machine crash may have lost. Blocks on disk I/O.
 
     If the segment was fully flushed before it rolled, recovery starts at the next segment. This one may still have
     untrimmed bytes after its last batch or lack its final time index entry. Both are repaired by scanning from the last
     offset index entry.
+
+    Args:
+        segment: The last segment before those that are recovered.
+        next_base_offset: Base offset of the following segment.
 
     Raises:
         OffsetOverflow: The segment must be split.

@@ -1,7 +1,8 @@
 """Byte ranges of a segment that pass through the protocol codec without being copied.
 
-A `FileRegion` is sent with sendfile. It pins its file, so the descriptor survives a roll, deletion, truncation or
-close. A `MemoryRegion` holds bytes from the direct I/O tail cache. The holder of a region must release it exactly once.
+A `FileRegion` is sent with sendfile. It pins its file (holds a reference that keeps it open), so the descriptor
+survives a roll, deletion, truncation or close. A `MemoryRegion` holds recent direct I/O appends that are still cached
+in memory. The holder of a region must release it exactly once.
 """
 
 from __future__ import annotations
@@ -14,7 +15,13 @@ INITIAL_BUFFER_BYTES: Final = 4 * 1024 * 1024
 
 
 class FileRegion:
-    """Bytes [position, position + size) of a file, pinned until released."""
+    """Bytes [position, position + size) of a file, pinned until released.
+
+    Args:
+        file: An open `.log` file.
+        position: Start of the range in the file.
+        size: Length of the range in bytes.
+    """
 
     __slots__ = ("_file", "fd", "position", "size")
 
@@ -34,14 +41,17 @@ class FileRegion:
         assert self._file is not None, "region was released"
         return self._file.path
 
-    def read(self, first_bytes: int = INITIAL_BUFFER_BYTES) -> bytes:
+    def read(self, initial_bytes: int = INITIAL_BUFFER_BYTES) -> bytes:
         """Read the region into memory, for callers that cannot use sendfile. Blocks on disk I/O.
 
         Args:
-            first_bytes: Maximum initial allocation (odradek.log.read.buffer.cap.bytes).
+            initial_bytes: Maximum initial allocation (odradek.log.read.buffer.cap.bytes).
+
+        Returns:
+            The bytes of the region, or fewer if the file has been truncated.
         """
         assert self._file is not None, "region was released"
-        return read_incrementally(self._file, self.size, self.position, initial_bytes=first_bytes)
+        return read_incrementally(self._file, self.size, self.position, initial_bytes=initial_bytes)
 
     def duplicate(self) -> FileRegion:
         """Return a region for the same bytes that must be released separately."""
@@ -59,7 +69,12 @@ class FileRegion:
 
 
 class MemoryRegion:
-    """An in-memory copy of a file's bytes starting at `position`."""
+    """An in-memory copy of a file's bytes starting at `position`.
+
+    Args:
+        data: The copied bytes.
+        position: File position of the first byte.
+    """
 
     __slots__ = ("data", "position")
 
@@ -70,7 +85,7 @@ class MemoryRegion:
     def __len__(self) -> int:
         return len(self.data)
 
-    def read(self, first_bytes: int = INITIAL_BUFFER_BYTES) -> bytes:
+    def read(self, initial_bytes: int = INITIAL_BUFFER_BYTES) -> bytes:
         """Return the bytes without any I/O."""
         return self.data
 

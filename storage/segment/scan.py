@@ -1,8 +1,8 @@
 """The recovery scan of a `.log`: validates lengths, CRCs and offsets, and collects index entries.
 
-The file is read once into a reused buffer, with no per-record work and little per-batch work. The callback receives
-only batches that affect log state: the first of a leader epoch or transaction, control batches, and the most recent
-batches of each idempotent producer.
+The file is read once into a reused buffer (the window), with no per-record work and little per-batch work. The callback
+receives only batches that affect log state: the first of a leader epoch or transaction, control batches, and the most
+recent batches of each idempotent producer.
 """
 
 from __future__ import annotations
@@ -27,14 +27,25 @@ from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import File
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY, OffsetIndex, TimeIndex
-from odradek.storage.segment.log_file import BatchCallback, LogFile, RecentHeaders, has_valid_crc, parse_any_header
+from odradek.storage.segment.log_file import (
+    BatchCallback,
+    LogFile,
+    RecentHeaders,
+    has_valid_crc,
+    parse_header_any_magic,
+)
 from odradek.storage.stats import LoadProgress
 
 WINDOW_BYTES = 1 << 20  # a window larger than the CPU caches gains nothing
 
 
 class OffsetOverflow(Exception):
-    """A batch's relative offset exceeds 2^31 - 1 and cannot be indexed, so the segment must be split."""
+    """A batch's relative offset exceeds 2^31 - 1 and cannot be indexed, so the segment must be split.
+
+    Args:
+        base_offset: Base offset of the segment.
+        last_offset: Last offset of the batch that does not fit.
+    """
 
     def __init__(self, base_offset: int, last_offset: int) -> None:
         super().__init__(f"offset {last_offset} overflows the segment with base offset {base_offset}")
@@ -67,7 +78,7 @@ class IndexBuilder:
         self._interval_bytes = interval_bytes
         self._offsets = bytearray()
         self._times = bytearray()
-        self._last_timestamp = NO_TIMESTAMP  # of the last time entry
+        self._last_timestamp = NO_TIMESTAMP  # The timestamp in the last time index entry.
         self.next_entry_position = interval_bytes  # the first batch after this position is indexed
         self.largest_timestamp = NO_TIMESTAMP
         self.offset_of_largest_timestamp = self._base_offset
@@ -87,7 +98,8 @@ class IndexBuilder:
             return
         self.next_entry_position = position + self._interval_bytes
         self._offsets += OFFSET_ENTRY.pack(last_offset - self._base_offset, position)
-        if len(self._times) < (self._time_index.file.max_entries - 1) * TIME_ENTRY.size:  # keep the final slot free
+        # Keep a slot free for the entry that `write` adds.
+        if len(self._times) < (self._time_index.file.max_entries - 1) * TIME_ENTRY.size:
             self._add_time_entry()
 
     def write(self) -> None:
@@ -245,7 +257,7 @@ class _SegmentScanner:
         if is_mid_window and len(window) < HEADER_SIZE:
             return 0, ""
         try:
-            header = parse_any_header(window, 0)
+            header = parse_header_any_magic(window, 0)
         except CorruptBatch as error:
             return 0, f"{error} at byte {position}"
         size = header.size_bytes

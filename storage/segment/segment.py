@@ -6,7 +6,8 @@ A segment is a `.log` file and three indexes, named after the base offset. Its i
 - The indexes refer only to batches in the `.log`.
 - Index files have their maximum size only while the segment is active.
 
-Sealed segments open files and load indexes lazily, so idle ones use no descriptors and almost no memory.
+A segment is sealed once it has rolled and takes no more appends. Sealed segments open files and load indexes lazily, so
+idle ones use no descriptors and almost no memory.
 
 Source: Kafka's LogSegment.
 """
@@ -47,16 +48,18 @@ from odradek.storage.segment.open_files import OpenSegmentCache, OpenSegmentHand
 from odradek.storage.segment.scan import IndexBuilder, OffsetOverflow
 from odradek.storage.segment.txn_index import TransactionIndex
 
-MIN_BATCH_BYTES: Final = 26  # the smallest legacy message; no index has more entries than its log has batches
+# The size of the smallest legacy message. It bounds the number of batches, and so of index entries, in a segment.
+MIN_BATCH_BYTES: Final = 26
 
 logger: Final = logging.getLogger(__name__)
 
 
-MAX_OPEN_SEALED: Final = 4  # per log; lagging consumers read only a few old segments at a time
+# Maximum sealed segments with open files per log. Lagging consumers read only a few old segments at a time.
+MAX_OPEN_SEALED: Final = 4
 
 
-class TimestampTrust(Enum):
-    """How far a segment's largest timestamp and time index can be trusted."""
+class TimeIndexState(Enum):
+    """Whether a segment's time index and largest timestamp are known to match its batches."""
 
     VERIFIED = "built from or spot-checked against the batches by this process"
     UNVERIFIED = "loaded from an existing time index"
@@ -64,7 +67,7 @@ class TimestampTrust(Enum):
 
 
 class SegmentView(NamedTuple):
-    """An immutable point-in-time view of a segment, for reads outside the owner thread.
+    """An immutable point-in-time view of a segment, for reads outside the event loop thread.
 
     The files have at least these sizes as long as the segment stays in the log with the same suffix.
     """
@@ -78,15 +81,26 @@ class SegmentView(NamedTuple):
     largest_timestamp: int | None
     """None if the time index has not been loaded."""
     offset_of_largest_timestamp: int
-    timestamp_trust: TimestampTrust
+    time_index_state: TimeIndexState
 
     def path(self, extension: str) -> str:
-        """Return the path of the segment file with this extension."""
+        """Return the path of the segment file with this extension.
+
+        Args:
+            extension: The file type, such as `.log` or `.index`.
+        """
         return os.path.join(self.directory, segment_file_name(self.base_offset, extension, self.file_suffix))
 
 
 def check_index_size(config: LogConfig) -> None:
-    """Raise IndexTooSmall if segment.index.bytes cannot hold one entry."""
+    """Check that a segment can be created with the configured index size.
+
+    Args:
+        config: The log's config.
+
+    Raises:
+        IndexTooSmall: segment.index.bytes cannot hold one entry.
+    """
     needed_bytes = max(OFFSET_ENTRY.size, TIME_ENTRY.size)
     if config.segment_index_bytes < needed_bytes:
         raise IndexTooSmall(config.segment_index_bytes, needed_bytes)
@@ -126,7 +140,7 @@ class LogSegment:
         "page_cache_position",
         "rolling_timestamp",
         "time_index",
-        "timestamp_trust",
+        "time_index_state",
         "txn_index",
         "writeback_threshold",
     )
@@ -162,13 +176,18 @@ class LogSegment:
         self.rolling_timestamp = NO_TIMESTAMP  # max timestamp of the first batch; -1 if unknown or absent
         self.largest_timestamp = NO_TIMESTAMP  # valid after ensure_indexes_loaded
         self.offset_of_largest_timestamp = base_offset  # last offset of the batch that holds it
-        self.timestamp_trust = TimestampTrust.VERIFIED  # also updated by delivery.timestamp_scan
+        self.time_index_state = TimeIndexState.VERIFIED  # also updated by delivery.timestamp_scan
         self.bytes_since_index = 0  # bytes appended after the newest offset index entry
-        self.writeback_threshold = LONG_MAX  # `.log` size at which the next writeback is due
-        self.page_cache_position = 0  # where page cache accounting resumes; updated by LogState
+        self.writeback_threshold = LONG_MAX  # The `.log` size at which the next background fsync (writeback) is due.
+        # Bytes below this position are not counted against the page cache limit again. Updated by LogState.
+        self.page_cache_position = 0
 
     def track_open_files(self, open_files: OpenSegmentCache) -> None:
-        """Register with the open segment cache, which may then close the files whenever they are idle."""
+        """Register with the open segment cache, which may then close the files whenever they are idle.
+
+        Args:
+            open_files: The broker-wide limit on segments with open files.
+        """
         handle = OpenSegmentHandle(open_files, self)
         self.log.cache_handle = self.offset_index.file.cache_handle = self.time_index.file.cache_handle = handle
 
@@ -189,7 +208,13 @@ class LogSegment:
         self.activate()
 
     def set_index_sizes(self, index_size: int, time_index_size: int, txn_index_size: int) -> None:
-        """Record the index file sizes in bytes from the directory listing, for lazy loading."""
+        """Record the index file sizes in bytes from the directory listing, for lazy loading.
+
+        Args:
+            index_size: Size of the `.index` file; 0 if it is missing.
+            time_index_size: Size of the `.timeindex` file; 0 if it is missing.
+            txn_index_size: Size of the `.txnindex` file; 0 if it is missing.
+        """
         self._unloaded_index_sizes = (index_size, time_index_size)
         self.txn_index.load(txn_index_size)
 
@@ -206,7 +231,12 @@ class LogSegment:
         return is_incomplete or index_size // OFFSET_ENTRY.size > self.log.size // MIN_BATCH_BYTES
 
     def ensure_indexes_loaded(self) -> None:
-        """Load and check the indexes on first use, rebuilding corrupt ones synchronously."""
+        """Load and check the indexes on first use, rebuilding corrupt ones synchronously.
+
+        Raises:
+            OSError: A file operation failed.
+            OffsetOverflow: A rebuild found an offset that cannot be indexed.
+        """
         sizes = self._unloaded_index_sizes
         if sizes is None:
             return
@@ -225,11 +255,11 @@ class LogSegment:
             return
         self.largest_timestamp = self.time_index.last_timestamp
         self.offset_of_largest_timestamp = self.time_index.last_offset
-        # last, so a failure is retried
-        self._unloaded_index_sizes, self.timestamp_trust = None, TimestampTrust.UNVERIFIED
+        # Mark the indexes as loaded last, so that the next call retries after a failure.
+        self._unloaded_index_sizes, self.time_index_state = None, TimeIndexState.UNVERIFIED
 
     def _is_time_entry_missing(self, time_index_size: int) -> bool:
-        """Return whether the time index is wrongly empty. Empty is valid without timestamps, as in v0."""
+        """Return whether the time index is missing, or is empty although the batches have timestamps (unlike v0)."""
         if time_index_size or not self.log.size:
             return False
         if not self._fs.exists(self.time_index.file.path):
@@ -258,7 +288,7 @@ class LogSegment:
         self.start_writeback_window()
 
     def start_writeback_window(self) -> None:
-        """Start a new writeback window at the current size, if writeback is enabled."""
+        """Set the size at which the next background fsync is due, counting from the current size, if enabled."""
         config = self._config
         window_bytes = config.writeback_window_bytes
         self.writeback_threshold = (
@@ -277,7 +307,11 @@ class LogSegment:
         self.writeback_threshold = LONG_MAX
 
     def apply_config(self, config: LogConfig) -> None:
-        """Apply a config change. Only preallocation is affected. May raise OSError."""
+        """Apply a config change. Only preallocation is affected. May raise OSError.
+
+        Args:
+            config: The new log config.
+        """
         self.log.set_preallocation(_preallocation_from_config(config))
 
     def write_final_time_entry(self) -> None:
@@ -311,7 +345,12 @@ class LogSegment:
             self.rolling_timestamp = max_timestamp
 
     def append_batches(self, data: Buffer, batches: Sequence[BatchLocation]) -> None:
-        """Append and index the consecutive `batches` in `data` with a single write."""
+        """Append and index the consecutive `batches` in `data` with a single write.
+
+        Args:
+            data: The encoded batches with their final offsets.
+            batches: (position in `data`, last offset, max timestamp) of each batch.
+        """
         start, offset_index, time_index = self.log.append(data), self.offset_index, self.time_index
         entries = compute_index_entries(
             batches,
@@ -347,7 +386,12 @@ class LogSegment:
         self.is_index_full = self.offset_index.file.is_full() or self.time_index.is_full_for_roll()
 
     def undo_append(self, size: int, base_offset: int) -> None:
-        """Truncate to `size` bytes after a failed write, so that no batch follows a partial one."""
+        """Truncate to `size` bytes after a failed write, so that no batch follows a partial one.
+
+        Args:
+            size: Size of the `.log` before the write.
+            base_offset: First offset of the failed append. Index entries from this offset on are removed.
+        """
         self.log.truncate(size)
         self.offset_index.truncate_to(base_offset)
         self.time_index.truncate_to(base_offset)
@@ -359,7 +403,15 @@ class LogSegment:
         return self.rolling_timestamp
 
     def time_waited_for_roll_ms(self, now_ms: int, incoming_timestamp: int) -> int:
-        """Return the age to compare with segment.ms, by record timestamps if the first batch has one."""
+        """Return the age of the segment, for comparison with segment.ms.
+
+        The age is measured between batch timestamps. If the first batch has none, it is the time since the segment was
+        created.
+
+        Args:
+            now_ms: Current time in epoch milliseconds.
+            incoming_timestamp: Max timestamp of the batch about to be appended.
+        """
         first_timestamp = self.first_timestamp()
         return incoming_timestamp - first_timestamp if first_timestamp >= 0 else now_ms - self.created_ms
 
@@ -376,7 +428,11 @@ class LogSegment:
         return self._unloaded_index_sizes is None
 
     def may_contain_timestamp(self, timestamp: int) -> bool:
-        """Return whether the segment may have a record at or after `timestamp`, without any I/O."""
+        """Return whether the segment may have a record at or after `timestamp`, without any I/O.
+
+        Args:
+            timestamp: Target time in epoch milliseconds.
+        """
         return self.log.size > 0 and (self._unloaded_index_sizes is not None or self.largest_timestamp >= timestamp)
 
     def view(self) -> SegmentView:
@@ -397,11 +453,18 @@ class LogSegment:
             time_index_bytes,
             largest_timestamp,
             self.offset_of_largest_timestamp,
-            TimestampTrust.UNVERIFIED if largest_timestamp is None else self.timestamp_trust,
+            TimeIndexState.UNVERIFIED if largest_timestamp is None else self.time_index_state,
         )
 
     def locate(self, offset: int) -> int | None:
-        """Return the position of the first batch with last offset >= offset, None when the segment ends before."""
+        """Find the first batch whose last offset is at or above `offset`.
+
+        Args:
+            offset: The offset to look up.
+
+        Returns:
+            The byte position of the batch, or None if this segment has no such batch.
+        """
         if offset <= self.base_offset:
             return 0 if self.log.size else None
         self.ensure_indexes_loaded()
@@ -411,6 +474,10 @@ class LogSegment:
         """Return the end of the complete batches from `position` within `max_bytes`, or `position` if none.
 
         Uses a batch boundary from the offset index, and scans only if the range contains no index entry.
+
+        Args:
+            position: Byte position of the first batch.
+            max_bytes: Maximum total size of the batches.
         """
         limit = position + max_bytes
         if limit >= self.log.size:
@@ -432,7 +499,14 @@ class LogSegment:
         return self.offset_index.lookup(self.offset_index.last_offset) if self.offset_index.file.count else 0
 
     def ensure_offset_in_range(self, last_offset: int) -> None:
-        """Raise OffsetOverflow if `last_offset` is too far above the base offset to be indexed."""
+        """Check that an offset fits in this segment's indexes.
+
+        Args:
+            last_offset: Last offset of a batch.
+
+        Raises:
+            OffsetOverflow: The offset is more than 2^31 - 1 above the base offset.
+        """
         if last_offset - self.base_offset > MAX_RELATIVE_OFFSET:
             raise OffsetOverflow(self.base_offset, last_offset)
 
@@ -444,15 +518,15 @@ class LogSegment:
         Raises:
             OffsetOverflow: The segment must be split.
         """
-        builder, timestamp_trust = self.start_index_rebuild(), TimestampTrust.VERIFIED
+        builder, time_index_state = self.start_index_rebuild(), TimeIndexState.VERIFIED
         try:
             for position, header in self.log.headers():
                 builder.add_batch(position, header.last_offset, header.max_timestamp)
         except CorruptBatch as error:
             logger.warning("index rebuild incomplete path=%s reason=%s", self.log.path, error)
-            timestamp_trust = TimestampTrust.INVALID
+            time_index_state = TimeIndexState.INVALID
         self.finish_index_rebuild(builder)
-        self.timestamp_trust = timestamp_trust
+        self.time_index_state = time_index_state
         self.offset_index.file.sync()  # no later flush covers these files
         self.time_index.file.sync()
         if self.is_active:
@@ -460,7 +534,7 @@ class LogSegment:
 
     def start_index_rebuild(self) -> IndexBuilder:
         """Discard the state of the offset and time indexes and return a builder for new ones."""
-        self._unloaded_index_sizes, self.timestamp_trust = None, TimestampTrust.INVALID
+        self._unloaded_index_sizes, self.time_index_state = None, TimeIndexState.INVALID
         return IndexBuilder(self.offset_index, self.time_index, self.index_interval_bytes)
 
     def finish_index_rebuild(self, builder: IndexBuilder) -> None:
@@ -468,10 +542,14 @@ class LogSegment:
         builder.write()
         self.largest_timestamp = builder.largest_timestamp
         self.offset_of_largest_timestamp = builder.offset_of_largest_timestamp
-        self.timestamp_trust = TimestampTrust.VERIFIED
+        self.time_index_state = TimeIndexState.VERIFIED
 
     def truncate_to(self, offset: int) -> None:
-        """Remove all batches whose last offset is at or above `offset`."""
+        """Remove all batches whose last offset is at or above `offset`.
+
+        Args:
+            offset: The first offset to remove. A batch that spans it is removed entirely.
+        """
         self.ensure_indexes_loaded()  # an index must be loaded to be truncated
         position = self.locate(offset)
         self.offset_index.truncate_to(offset)
@@ -532,7 +610,11 @@ class LogSegment:
         self.txn_index.close()
 
     def change_file_suffix(self, suffix: str) -> None:
-        """Rename all files to end in `suffix`. An empty suffix restores the normal names."""
+        """Rename all of the segment's files to end in `suffix`.
+
+        Args:
+            suffix: A suffix such as `.deleted`, or empty to restore the normal names.
+        """
         for extension in SEGMENT_SUFFIXES:
             source = self._path(extension)
             if self._fs.exists(source):
@@ -541,17 +623,25 @@ class LogSegment:
         self._update_paths()
 
     def set_file_suffix(self, suffix: str) -> None:
-        """Point the segment at files that already end in `suffix`, without renaming them."""
+        """Point the segment at files that already end in `suffix`, without renaming them.
+
+        Args:
+            suffix: The suffix that the files have on disk, such as `.swap`.
+        """
         self.file_suffix = suffix
         self._update_paths()
 
     def move_to_directory(self, directory: str) -> None:
-        """Update paths after the partition directory was renamed. Open files stay open."""
+        """Update paths after the partition directory was renamed. Open files stay open.
+
+        Args:
+            directory: The new path of the partition directory.
+        """
         self.directory = directory
         self._update_paths()
 
     def unlink(self) -> None:
-        """Delete the files. Pinned regions stay readable."""
+        """Delete the files. File regions that readers already hold stay readable."""
         self.release_files()
         for extension in SEGMENT_SUFFIXES:
             self._fs.unlink(self._path(extension))
@@ -598,7 +688,11 @@ class LogSegments:
         self.active: LogSegment  # set by the first add; written by add and remove
 
     def add(self, segment: LogSegment) -> None:
-        """Insert a segment. Its base offset must be unique."""
+        """Insert a segment. Its base offset must be unique.
+
+        Args:
+            segment: The new segment. It becomes `active` if it has the highest base offset.
+        """
         index = bisect_left(self._base_offsets, segment.base_offset)
         assert index == len(self._base_offsets) or self._base_offsets[index] != segment.base_offset, segment
         self._base_offsets.insert(index, segment.base_offset)
@@ -606,7 +700,11 @@ class LogSegments:
         self.active = self._segments[-1]
 
     def remove(self, segment: LogSegment) -> None:
-        """Remove a segment without touching its files."""
+        """Remove a segment without touching its files.
+
+        Args:
+            segment: A segment in this collection.
+        """
         index = bisect_left(self._base_offsets, segment.base_offset)
         assert self._segments[index] is segment
         del self._base_offsets[index], self._segments[index]
@@ -616,7 +714,11 @@ class LogSegments:
         self._on_removed(segment)
 
     def replace_all(self, segment: LogSegment) -> None:
-        """Replace all segments with one. Concurrent readers never see an empty collection."""
+        """Replace all segments with one. Concurrent readers never see an empty collection.
+
+        Args:
+            segment: The new active segment.
+        """
         removed = self._segments
         self._base_offsets, self._segments = [segment.base_offset], [segment]
         self.active = segment
@@ -625,21 +727,38 @@ class LogSegments:
             self._on_removed(removed_segment)
 
     def floor(self, offset: int) -> LogSegment | None:
-        """Return the segment with the largest base <= offset."""
+        """Return the segment with the largest base offset at or below `offset`, or None if there is none.
+
+        Args:
+            offset: The offset to look up.
+        """
         index = bisect_right(self._base_offsets, offset) - 1
         return self._segments[index] if index >= 0 else None
 
     def next_segment(self, segment: LogSegment) -> LogSegment | None:
-        """Return the segment after `segment`, or None if it is the last."""
+        """Return the segment after `segment`, or None if it is the last.
+
+        Args:
+            segment: The segment to start from. Only its base offset is used.
+        """
         index = bisect_right(self._base_offsets, segment.base_offset)
         return self._segments[index] if index < len(self._segments) else None
 
     def from_offset(self, offset: int) -> list[LogSegment]:
-        """Return the segment containing `offset` and all later ones, or all if it precedes the first."""
+        """Return the segment that contains `offset` and all later ones.
+
+        Args:
+            offset: The first offset wanted. If it precedes the first segment, all segments are returned.
+        """
         return self._segments[max(bisect_right(self._base_offsets, offset) - 1, 0) :]
 
     def overlapping(self, start: int, end: int) -> list[LogSegment]:
-        """Return the segments that may hold offsets of [start, end), the floor of `start` first."""
+        """Return the segments that may hold offsets in a range, oldest first.
+
+        Args:
+            start: First offset of the range.
+            end: End offset of the range, exclusive.
+        """
         return [segment for segment in self.from_offset(start) if segment.base_offset < end]
 
     def ascending(self) -> Sequence[LogSegment]:
@@ -651,7 +770,11 @@ class LogSegments:
         return self._segments[0]
 
     def mark_used(self, segment: LogSegment) -> None:
-        """Record a read of a sealed segment, closing the least recently used one if too many are open."""
+        """Record a read of a sealed segment, closing the least recently used one if too many are open.
+
+        Args:
+            segment: The segment that was read. The active segment is ignored.
+        """
         if segment.is_active:
             return
         self._open_sealed.pop(segment.base_offset, None)

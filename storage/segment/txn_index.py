@@ -1,7 +1,8 @@
 """The `.txnindex`: aborted transactions of one segment in the order of their markers.
 
 Entry: version i16 = 0, producer id i64, first offset i64, last offset i64 (of the abort marker), last stable offset i64
-(right after the marker). The file appears with its first entry; absence means empty. Source: Kafka's TransactionIndex.
+(at the time of the abort). The file is created with its first entry, so a missing file means no aborted transactions.
+Source: Kafka's TransactionIndex.
 """
 
 from __future__ import annotations
@@ -28,12 +29,25 @@ class AbortedTxn(NamedTuple):
 
 
 def encode_aborted_txns(transactions: Iterable[AbortedTxn]) -> bytes:
-    """Encode aborted transactions as the content of a `.txnindex` file."""
+    """Encode aborted transactions as the content of a `.txnindex` file.
+
+    Args:
+        transactions: The transactions in the order of their abort markers.
+
+    Returns:
+        The concatenated entries, 34 bytes each.
+    """
     return b"".join(ENTRY.pack(VERSION, *txn) for txn in transactions)
 
 
 class TransactionIndex:
-    """The aborted transactions of a segment. The file is small, so it is read in full and not cached."""
+    """The aborted transactions of a segment. The file is small, so it is read in full and not cached.
+
+    Args:
+        fs: The file system that holds the log.
+        path: Path of the `.txnindex` file, which need not exist.
+        base_offset: Base offset of the segment.
+    """
 
     __slots__ = ("_file", "_fs", "base_offset", "path", "size")
 
@@ -45,11 +59,19 @@ class TransactionIndex:
         self._file: File | None = None
 
     def load(self, size_bytes: int) -> None:
-        """Initialize from the size of an existing file."""
+        """Initialize from the size of an existing file.
+
+        Args:
+            size_bytes: Size of the file; 0 if it does not exist.
+        """
         self.size = size_bytes
 
     def sanity_check(self) -> None:
-        """Raise CorruptIndex on a partial entry, an unknown version or invalid offsets."""
+        """Read and validate all entries.
+
+        Raises:
+            CorruptIndex: An entry is incomplete, or has an unknown version or invalid offsets.
+        """
         if self.size % ENTRY.size:
             raise CorruptIndex(self.path, f"length {self.size} is not a multiple of {ENTRY.size}")
         for txn in self.entries():
@@ -57,12 +79,20 @@ class TransactionIndex:
                 raise CorruptIndex(self.path, f"{txn} does not belong to a segment at {self.base_offset}")
 
     def append(self, txn: AbortedTxn) -> None:
-        """Add an entry, creating the file with the first one."""
+        """Add an entry, creating the file with the first one.
+
+        Args:
+            txn: The transaction whose abort marker was just appended to the segment.
+        """
         self._open(create=True).write_at(ENTRY.pack(VERSION, *txn), self.size)
         self.size += ENTRY.size
 
     def entries(self) -> list[AbortedTxn]:
-        """Return all entries. Raises CorruptIndex on an unknown version."""
+        """Read and return all entries.
+
+        Raises:
+            CorruptIndex: An entry has an unknown version.
+        """
         if self.size == 0:
             return []
         data = self.read_bytes()
@@ -70,7 +100,7 @@ class TransactionIndex:
         transactions = []
         for version, *fields in ENTRY.iter_unpack(data[:complete_bytes]):
             if version != VERSION:
-                raise CorruptIndex(self.path, f"entry version {version}")
+                raise CorruptIndex(self.path, f"unknown entry version {version}")
             transactions.append(AbortedTxn(*fields))
         return transactions
 
@@ -79,7 +109,15 @@ class TransactionIndex:
         return self._open(create=False).read_at(self.size, 0) if self.size else b""
 
     def collect_aborted(self, start_offset: int, upper_bound: int) -> tuple[list[AbortedTxn], bool]:
-        """Return the entries overlapping [start_offset, upper_bound) and whether the search is complete."""
+        """Find the aborted transactions that overlap an offset range.
+
+        Args:
+            start_offset: First offset of the range.
+            upper_bound: End of the range, exclusive.
+
+        Returns:
+            The matching entries, and True if later segments cannot contain any more.
+        """
         aborted = []
         for txn in self.entries():
             if txn.last_offset >= start_offset and txn.first_offset < upper_bound:
@@ -89,7 +127,11 @@ class TransactionIndex:
         return aborted, False
 
     def truncate_to(self, offset: int) -> None:
-        """Drop the entries whose marker is at or above `offset`."""
+        """Drop the entries whose marker is at or above `offset`.
+
+        Args:
+            offset: The offset that the log is truncated to.
+        """
         retained_bytes = 0
         for txn in self.entries():
             if txn.last_offset >= offset:
@@ -103,6 +145,9 @@ class TransactionIndex:
         """Atomically replace all entries.
 
         A crash during an in-place rewrite could leave an incomplete index that looks valid.
+
+        Args:
+            transactions: The new entries in the order of their abort markers.
 
         Returns:
             True if the file was replaced. The caller must then fsync the directory.

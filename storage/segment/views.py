@@ -1,6 +1,6 @@
-"""Point-in-time views of segments for reads outside the owner thread.
+"""Point-in-time views of segments for reads outside the event loop thread.
 
-Appends and rolls do not affect a view. Deletion, compaction and truncation do. The owner thread detects these
+Appends and rolls do not affect a view. Deletion, compaction and truncation do. The event loop thread detects these
 afterwards and discards the read's result or error.
 """
 
@@ -18,18 +18,27 @@ from odradek.storage.segment.segment import LogSegment, SegmentView
 
 
 class LogView:
-    """An immutable view of the segments that a background read uses."""
+    """An immutable view of the segments that a background read uses.
+
+    Args:
+        log: The log to read.
+        segments: The segments of that log whose state is captured.
+    """
 
     __slots__ = ("_segments", "_truncation_count", "path", "segment_views")
 
     def __init__(self, log: LocalLog, segments: Sequence[LogSegment]) -> None:
         self.path = log.path
         self.segment_views = [segment.view() for segment in segments]
-        self._segments = segments  # owner thread only; used by is_valid
+        self._segments = segments  # Used only by `is_valid`, on the event loop thread.
         self._truncation_count = log.truncation_count
 
     def is_valid(self, log: LocalLog) -> bool:
-        """Return whether no segment has been deleted, replaced, moved or truncated. Owner thread only."""
+        """Return whether no segment has been deleted, replaced, moved or truncated. Call on the event loop thread.
+
+        Args:
+            log: The log that this view was created from.
+        """
         if log.truncation_count != self._truncation_count or log.path != self.path:
             return False
         floor = log.segments.floor
@@ -40,7 +49,13 @@ class LogView:
 
 
 def lookup_position(fs: FileSystem, view: SegmentView, offset: int) -> int:
-    """Read the offset index for a position at or before `offset`. Return 0 if the index is unusable."""
+    """Read the offset index for a position at or before `offset`. Return 0 if the index is unusable.
+
+    Args:
+        fs: The file system that holds the log.
+        view: Point-in-time view of the segment.
+        offset: The offset to look up.
+    """
     if offset <= view.base_offset or not view.index_bytes:
         return 0
     index = OffsetIndex(fs, view.path(INDEX_SUFFIX), view.base_offset, 0)
@@ -57,7 +72,15 @@ def lookup_position(fs: FileSystem, view: SegmentView, offset: int) -> int:
 
 @contextmanager
 def open_time_index(fs: FileSystem, view: SegmentView) -> Iterator[TimeIndex | None]:
-    """Open a view's time index, yielding None if it is empty or corrupt. Blocks on disk I/O."""
+    """Open a view's time index for reading. Blocks on disk I/O.
+
+    Args:
+        fs: The file system that holds the log.
+        view: Point-in-time view of the segment.
+
+    Yields:
+        The index, or None if it is empty or corrupt.
+    """
     if not view.time_index_bytes:
         yield None
         return

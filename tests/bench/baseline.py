@@ -62,7 +62,7 @@ def receive_check_write(paths: Sequence[Path], batch_positions: Sequence[int], r
                     length, stored_crc = struct.unpack_from(">i5xI", frame, position + 8)
                     batch = frame[position : position + 12 + length]
                     if crc32c.crc32c(batch[21:]) != stored_crc:
-                        raise ValueError("CRC")
+                        raise ValueError("CRC mismatch")
                     ends[file] += os.pwrite(file, batch, ends[file])
                 connection.sendall(response)
         finally:

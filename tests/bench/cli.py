@@ -59,7 +59,9 @@ def main() -> int:
         "--only", nargs="+", choices=BENCHMARKS, default=[], help="run the named additional benchmarks"
     )
     selection.add_argument("--all", action="store_true", help="run all additional benchmarks")
-    parser.add_argument("--seconds", type=float, default=60, help="duration per client of the lateness benchmark")
+    parser.add_argument(
+        "--seconds", type=float, default=60, help="seconds per client in the scheduled delivery (lateness) benchmark"
+    )
     parser.add_argument("--directory", help="data directory (default: the temporary directory)")
     options = parser.parse_args()
     pinned_cores = cores()

@@ -22,7 +22,7 @@ VERSION = 9
 LOG_BYTES = 1024 * MEBIBYTE
 BATCH_RECORDS = 900
 DISTINCT_BATCHES = 128
-"""Each batch is written eight times, so compaction retains compaction to 1/8 of the log size."""
+"""Each batch is written eight times, so compaction shrinks the log to 1/8 of its size."""
 IDLE_SECONDS = 10
 TOPIC_RESOURCE = 2
 SET = 0
@@ -59,27 +59,29 @@ def _round(
     idle: dict[str, list[float]],
     busy: dict[str, list[float]],
 ) -> None:
-    log, other = f"{name}-log", f"{name}-other"
-    client.create_topic(log, **{"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "1.0"})
-    client.create_topic(other)
-    size = _fill(client, log)
+    compacted_topic, load_topic = f"{name}-log", f"{name}-other"
+    client.create_topic(compacted_topic, **{"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "1.0"})
+    client.create_topic(load_topic)
+    size = _fill(client, compacted_topic)
     frame, response_size = steady.prepare_request(
-        client, other, build_small([Record(os.urandom(100), timestamp=_now_ms())])
+        client, load_topic, build_small([Record(os.urandom(100), timestamp=_now_ms())])
     )
     with connect(client.address) as connection:
-        steady.run(connection, frame, response_size, steady.for_seconds(1))  # warm
+        steady.run(connection, frame, response_size, steady.for_seconds(1))  # warm-up
         steady.record_percentiles(idle, steady.run(connection, frame, response_size, steady.for_seconds(IDLE_SECONDS)))
         before = _metric(broker, "odradek_log_cleaner_seconds_total")
         passes = _metric(broker, "odradek_log_cleaner_passes_total")
-        _set_topic_config(client, log, "min.cleanable.dirty.ratio", "0.01")
+        _set_topic_config(client, compacted_topic, "min.cleanable.dirty.ratio", "0.01")
         eventually(lambda: _metric(broker, "odradek_log_cleaner_running"), what="compaction to start")
-        steady.record_percentiles(busy, steady.run(connection, frame, response_size, _until_cleaned(broker, log)))
+        steady.record_percentiles(
+            busy, steady.run(connection, frame, response_size, _until_cleaned(broker, compacted_topic))
+        )
     eventually(
         lambda: _metric(broker, "odradek_log_cleaner_passes_total") == passes + 1,
-        what="expected a single cleaning pass",
+        what="exactly one cleaning pass",
     )
     speed.append(size / 1e6 / (_metric(broker, "odradek_log_cleaner_seconds_total") - before))
-    for topic in (log, other):
+    for topic in (compacted_topic, load_topic):
         client.delete_topic(topic)
 
 

@@ -92,17 +92,17 @@ class ConnectionPool:
         return responses
 
     def pipeline(
-        self, next_frame: Callable[[int], bytes | None], window: int, check: Callable[[bytes], None]
+        self, next_frame: Callable[[int], bytes | None], max_in_flight: int, check: Callable[[bytes], None]
     ) -> list[float]:
-        """Keep `window` requests in flight per connection until `next_frame` returns None. Return latencies in ms."""
+        """Pipeline requests on every connection until `next_frame` returns None. Return latencies in ms."""
         in_flight: list[deque[int]] = [deque() for _ in self.connections]
         latencies: list[float] = []
-        open_count = 0
+        outstanding = 0
 
         def refill(index: int) -> int:
             sent = 0
             frames: list[bytes] = []
-            while len(in_flight[index]) < window and (frame := next_frame(index)) is not None:
+            while len(in_flight[index]) < max_in_flight and (frame := next_frame(index)) is not None:
                 frames.append(frame)
                 in_flight[index].append(time.perf_counter_ns())
                 sent += 1
@@ -111,16 +111,16 @@ class ConnectionPool:
             return sent
 
         for index in range(len(self.connections)):
-            open_count += refill(index)
-        while open_count:
+            outstanding += refill(index)
+        while outstanding:
             touched: set[int] = set()
             for index, response in self.poll_responses():
                 check(response)
                 latencies.append((time.perf_counter_ns() - in_flight[index].popleft()) / 1e6)
-                open_count -= 1
+                outstanding -= 1
                 touched.add(index)
             for index in touched:
-                open_count += refill(index)
+                outstanding += refill(index)
         return latencies
 
     def send_periodically(

@@ -17,7 +17,7 @@ VERSION = 11
 CHUNKS = 256
 BATCHES_PER_CHUNK = 64
 PASSES = 4
-WINDOWS = {1: "one in flight", 2: "two in flight"}
+IN_FLIGHT_LABELS = {1: "one in flight", 2: "two in flight"}
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
@@ -31,8 +31,8 @@ def run(directory: Path, rounds: int) -> list[Result]:
             segment = broker.data_directory / "warm-0" / "00000000000000000000.log"
             return [
                 result
-                for window in WINDOWS
-                for result in _compare(client, segment, rounds, frames, sizes, window=window)
+                for max_in_flight in IN_FLIGHT_LABELS
+                for result in _compare(client, segment, rounds, frames, sizes, max_in_flight=max_in_flight)
             ]
     finally:
         broker.close()
@@ -67,7 +67,7 @@ def _build_requests(client: RawClient) -> tuple[list[bytes], list[int]]:
 
 
 def _compare(
-    client: RawClient, segment: Path, rounds: int, frames: list[bytes], sizes: list[int], *, window: int
+    client: RawClient, segment: Path, rounds: int, frames: list[bytes], sizes: list[int], *, max_in_flight: int
 ) -> list[Result]:
     header = struct.pack(">i", sizes[0] - 4) + bytes(sizes[0] - MEBIBYTE - 4)
     megabytes = PASSES * CHUNKS * MEBIBYTE / 1e6
@@ -75,17 +75,20 @@ def _compare(
     for _ in range(rounds):
         with connect(client.address) as connection:
             broker_rates.append(
-                megabytes / send_pipelined(connection, frames * PASSES, lambda index: sizes[index % CHUNKS], window)
+                megabytes
+                / send_pipelined(connection, frames * PASSES, lambda index: sizes[index % CHUNKS], max_in_flight)
             )
         serve = baseline.send_files([segment], len(frames[0]), header, MEBIBYTE)
         with baseline.run_server(serve) as address, connect(address) as connection:
-            baseline_rates.append(megabytes / send_pipelined(connection, frames * PASSES, lambda _: sizes[0], window))
+            baseline_rates.append(
+                megabytes / send_pipelined(connection, frames * PASSES, lambda _: sizes[0], max_in_flight)
+            )
     ratios = [
         100 * broker_rate / baseline_rate
         for broker_rate, baseline_rate in zip(broker_rates, baseline_rates, strict=True)
     ]
     return [
-        Result(f"fetch, 1 MiB, {WINDOWS[window]}", "MB/s", broker_rates),
+        Result(f"fetch, 1 MiB, {IN_FLIGHT_LABELS[max_in_flight]}", "MB/s", broker_rates),
         Result("  baseline: sendfile", "MB/s", baseline_rates),
         Result("  ratio", "%", ratios, ">= 70"),
     ]

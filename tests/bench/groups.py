@@ -1,4 +1,4 @@
-"""Groups: heartbeats of 1,000 groups of 5, rebalances of a group of 200, offset commits per second."""
+"""Measures heartbeats of 1,000 groups of 5 members, rebalances of 200 members, and offset commit rates."""
 
 import itertools
 import statistics
@@ -59,36 +59,36 @@ def heartbeats(directory: Path, rounds: int) -> Iterator[Result]:
     count = GROUPS * MEMBERS
     with _broker(directory, group_initial_rebalance_delay_ms="3000") as (broker, client):
         client.create_topic("beats", PARTITIONS)
-        with open_pool(client.address, count) as load:
-            classic = ClassicMembers(load, MEMBERS, "beats", PARTITIONS, SESSION_MS)
+        with open_pool(client.address, count) as pool:
+            classic = ClassicMembers(pool, MEMBERS, "beats", PARTITIONS, SESSION_MS)
             classic.join_and_sync()
             frames = [classic.heartbeat_frame(index, classic.generation) for index in range(count)]
             yield from _measure_heartbeats(
-                broker, load, "classic", frames, CLASSIC_INTERVAL_S, _check_classic_heartbeat
+                broker, pool, "classic", frames, CLASSIC_INTERVAL_S, _check_classic_heartbeat
             )
             _assert_groups_stable(client, [classic.group(index) for index in range(0, count, MEMBERS)])
-        with open_pool(client.address, count) as load:
-            consumer = ConsumerMembers(load, MEMBERS, "beats")
-            for index, response in enumerate(load.exchange([consumer.join_frame(index) for index in range(count)])):
+        with open_pool(client.address, count) as pool:
+            consumer = ConsumerMembers(pool, MEMBERS, "beats")
+            for index, response in enumerate(pool.exchange([consumer.join_frame(index) for index in range(count)])):
                 consumer.apply_response(index, response)
             consumer.reconcile(PARTITIONS)
             frames = [consumer.heartbeat_frame(index, include_owned=False) for index in range(count)]
             yield from _measure_heartbeats(
-                broker, load, "consumer", frames, CONSUMER_INTERVAL_S, _check_consumer_heartbeat
+                broker, pool, "consumer", frames, CONSUMER_INTERVAL_S, _check_consumer_heartbeat
             )
             assert all(consumer.is_stable(client, first) for first in range(0, count, MEMBERS))
 
 
 def _measure_heartbeats(
     broker: PinnedBroker,
-    load: ConnectionPool,
+    pool: ConnectionPool,
     name: str,
     frames: Sequence[bytes],
     interval_s: float,
     check: Callable[[bytes], None],
 ) -> Iterator[Result]:
     meter = CpuMeter(broker.pid)
-    latencies = load.send_periodically(frames, interval_s, HEARTBEAT_DURATION_S, check)
+    latencies = pool.send_periodically(frames, interval_s, HEARTBEAT_DURATION_S, check)
     percent = meter.percent()
     title = f"{GROUPS:,} {name} groups of {MEMBERS}, every {interval_s:.0f} s"
     yield Result(f"{title}: sent", "beats/s", [len(latencies) / HEARTBEAT_DURATION_S])
@@ -104,13 +104,13 @@ def _latencies(name: str, rounds: Sequence[Sequence[float]]) -> Iterator[Result]
 
 
 def _check_classic_heartbeat(response: bytes) -> None:
-    beat = decode_response("heartbeat", HEARTBEAT_VERSION, response)
-    assert beat.error_code == 0, beat
+    heartbeat = decode_response("heartbeat", HEARTBEAT_VERSION, response)
+    assert heartbeat.error_code == 0, heartbeat
 
 
 def _check_consumer_heartbeat(response: bytes) -> None:
-    report = decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, response)
-    assert report.error_code == 0, report
+    heartbeat = decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, response)
+    assert heartbeat.error_code == 0, heartbeat
 
 
 def _assert_groups_stable(client: RawClient, groups: Sequence[str]) -> None:
@@ -125,15 +125,15 @@ def rebalances(directory: Path, rounds: int) -> Iterator[Result]:
     """Rebalance a large group."""
     with _broker(directory, group_initial_rebalance_delay_ms="1000") as (_, client):
         client.create_topic("large", LARGE_PARTITIONS)
-        with open_pool(client.address, LARGE_GROUP) as load:
-            members = ClassicMembers(load, LARGE_GROUP, "large", LARGE_PARTITIONS, 60_000)
+        with open_pool(client.address, LARGE_GROUP) as pool:
+            members = ClassicMembers(pool, LARGE_GROUP, "large", LARGE_PARTITIONS, 60_000)
             is_leader = members.join_and_sync()
             samples = [_rejoin_all(members, is_leader) for _ in range(rounds)]
         yield Result(f"rebalance of {LARGE_GROUP} classic members", "ms", samples, "<= 2,000 from last join")
         joins, changes = [], []
         for number in range(rounds):
-            with open_pool(client.address, LARGE_GROUP) as load:
-                consumer = ConsumerMembers(load, LARGE_GROUP, "large", name=f"large-{number}")
+            with open_pool(client.address, LARGE_GROUP) as pool:
+                consumer = ConsumerMembers(pool, LARGE_GROUP, "large", name=f"large-{number}")
                 joins.append(_join_all(consumer))
                 changes.append(_replace_last(consumer, client))
         yield Result(f"{LARGE_GROUP} consumer members join concurrently", "ms", joins, "<= 2,000 from last join")
@@ -142,29 +142,29 @@ def rebalances(directory: Path, rounds: int) -> Iterator[Result]:
 
 def _rejoin_all(members: ClassicMembers, is_leader: Sequence[bool]) -> float:
     """Rejoin all members and return the milliseconds from the last JoinGroup to the last assignment."""
-    load, generation = members.load, members.generation + 1
+    pool, generation = members.pool, members.generation + 1
     leader = is_leader.index(True)
-    others = [index for index in range(len(load)) if index != leader]
+    others = [index for index in range(len(pool)) if index != leader]
     # The leader's JoinGroup starts the rebalance. Timing starts after the last join is sent.
-    load.send(leader, members.join_frame(leader))
+    pool.send(leader, members.join_frame(leader))
     for index in others[:-1]:
-        load.send(index, members.join_frame(index))
+        pool.send(index, members.join_frame(index))
     last = members.join_frame(others[-1])
-    syncs = [members.sync_frame(i, is_leader=is_leader[i], generation=generation) for i in range(len(load))]
+    syncs = [members.sync_frame(i, is_leader=is_leader[i], generation=generation) for i in range(len(pool))]
     joined: dict[int, bytes] = {}
     synced: dict[int, bytes] = {}
-    load.send(others[-1], last)
+    pool.send(others[-1], last)
     started = time.perf_counter()
-    while len(synced) < len(load):
-        for index, response in load.poll_responses():
+    while len(synced) < len(pool):
+        for index, response in pool.poll_responses():
             if index in joined:
                 synced[index] = response
             else:
                 joined[index] = response
-                load.send(index, syncs[index])
+                pool.send(index, syncs[index])
     elapsed_ms = (time.perf_counter() - started) * 1e3
     members.apply_join_responses(
-        [decode_response("join_group", JOIN_VERSION, joined[index]) for index in range(len(load))]
+        [decode_response("join_group", JOIN_VERSION, joined[index]) for index in range(len(pool))]
     )
     assert all(decode_response("sync_group", SYNC_VERSION, response).error_code == 0 for response in synced.values())
     assert members.generation == generation
@@ -172,8 +172,8 @@ def _rejoin_all(members: ClassicMembers, is_leader: Sequence[bool]) -> float:
 
 
 def _join_all(members: ConsumerMembers) -> float:
-    frames = [members.join_frame(index) for index in range(len(members.load))]
-    responses = members.load.exchange(frames)
+    frames = [members.join_frame(index) for index in range(len(members.pool))]
+    responses = members.pool.exchange(frames)
     started = time.perf_counter()
     for index, response in enumerate(responses):
         members.apply_response(index, response)
@@ -182,14 +182,14 @@ def _join_all(members: ConsumerMembers) -> float:
 
 
 def _replace_last(members: ConsumerMembers, client: RawClient) -> float:
-    last = len(members.load) - 1
+    last = len(members.pool) - 1
     eventually(lambda: members.is_stable(client), what="a stable group")
-    time.sleep(1.1)  # the assignment interval
+    time.sleep(1.1)  # wait until the coordinator may compute a new target assignment
     members.epochs[last] = -1
-    left = members.load.exchange([None] * last + [members.heartbeat_frame(last, include_owned=False)])[last]
-    assert decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, left).error_code == 0
+    leave_response = members.pool.exchange([None] * last + [members.heartbeat_frame(last, include_owned=False)])[last]
+    assert decode_response("consumer_group_heartbeat", CONSUMER_HEARTBEAT_VERSION, leave_response).error_code == 0
     members.owned[last] = {}
-    response = members.load.exchange([None] * last + [members.join_frame(last)])[last]
+    response = members.pool.exchange([None] * last + [members.join_frame(last)])[last]
     started = time.perf_counter()
     members.apply_response(last, response)
     members.reconcile(LARGE_PARTITIONS)
@@ -206,7 +206,7 @@ def commits(directory: Path, rounds: int) -> Iterator[Result]:
 
 
 def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]:
-    durable = "flush per commit" if flushes else "page cache"
+    flush_mode = "flush per commit" if flushes else "page cache"
     cases = ((1, 8, 8), (1, 16, 1)) if flushes else ((1, 8, 8), (1, 50, 50), (10, 8, 8), (1, 16, 1))
     count = FLUSHED_COMMITS if flushes else COMMITS
     properties = {"odradek_log_flush_on_append": "true"} if flushes else {}
@@ -216,12 +216,12 @@ def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]
             rates, percents, costs, latencies = [], [], [], []
             for _ in range(rounds):
                 meter = CpuMeter(broker.pid)
-                elapsed_s, found = _commit(client, count, partitions, connections, groups)
+                elapsed_s, round_latencies = _commit(client, count, partitions, connections, groups)
                 percents.append(meter.percent())
-                costs.append(percents[-1] * 1e4 * elapsed_s / len(found))
-                rates.append(len(found) / elapsed_s)
-                latencies.append(found)
-            title = f"{partitions}-partition commits, {connections} connections, {groups} groups, {durable}"
+                costs.append(percents[-1] * 1e4 * elapsed_s / len(round_latencies))
+                rates.append(len(round_latencies) / elapsed_s)
+                latencies.append(round_latencies)
+            title = f"{partitions}-partition commits, {connections} connections, {groups} groups, {flush_mode}"
             yield Result(title, "req/s", rates, ">= 10,000")
             yield from _latencies("  latency", latencies)
             yield Result("  broker CPU", "% CPU", percents)
@@ -230,22 +230,22 @@ def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]
 
 def _commit(client: RawClient, count: int, partitions: int, connections: int, groups: int) -> tuple[float, list[float]]:
     frames = [_commit_frame(f"committers-{index % groups}", partitions) for index in range(connections)]
-    left = itertools.count()
+    sent_counter = itertools.count()
 
     def next_frame(index: int) -> bytes | None:
-        return frames[index] if next(left) < count else None
+        return frames[index] if next(sent_counter) < count else None
 
     def check(response: bytes) -> None:
         assert len(response) == size and not any(response[4:9]), response
 
-    with open_pool(client.address, connections) as load:
-        [first, *_] = load.exchange([frames[0], *[None] * (connections - 1)])
+    with open_pool(client.address, connections) as pool:
+        [first, *_] = pool.exchange([frames[0], *[None] * (connections - 1)])
         rows = decode_response("offset_commit", COMMIT_VERSION, first).topics[0].partitions
         assert [row.error_code for row in rows] == [0] * partitions
         assert first is not None
         size = len(first)
         started = time.perf_counter()
-        latencies = load.pipeline(next_frame, 4, check)
+        latencies = pool.pipeline(next_frame, 4, check)
         return time.perf_counter() - started, latencies
 
 

@@ -32,7 +32,7 @@ RECORDS_PER_S = 10_000 / 60
 PARTITIONS = 4
 FETCH_VERSION = 11
 PRODUCE_VERSION = 9
-WINDOW = 50
+MAX_IN_FLIGHT = 50
 # Lead time, so that all records are appended before the first one is due.
 LEAD_PER_RECORD_MS = 0.6
 LEAD_MS = 2_000
@@ -41,9 +41,9 @@ ARRIVAL_TIMEOUT_S = 30
 HISTOGRAM = "odradek_delivery_activation_lateness_seconds"
 WAKEUPS = "odradek_delivery_scheduler_wakeups_total"
 P50 = "p50"
-PASSES = "scheduler wakeups"
-CORE = "broker CPU"
-UNITS = {PASSES: "", CORE: "%"}
+WAKEUPS_LABEL = "scheduler wakeups"
+CPU_LABEL = "broker CPU"
+UNITS = {WAKEUPS_LABEL: "", CPU_LABEL: "%"}
 
 
 class BareReader(RecordingConsumer):
@@ -120,7 +120,7 @@ def _read(broker: PinnedBroker, topic: str, create_reader: ConsumerFactory, seco
         finally:
             reader.stop()
     check_never_early(reader.received, due_ms)
-    check_once_in_order(reader.received, {place: "" for place in due_ms})
+    check_once_in_order(reader.received, {partition_offset: "" for partition_offset in due_ms})
     late_ms = lateness_ms(reader.received, due_ms)
     percentiles = statistics.quantiles(late_ms, n=100)
     return {
@@ -128,7 +128,7 @@ def _read(broker: PinnedBroker, topic: str, create_reader: ConsumerFactory, seco
         "p99": percentiles[98],
         "max": late_ms[-1],
         **_summarize_broker_lateness(before, after),
-        CORE: busy_ns / 1e7 / seconds,
+        CPU_LABEL: busy_ns / 1e7 / seconds,
     }
 
 
@@ -148,9 +148,9 @@ def _append(client: RawClient, topic: str, times_ms: list[int]) -> dict[Partitio
         client.send("produce", PRODUCE_VERSION, **produce_values(topic, {partition: batch}))
         due_ms[partition, ends[partition]] = time_ms + UNCERTAINTY_MS
         ends[partition] += 1
-        if index >= WINDOW:
+        if index >= MAX_IN_FLIGHT:
             client.receive("produce", PRODUCE_VERSION)
-    for _ in range(min(WINDOW, len(times_ms))):
+    for _ in range(min(MAX_IN_FLIGHT, len(times_ms))):
         client.receive("produce", PRODUCE_VERSION)
     return due_ms
 
@@ -178,7 +178,7 @@ def _summarize_broker_lateness(before: dict[str, float], after: dict[str, float]
         "broker lateness, mean": 1000 * deltas[f"{HISTOGRAM}_sum"] / count,
         "broker lateness, p99 below": under_ms(0.99),
         "broker lateness, max below": under_ms(1),
-        PASSES: deltas[WAKEUPS],
+        WAKEUPS_LABEL: deltas[WAKEUPS],
     }
 
 

@@ -77,28 +77,29 @@ def connect(address: tuple[str, int]) -> socket.socket:
 
 
 def send_pipelined(
-    connection: socket.socket, blocks: Sequence[bytes], response_size: Callable[[int], int], window: int
+    connection: socket.socket, blocks: Sequence[bytes], response_size: Callable[[int], int], max_in_flight: int
 ) -> float:
-    """Send all blocks with at most `window` in flight, and return the seconds until the last response byte.
+    """Send all blocks and return the seconds until the last response byte.
 
+    A block is one or more concatenated requests, and at most `max_in_flight` blocks await responses at a time.
     `response_size(index)` is the number of response bytes expected for block `index`.
     """
     buffer = memoryview(bytearray(2 * MEBIBYTE))
     sent = completed = received = 0
-    due = response_size(0)
+    expected_bytes = response_size(0)
     started = time.perf_counter()
     while completed < len(blocks):
-        while sent < len(blocks) and sent - completed < window:
+        while sent < len(blocks) and sent - completed < max_in_flight:
             connection.sendall(blocks[sent])
             sent += 1
         count = connection.recv_into(buffer)
         if not count:
             raise ConnectionError("connection closed under load")
         received += count
-        while received >= due and completed < len(blocks):
-            received -= due
+        while received >= expected_bytes and completed < len(blocks):
+            received -= expected_bytes
             completed += 1
-            due = response_size(completed) if completed < len(blocks) else 1 << 62
+            expected_bytes = response_size(completed) if completed < len(blocks) else 1 << 62
     elapsed = time.perf_counter() - started
     assert received == 0, f"{received} unexpected bytes"
     return elapsed

@@ -43,20 +43,22 @@ def assignment(topic: str, numbers: Sequence[int]) -> bytes:
 
 
 class ClassicMembers:
-    """All members of groups of equal size, one connection each; member i is in group i // size."""
+    """All members of groups of equal size, one connection each; member i is in group i // group_size."""
 
-    def __init__(self, load: ConnectionPool, size: int, topic: str, partitions: int, session_timeout_ms: int) -> None:
-        self.load = load
-        self.size = size
+    def __init__(
+        self, pool: ConnectionPool, group_size: int, topic: str, partitions: int, session_timeout_ms: int
+    ) -> None:
+        self.pool = pool
+        self.group_size = group_size
         self.generation = 0
-        self.member_ids = [""] * len(load)
+        self.member_ids = [""] * len(pool)
         self._session_timeout_ms = session_timeout_ms
         self._topic = topic
-        self._assignments = [assignment(topic, range(i % size, partitions, size)) for i in range(len(load))]
+        self._assignments = [assignment(topic, range(i % group_size, partitions, group_size)) for i in range(len(pool))]
 
     def group(self, index: int) -> str:
         """Return a member's group id."""
-        return f"classic-{index // self.size}"
+        return f"classic-{index // self.group_size}"
 
     def join_frame(self, index: int) -> bytes:
         """Encode a JoinGroup request."""
@@ -73,10 +75,10 @@ class ClassicMembers:
 
     def sync_frame(self, index: int, *, is_leader: bool, generation: int) -> bytes:
         """Encode a SyncGroup request, including all assignments for the leader."""
-        first = index // self.size * self.size
+        first = index // self.group_size * self.group_size
         rows = [
             {"member_id": self.member_ids[i], "assignment": self._assignments[i]}
-            for i in range(first, first + self.size)
+            for i in range(first, first + self.group_size)
         ]
         return frame(
             "sync_group",
@@ -110,15 +112,15 @@ class ClassicMembers:
 
     def join_and_sync(self) -> list[bool]:
         """Join and sync all groups concurrently, and return each member's leader flag."""
-        responses = self.load.exchange([self.join_frame(index) for index in range(len(self.load))])
+        responses = self.pool.exchange([self.join_frame(index) for index in range(len(self.pool))])
         is_leader = self.apply_join_responses(
             [decode_response("join_group", JOIN_VERSION, response) for response in responses]
         )
         frames = [
             self.sync_frame(index, is_leader=is_leader[index], generation=self.generation)
-            for index in range(len(self.load))
+            for index in range(len(self.pool))
         ]
-        for response in self.load.exchange(frames):
+        for response in self.pool.exchange(frames):
             assert decode_response("sync_group", SYNC_VERSION, response).error_code == NO_ERROR
         return is_leader
 
@@ -126,17 +128,17 @@ class ClassicMembers:
 class ConsumerMembers:
     """Like `ClassicMembers`, for the KIP-848 consumer protocol."""
 
-    def __init__(self, load: ConnectionPool, size: int, topic: str, *, name: str = "consumer") -> None:
-        self.load = load
-        self.size = size
+    def __init__(self, pool: ConnectionPool, group_size: int, topic: str, *, name: str = "consumer") -> None:
+        self.pool = pool
+        self.group_size = group_size
         self._name = name
         self._topic = topic
-        self.epochs = [0] * len(load)
-        self.owned: list[Mapping[bytes, Sequence[int]]] = [{} for _ in range(len(load))]
+        self.epochs = [0] * len(pool)
+        self.owned: list[Mapping[bytes, Sequence[int]]] = [{} for _ in range(len(pool))]
 
     def group(self, index: int) -> str:
         """Return a member's group id."""
-        return f"{self._name}-{index // self.size}"
+        return f"{self._name}-{index // self.group_size}"
 
     def member_id(self, index: int) -> str:
         """Return a member's id."""
@@ -182,13 +184,13 @@ class ConsumerMembers:
     def is_stable(self, client: RawClient, first: int = 0) -> bool:
         """Return True if the broker reports the group as stable with all members."""
         [group] = client.request("consumer_group_describe", 1, group_ids=[self.group(first)]).groups
-        return bool(group.group_state == "Stable" and len(group.members) == self.size)
+        return bool(group.group_state == "Stable" and len(group.members) == self.group_size)
 
     def is_fully_assigned(self, partitions: int) -> bool:
         """Return True if every group's members have the same epoch and an even, disjoint assignment."""
-        share = partitions // self.size
-        for first in range(0, len(self.load), self.size):
-            members = range(first, first + self.size)
+        share = partitions // self.group_size
+        for first in range(0, len(self.pool), self.group_size):
+            members = range(first, first + self.group_size)
             owned = [[number for ps in self.owned[index].values() for number in ps] for index in members]
             if len({self.epochs[index] for index in members}) > 1 or any(len(numbers) != share for numbers in owned):
                 return False
@@ -199,12 +201,12 @@ class ConsumerMembers:
 
     def reconcile(self, partitions: int) -> int:
         """Send heartbeats until all partitions are assigned, and return the number of rounds."""
-        changed = [True] * len(self.load)
+        changed = [True] * len(self.pool)
         rounds = 0
         while not self.is_fully_assigned(partitions):
             rounds += 1
-            responses = self.load.exchange(
-                [self.heartbeat_frame(index, include_owned=changed[index]) for index in range(len(self.load))]
+            responses = self.pool.exchange(
+                [self.heartbeat_frame(index, include_owned=changed[index]) for index in range(len(self.pool))]
             )
             changed = [self.apply_response(index, response) for index, response in enumerate(responses)]
         return rounds

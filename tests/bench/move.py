@@ -41,7 +41,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
                 client, "t", build([Record(os.urandom(100), timestamp=int(time.time() * 1000))])
             )
             with connect(client.address) as connection:
-                steady.run(connection, frame, response_size, steady.for_seconds(1))  # warm
+                steady.run(connection, frame, response_size, steady.for_seconds(1))  # warm-up
                 for _ in range(min(rounds, MAX_ROUNDS)):
                     steady.record_percentiles(
                         latencies[phases[0]],
@@ -90,13 +90,13 @@ class _MoveTimer:
     """Times a move by polling for the final partition directory, which is cheaper than querying the broker."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory / "t-0"
-        self._begun = time.perf_counter()
+        self._partition_dir = directory / "t-0"
+        self._start_time = time.perf_counter()
         self.seconds = 0.0
 
     def __call__(self) -> bool:
-        if not self.seconds and self._folder.exists():
-            self.seconds = time.perf_counter() - self._begun
+        if not self.seconds and self._partition_dir.exists():
+            self.seconds = time.perf_counter() - self._start_time
         return self.seconds > 0
 
 

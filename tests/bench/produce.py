@@ -12,12 +12,12 @@ from tests.support.raw_client import RawClient, produce_values
 
 VERSION = 9
 SMALL_REQUESTS = 60_000
-SMALL_PER_BLOCK = 50
-SMALL_WINDOW = 8
+SMALL_REQUESTS_PER_SEND = 50
+SMALL_MAX_IN_FLIGHT = 8
 LARGE_BATCH_BYTES = 16384
 LARGE_BYTES = 256 * MEBIBYTE
-LARGE_PER_BLOCK = 4
-LARGE_WINDOW = 4
+LARGE_REQUESTS_PER_SEND = 4
+LARGE_MAX_IN_FLIGHT = 4
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
@@ -41,8 +41,8 @@ def _measure_small_requests(client: RawClient, rounds: int) -> Result:
         topic = f"small-{number:02}"
         client.create_topic(topic)
         frame, response_size = _frame(client, topic, batch)
-        blocks = [frame * SMALL_PER_BLOCK] * (SMALL_REQUESTS // SMALL_PER_BLOCK)
-        seconds = _time_requests(client.address, blocks, response_size * SMALL_PER_BLOCK, SMALL_WINDOW)
+        blocks = [frame * SMALL_REQUESTS_PER_SEND] * (SMALL_REQUESTS // SMALL_REQUESTS_PER_SEND)
+        seconds = _time_requests(client.address, blocks, response_size * SMALL_REQUESTS_PER_SEND, SMALL_MAX_IN_FLIGHT)
         assert client.end_offset(topic) == SMALL_REQUESTS + 1
         samples.append(SMALL_REQUESTS / seconds)
         client.delete_topic(topic)
@@ -50,16 +50,17 @@ def _measure_small_requests(client: RawClient, rounds: int) -> Result:
 
 
 def _measure_large_batches(client: RawClient, directory: Path, rounds: int, name: str, batch: bytes) -> list[Result]:
-    count = LARGE_BYTES // len(batch) // LARGE_PER_BLOCK * LARGE_PER_BLOCK
+    count = LARGE_BYTES // len(batch) // LARGE_REQUESTS_PER_SEND * LARGE_REQUESTS_PER_SEND
     megabytes = count * len(batch) / 1e6
     broker_result, baseline_result = [], []
     for number in range(rounds):
         topic = f"large-{number:02}"
         client.create_topic(topic)
         frame, response_size = _frame(client, topic, batch)
-        blocks = [frame * LARGE_PER_BLOCK] * (count // LARGE_PER_BLOCK)
+        blocks = [frame * LARGE_REQUESTS_PER_SEND] * (count // LARGE_REQUESTS_PER_SEND)
         broker_result.append(
-            megabytes / _time_requests(client.address, blocks, response_size * LARGE_PER_BLOCK, LARGE_WINDOW)
+            megabytes
+            / _time_requests(client.address, blocks, response_size * LARGE_REQUESTS_PER_SEND, LARGE_MAX_IN_FLIGHT)
         )
         assert client.end_offset(topic) == (count + 1) * batches.parse(batch)[0].count
         client.delete_topic(topic)
@@ -67,7 +68,8 @@ def _measure_large_batches(client: RawClient, directory: Path, rounds: int, name
         serve = baseline.receive_check_write([target], [frame.index(batch) - 4], bytes(response_size))
         with baseline.run_server(serve) as address:
             baseline_result.append(
-                megabytes / _time_requests(address, blocks, response_size * LARGE_PER_BLOCK, LARGE_WINDOW)
+                megabytes
+                / _time_requests(address, blocks, response_size * LARGE_REQUESTS_PER_SEND, LARGE_MAX_IN_FLIGHT)
             )
     ratios = [
         100 * broker_value / baseline_value
@@ -96,6 +98,6 @@ def _frame(client: RawClient, topic: str, batch: bytes) -> tuple[bytes, int]:
     return frame, len(response) + 4
 
 
-def _time_requests(address: tuple[str, int], blocks: list[bytes], response_size: int, window: int) -> float:
+def _time_requests(address: tuple[str, int], blocks: list[bytes], response_size: int, max_in_flight: int) -> float:
     with connect(address) as connection:
-        return send_pipelined(connection, blocks, lambda _: response_size, window)
+        return send_pipelined(connection, blocks, lambda _: response_size, max_in_flight)

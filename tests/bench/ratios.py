@@ -34,13 +34,13 @@ FETCHED_BYTES = 512 * MEBIBYTE
 """Bytes fetched per round."""
 
 
-class Load(NamedTuple):
+class Workload(NamedTuple):
     """A workload's requests and its baseline server."""
 
     name: str
     blocks: Sequence[bytes]
     response_sizes: Sequence[int]
-    window: int
+    max_in_flight: int
     create_baseline: Callable[[Path], baseline.ConnectionHandler]
     """Creates the baseline handler, given a scratch directory."""
 
@@ -48,7 +48,7 @@ class Load(NamedTuple):
         """Send all requests over a new connection and return the elapsed seconds."""
         sizes = self.response_sizes
         with connect(address) as connection:
-            return send_pipelined(connection, self.blocks, lambda index: sizes[index % len(sizes)], self.window)
+            return send_pipelined(connection, self.blocks, lambda index: sizes[index % len(sizes)], self.max_in_flight)
 
 
 def run(directory: Path, rounds: int, *, is_recorded: bool) -> None:
@@ -62,9 +62,14 @@ def run(directory: Path, rounds: int, *, is_recorded: bool) -> None:
     broker.start()
     try:
         with RawClient((broker.host, broker.port)) as client:
-            for load in _loads(client, broker.data_directory):
-                ratios[load.name] = compute_spread([_ratio(load, client.address, directory) for _ in range(rounds)])
-                print(format_comparison(load.name, ratios[load.name], stored.ratios.get(load.name)), flush=True)
+            for workload in _create_workloads(client, broker.data_directory):
+                ratios[workload.name] = compute_spread(
+                    [_ratio(workload, client.address, directory) for _ in range(rounds)]
+                )
+                print(
+                    format_comparison(workload.name, ratios[workload.name], stored.ratios.get(workload.name)),
+                    flush=True,
+                )
     finally:
         broker.close()
     if is_recorded:
@@ -72,21 +77,25 @@ def run(directory: Path, rounds: int, *, is_recorded: bool) -> None:
         print(f"stored in {FILE.relative_to(ROOT)}")
 
 
-def _ratio(load: Load, broker: tuple[str, int], directory: Path) -> float:
-    broker_result = load.seconds(broker)
-    with baseline.run_server(load.create_baseline(directory)) as address:
-        return 100 * load.seconds(address) / broker_result
+def _ratio(workload: Workload, broker: tuple[str, int], directory: Path) -> float:
+    broker_seconds = workload.seconds(broker)
+    with baseline.run_server(workload.create_baseline(directory)) as address:
+        return 100 * workload.seconds(address) / broker_seconds
 
 
-def _loads(client: RawClient, data: Path) -> Iterator[Load]:
+def _create_workloads(client: RawClient, data: Path) -> Iterator[Workload]:
     single_record = _batch(1, 100)
-    yield _produce(client, "1 record/request, pipelined", {0: single_record}, 40_000, per_block=50, window=8)
-    yield _produce(client, "1 record/request, one in flight", {0: single_record}, 8_000, per_block=1, window=1)
+    yield _produce(
+        client, "1 record/request, pipelined", {0: single_record}, 40_000, requests_per_send=50, max_in_flight=8
+    )
+    yield _produce(
+        client, "1 record/request, one in flight", {0: single_record}, 8_000, requests_per_send=1, max_in_flight=1
+    )
     full = _batch(16, 1024)
-    yield _produce(client, "16 KiB batches", {0: full}, 6_000, per_block=4, window=4)
-    yield _produce(client, "64 KiB batches", {0: _batch(64, 1024)}, 1_500, per_block=1, window=4)
-    yield _produce(client, "12 partitions/request, 16 KiB each", dict.fromkeys(range(12), full), 500, window=2)
-    yield _produce(client, "lz4, 16 KiB batches of 100 B", {0: _batch(400, 100, batches.LZ4)}, 3_000, window=4)
+    yield _produce(client, "16 KiB batches", {0: full}, 6_000, requests_per_send=4, max_in_flight=4)
+    yield _produce(client, "64 KiB batches", {0: _batch(64, 1024)}, 1_500, requests_per_send=1, max_in_flight=4)
+    yield _produce(client, "12 partitions/request, 16 KiB each", dict.fromkeys(range(12), full), 500, max_in_flight=2)
+    yield _produce(client, "lz4, 16 KiB batches of 100 B", {0: _batch(400, 100, batches.LZ4)}, 3_000, max_in_flight=4)
     _fill(client, full)
     yield _fetch(client, data, "fetch, 1 MiB from one partition", [0], full, MEBIBYTE)
     yield _fetch(client, data, "fetch, 64 KiB from each of 16 partitions", range(READ_PARTITIONS), full, MEBIBYTE // 16)
@@ -101,27 +110,35 @@ def _batch(count: int, size: int, codec: int = batches.NONE) -> bytes:
 
 
 def _produce(
-    client: RawClient, name: str, parts: dict[int, bytes], count: int, *, per_block: int = 1, window: int
-) -> Load:
+    client: RawClient,
+    name: str,
+    batches_by_partition: dict[int, bytes],
+    count: int,
+    *,
+    requests_per_send: int = 1,
+    max_in_flight: int,
+) -> Workload:
     topic = f"load-{sum(map(ord, name))}"
-    client.create_topic(topic, len(parts))
-    _, frame = client.frame("produce", PRODUCE_VERSION, **produce_values(topic, parts, acks=1))
+    client.create_topic(topic, len(batches_by_partition))
+    _, frame = client.frame("produce", PRODUCE_VERSION, **produce_values(topic, batches_by_partition, acks=1))
     client.socket.sendall(frame)
     response = client.receive_frame()
-    assert client.end_offset(topic) == batches.parse(parts[0])[0].count, "the first produce request failed"
+    assert client.end_offset(topic) == batches.parse(batches_by_partition[0])[0].count, (
+        "the first produce request failed"
+    )
     positions, position = [], 0
-    for batch in parts.values():
+    for batch in batches_by_partition.values():
         position = frame.index(batch, position)
         positions.append(position - 4)
         position += len(batch)
     size = len(response) + 4
-    return Load(
+    return Workload(
         f"produce, {name}",
-        [frame * per_block] * (count // per_block),
-        [size * per_block],
-        window,
+        [frame * requests_per_send] * (count // requests_per_send),
+        [size * requests_per_send],
+        max_in_flight,
         lambda directory: baseline.receive_check_write(
-            [directory / f"bare-{index}" for index in parts], positions, bytes(size)
+            [directory / f"bare-{index}" for index in batches_by_partition], positions, bytes(size)
         ),
     )
 
@@ -133,7 +150,9 @@ def _fill(client: RawClient, batch: bytes) -> None:
         client.request("produce", PRODUCE_VERSION, **values)
 
 
-def _fetch(client: RawClient, data: Path, name: str, partitions: Sequence[int], batch: bytes, chunk_bytes: int) -> Load:
+def _fetch(
+    client: RawClient, data: Path, name: str, partitions: Sequence[int], batch: bytes, chunk_bytes: int
+) -> Workload:
     """Build a sequential fetch workload and a baseline that sends the same number of bytes."""
     count = chunk_bytes // BATCH_BYTES
     step = count * batches.parse(batch)[0].count
@@ -149,7 +168,7 @@ def _fetch(client: RawClient, data: Path, name: str, partitions: Sequence[int], 
     read = count * len(batch)
     header = bytes(sizes[0] - read * len(partitions))
     files = [data / f"read-{partition}" / "00000000000000000000.log" for partition in partitions]
-    return Load(
+    return Workload(
         name,
         frames * (FETCHED_BYTES // sizes[0] // len(frames)),
         sizes,

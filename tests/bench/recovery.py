@@ -19,8 +19,8 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.bench.load import MEBIBYTE, Result
 
-WINDOW_BYTES = MEBIBYTE
-SHAPES = (
+READ_BUFFER_BYTES = MEBIBYTE
+SCENARIOS = (
     # name, batch bytes, bytes of log, producer id, target
     ("16 KiB batches", 16384, 512 * MEBIBYTE, -1, ">= 70"),
     ("16 KiB batches, idempotent", 16384, 512 * MEBIBYTE, 7, ">= 70"),
@@ -33,12 +33,12 @@ _LENGTH_AND_CRC = struct.Struct(">8xi5xI")
 def run(directory: Path, rounds: int) -> list[Result]:
     """Write each log once and recover it repeatedly."""
     results = []
-    for name, batch_bytes, log_bytes, producer_id, target in SHAPES:
+    for name, batch_bytes, log_bytes, producer_id, target in SCENARIOS:
         log_dir = directory / f"log-{len(results)}"
         path, batch_count = _fill(log_dir, batch_bytes, log_bytes, producer_id)
         size = path.stat().st_size
         broker_result, baseline_result = [], []
-        _baseline_scan(path)  # warm
+        _baseline_scan(path)  # load the file into the page cache
         for _ in range(rounds):
             broker_result.append(_timed(lambda: _recover(log_dir, batch_count)))  # noqa: B023
             baseline_result.append(_timed(lambda: _baseline_scan(path)))  # noqa: B023
@@ -54,7 +54,10 @@ def run(directory: Path, rounds: int) -> list[Result]:
             Result(
                 "  ratio",
                 "%",
-                [100 * bare / broker_value for broker_value, bare in zip(broker_result, baseline_result, strict=True)],
+                [
+                    100 * baseline_value / broker_value
+                    for broker_value, baseline_value in zip(broker_result, baseline_result, strict=True)
+                ],
                 target,
             ),
         ]
@@ -91,20 +94,20 @@ def _recover(log_dir: Path, batch_count: int) -> None:
 
 def _baseline_scan(path: Path) -> int:
     """Read the file in chunks, verify every batch's CRC, and return the batch count."""
-    window = memoryview(bytearray(WINDOW_BYTES))
+    buffer = memoryview(bytearray(READ_BUFFER_BYTES))
     unpack = _LENGTH_AND_CRC.unpack_from
     position = count = 0
     file = os.open(path, os.O_RDONLY)
     try:
-        while (bytes_read := os.preadv(file, [window], position)) > HEADER_SIZE:
+        while (bytes_read := os.preadv(file, [buffer], position)) > HEADER_SIZE:
             cursor, limit = 0, bytes_read - HEADER_SIZE
             while cursor <= limit:
-                length, crc = unpack(window, cursor)
+                length, crc = unpack(buffer, cursor)
                 end = cursor + 12 + length
                 if end > bytes_read:
                     break
-                if crc32c(window[cursor + 21 : end]) != crc:
-                    raise ValueError("CRC")
+                if crc32c(buffer[cursor + 21 : end]) != crc:
+                    raise ValueError("CRC mismatch")
                 count += 1
                 cursor = end
             position += cursor

@@ -10,9 +10,9 @@ from tests.support import batches
 from tests.support.raw_client import RawClient, produce_values
 
 PARTITIONS = 2_000
-PER_REQUEST = 200
-RECORDS = 20
-"""Batches written into each partition before every stop, with an index entry or two."""
+PARTITIONS_PER_REQUEST = 200
+BATCHES_PER_PARTITION = 20
+"""Batches written to each partition before every shutdown. This is enough to add a few index entries."""
 
 
 def run(directory: Path, rounds: int) -> list[Result]:
@@ -54,10 +54,10 @@ def run(directory: Path, rounds: int) -> list[Result]:
 def _write(broker: PinnedBroker) -> None:
     batch = batches.of_size(1024)
     with RawClient((broker.host, broker.port)) as client:
-        for first in range(0, PARTITIONS, PER_REQUEST):
-            each = dict.fromkeys(range(first, first + PER_REQUEST), batch)
-            for _ in range(RECORDS):
-                client.send("produce", 9, **produce_values("many", each, acks=1))
+        for first in range(0, PARTITIONS, PARTITIONS_PER_REQUEST):
+            batches_by_partition = dict.fromkeys(range(first, first + PARTITIONS_PER_REQUEST), batch)
+            for _ in range(BATCHES_PER_PARTITION):
+                client.send("produce", 9, **produce_values("many", batches_by_partition, acks=1))
                 responses = client.receive("produce", 9)[1].responses[0].partition_responses
                 assert all(response.error_code == 0 for response in responses)
 

@@ -25,7 +25,19 @@ def run(directory: Path, rounds: int) -> list[Result]:
     samples: dict[str, list[float]] = {
         name: []
         for name in (
-            *("first", "idle", "gzip", "loaded", "series", "bytes", "alone", "beside", "slice", "rate", "cpu"),
+            *(
+                "first",
+                "idle",
+                "gzip",
+                "loaded",
+                "series",
+                "bytes",
+                "without_scrapes",
+                "with_scrapes",
+                "slice",
+                "rate",
+                "cpu",
+            ),
             *("all", "all_cpu", "all_series"),
         )
     }
@@ -39,15 +51,15 @@ def run(directory: Path, rounds: int) -> list[Result]:
             samples["bytes"].append(len(body) / 1e6)
             baseline_producer = _Producer(broker)
             time.sleep(SECONDS)
-            samples["alone"].append(baseline_producer.longest_ms())
+            samples["without_scrapes"].append(baseline_producer.longest_ms())
             scraped_producer = _Producer(broker)
             durations, slices = [], []
             until = time.perf_counter() + SECONDS
             while time.perf_counter() < until:
-                seconds, body = _scrape(broker, "gzip")
-                durations.append(seconds)
+                duration_ms, body = _scrape(broker, "gzip")
+                durations.append(duration_ms)
                 time.sleep(0.05)
-            samples["beside"].append(scraped_producer.longest_ms())
+            samples["with_scrapes"].append(scraped_producer.longest_ms())
             samples["rate"].append(len(scraped_producer.latencies_ms) / max(len(baseline_producer.latencies_ms), 1))
             samples["loaded"].append(max(durations))
             _, body = _scrape(broker)
@@ -68,8 +80,8 @@ def run(directory: Path, rounds: int) -> list[Result]:
         Result("... compressed, with a producer, max", "ms", samples["loaded"], "<= 100"),
         Result("series", "", samples["series"]),
         Result("response size", "MB", samples["bytes"]),
-        Result("max produce latency without scrapes", "ms", samples["alone"]),
-        Result("... while scraped every 50 ms", "ms", samples["beside"]),
+        Result("max produce latency without scrapes", "ms", samples["without_scrapes"]),
+        Result("... while scraped every 50 ms", "ms", samples["with_scrapes"]),
         Result("producer throughput relative to no scrapes", "", samples["rate"]),
         Result("longest event loop time slice", "ms", samples["slice"], "<= 5"),
         Result("CPU time per scrape", "ms", samples["cpu"]),
@@ -82,16 +94,16 @@ def run(directory: Path, rounds: int) -> list[Result]:
 def _measure(broker: PinnedBroker, durations: list[float], cpu: list[float], series: list[float]) -> bytes:
     """Record the fastest scrape, the CPU time per scrape and the series count. Return the last body."""
     before_ns = _cpu_ns(broker)
-    pages = [_scrape(broker) for _ in range(SCRAPES)]
+    scrapes = [_scrape(broker) for _ in range(SCRAPES)]
     cpu.append((_cpu_ns(broker) - before_ns) / SCRAPES / 1e6)
-    durations.append(min(seconds for seconds, _ in pages))
-    _, body = pages[-1]
+    durations.append(min(duration_ms for duration_ms, _ in scrapes))
+    _, body = scrapes[-1]
     series.append(sum(not line.startswith(b"#") for line in body.splitlines()))
     return body
 
 
 def _cpu_ns(broker: PinnedBroker) -> int:
-    """Return the CPU time of the broker's main thread and the others so far."""
+    """Return the total CPU time of all broker threads so far."""
     tasks = Path(f"/proc/{broker.pid}/task").glob("*/schedstat")
     return sum(int(task.read_text().split()[0]) for task in tasks)
 
@@ -119,7 +131,7 @@ class _Producer:
                 self.latencies_ms.append(1000 * (time.perf_counter() - started))
 
     def longest_ms(self) -> float:
-        """Stop, and return the longest wait."""
+        """Stop the producer and return its maximum latency."""
         self._is_running = False
         self._thread.join()
         return max(self.latencies_ms)

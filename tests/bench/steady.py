@@ -23,16 +23,16 @@ def run(connection: socket.socket, frame: bytes, response_size: int, should_stop
     poll = select.poll()
     poll.register(connection, select.POLLIN)
     latencies: list[float] = []
-    due: deque[int] = deque()
+    scheduled_ns: deque[int] = deque()
     received = 0
     next_ns = time.perf_counter_ns()
     last_check_ns = next_ns
     is_running = True
-    while is_running or due:
+    while is_running or scheduled_ns:
         now_ns = time.perf_counter_ns()
         if is_running and now_ns >= next_ns:
             connection.sendall(frame)
-            due.append(next_ns)
+            scheduled_ns.append(next_ns)
             next_ns += INTERVAL_NS
             if now_ns - last_check_ns > STOP_CHECK_INTERVAL_NS:
                 last_check_ns = now_ns
@@ -42,7 +42,7 @@ def run(connection: socket.socket, frame: bytes, response_size: int, should_stop
             now_ns = time.perf_counter_ns()
             while received >= response_size:
                 received -= response_size
-                latencies.append((now_ns - due.popleft()) / 1e6)
+                latencies.append((now_ns - scheduled_ns.popleft()) / 1e6)
     return latencies
 
 

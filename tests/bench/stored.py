@@ -50,12 +50,12 @@ def format_comparison(name: str, current: Spread, previous: Spread | None) -> st
 
 def encode(stored: StoredRatios) -> str:
     """Serialize as JSON with one ratio per line, for readable diffs."""
-    facts = "".join(f"  {json.dumps(name)}: {json.dumps(value)},\n" for name, value in stored.environment.items())
+    environment = "".join(f"  {json.dumps(name)}: {json.dumps(value)},\n" for name, value in stored.environment.items())
     ratios = ",\n".join(
         f"    {json.dumps(name)}: {json.dumps({part: round(value, 1) for part, value in spread._asdict().items()})}"
         for name, spread in stored.ratios.items()
     )
-    return f'{{\n{facts}  "ratios": {{\n{ratios}\n  }}\n}}\n'
+    return f'{{\n{environment}  "ratios": {{\n{ratios}\n  }}\n}}\n'
 
 
 def decode(text: str) -> StoredRatios:

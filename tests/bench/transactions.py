@@ -30,17 +30,17 @@ def run(directory: Path, rounds: int) -> Iterator[Result]:
             client.create_topic("transactions", 20)
             find_transaction_coordinator(client, "any")
             for count in (1, 20):
-                rates, percents, waits = [], [], []
+                rates, percents, retry_percents = [], [], []
                 for number in range(rounds):
-                    with open_pool(client.address, count) as load:
-                        producers = [_Producer(client, load, index, f"id-{number}-{index}") for index in range(count)]
+                    with open_pool(client.address, count) as pool:
+                        producers = [_Producer(client, pool, index, f"id-{number}-{index}") for index in range(count)]
                         meter = CpuMeter(broker.pid)
-                        ended, waited, elapsed_s = _run(load, producers)
+                        committed, retries, elapsed_s = _run(pool, producers)
                         percents.append(meter.percent())
-                        rates.append(ended / elapsed_s)
-                        waits.append(100 * waited / ended)
+                        rates.append(committed / elapsed_s)
+                        retry_percents.append(100 * retries / committed)
                 yield Result(f"transactions of {count} producers", "/s", rates, "for information")
-                yield Result("  CONCURRENT_TRANSACTIONS retries", "%", waits)
+                yield Result("  CONCURRENT_TRANSACTIONS retries", "%", retry_percents)
                 yield Result("  broker CPU", "% CPU", percents)
     finally:
         broker.close()
@@ -49,8 +49,8 @@ def run(directory: Path, rounds: int) -> Iterator[Result]:
 class _Producer:
     """Repeatedly produces a record and commits, patching the epoch into pre-encoded frames."""
 
-    def __init__(self, client: RawClient, load: ConnectionPool, index: int, transactional_id: str) -> None:
-        self._load = load
+    def __init__(self, client: RawClient, pool: ConnectionPool, index: int, transactional_id: str) -> None:
+        self._pool = pool
         self._index = index
         response = init_producer_id(client, transactional_id)
         assert response.error_code == 0, response
@@ -63,12 +63,12 @@ class _Producer:
             attributes=batches.TRANSACTIONAL,
             timestamp=int(time.time() * 1000),
         )
-        self._produce = bytearray(
+        self._produce_frame = bytearray(
             frame("produce", PRODUCE_VERSION, **produce_values("transactions", {index: batch}, -1, transactional_id))
         )
-        self._batch_at = self._produce.index(batch)
+        self._batch_at = self._produce_frame.index(batch)
         self._batch_end = self._batch_at + len(batch)
-        self._end = bytearray(
+        self._end_txn_frame = bytearray(
             frame(
                 "end_txn",
                 END_TXN_VERSION,
@@ -78,20 +78,20 @@ class _Producer:
                 committed=True,
             )
         )
-        self._end_epoch_at = self._end.index(struct.pack(">qh", self._producer_id, 0x7ABC)) + 8
+        self._end_epoch_at = self._end_txn_frame.index(struct.pack(">qh", self._producer_id, 0x7ABC)) + 8
         self._is_ending = False
         self._patch_epoch()
 
     def _patch_epoch(self) -> None:
         at = self._batch_at
-        struct.pack_into(">h", self._produce, at + 51, self._epoch)
-        crc = crc32c.crc32c(bytes(self._produce[at + 21 : self._batch_end]))
-        struct.pack_into(">I", self._produce, at + 17, crc)
-        struct.pack_into(">h", self._end, self._end_epoch_at, self._epoch)
+        struct.pack_into(">h", self._produce_frame, at + 51, self._epoch)
+        crc = crc32c.crc32c(bytes(self._produce_frame[at + 21 : self._batch_end]))
+        struct.pack_into(">I", self._produce_frame, at + 17, crc)
+        struct.pack_into(">h", self._end_txn_frame, self._end_epoch_at, self._epoch)
 
     def send(self) -> None:
         """Send the next Produce or EndTxn request."""
-        self._load.send(self._index, self._end if self._is_ending else self._produce)
+        self._pool.send(self._index, self._end_txn_frame if self._is_ending else self._produce_frame)
 
     def handle_response(self, response: bytes) -> tuple[bool, bool]:
         """Return (whether a transaction committed, whether the request must be retried).
@@ -103,25 +103,25 @@ class _Producer:
             assert row.error_code in (0, CONCURRENT_TRANSACTIONS), row
             self._is_ending = row.error_code == 0
             return False, row.error_code == CONCURRENT_TRANSACTIONS
-        ended = decode_response("end_txn", END_TXN_VERSION, response)
-        if ended.error_code == CONCURRENT_TRANSACTIONS:
+        end_response = decode_response("end_txn", END_TXN_VERSION, response)
+        if end_response.error_code == CONCURRENT_TRANSACTIONS:
             return False, True
-        assert ended.error_code == 0 and ended.producer_id == self._producer_id, ended
-        self._epoch = ended.producer_epoch
+        assert end_response.error_code == 0 and end_response.producer_id == self._producer_id, end_response
+        self._epoch = end_response.producer_epoch
         self._patch_epoch()
         self._is_ending = False
         return True, False
 
 
-def _run(load: ConnectionPool, producers: list[_Producer]) -> tuple[int, int, float]:
-    ended = waited = 0
+def _run(pool: ConnectionPool, producers: list[_Producer]) -> tuple[int, int, float]:
+    committed = retries = 0
     for producer in producers:
         producer.send()
     started = time.perf_counter()
     while (elapsed_s := time.perf_counter() - started) < SECONDS:
-        for index, response in load.poll_responses():
-            has_ended, had_to_wait = producers[index].handle_response(response)
-            ended += has_ended
-            waited += had_to_wait
+        for index, response in pool.poll_responses():
+            has_committed, must_retry = producers[index].handle_response(response)
+            committed += has_committed
+            retries += must_retry
             producers[index].send()
-    return ended, waited, elapsed_s
+    return committed, retries, elapsed_s

@@ -3,6 +3,9 @@
 One 256 KiB request is in flight at a time, so latency covers the append, the loopback round trip and any writeback
 backpressure. Without the window, the kernel schedules writeback and can stall appends. The final flush at shutdown is
 also timed.
+
+The writeback window (odradek.log.writeback.window.bytes) is the amount of appended data after which the broker starts
+writing it to disk.
 """
 
 import os
@@ -28,14 +31,14 @@ def run(directory: Path, rounds: int) -> list[Result]:
     results = []
     for name, properties in (("window of 8 MiB", {}), ("writeback disabled", {WINDOW_KEY: "0"})):
         samples = [_round(directory / "writeback", properties) for _ in range(min(rounds, MAX_ROUNDS))]
-        speed, late, longest, waited, stop = map(list, zip(*samples, strict=True))
+        speed, p999_ms, max_ms, wait_ms, shutdown_ms = map(list, zip(*samples, strict=True))
         target = "<= 50" if not properties else ""
         results += [
             Result(f"4 GiB appended, {name}", "MB/s", speed),
-            Result("  append, p99.9", "ms", late),
-            Result("  append, max", "ms", longest, target),
-            Result("  total backpressure wait", "ms", waited),
-            Result("  shutdown including the final flush", "ms", stop),
+            Result("  append, p99.9", "ms", p999_ms),
+            Result("  append, max", "ms", max_ms, target),
+            Result("  total backpressure wait", "ms", wait_ms),
+            Result("  shutdown including the final flush", "ms", shutdown_ms),
         ]
     return results
 

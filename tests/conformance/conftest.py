@@ -64,7 +64,7 @@ def tools(tool_host: ToolHost, bootstrap: str) -> KafkaTools:
 
 
 @pytest.fixture
-def take_over(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[BrokerSwitcher]:
+def switch_broker(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[BrokerSwitcher]:
     """Return a function that starts a broker on the previous broker's two log directories.
 
     The previous broker must have stopped. All brokers use the test module's PROPERTIES.
@@ -98,10 +98,10 @@ def _populated_broker_dir(broker_type: type[BrokerProcess], directory: Path) -> 
 @pytest.fixture(scope="session")
 def odradek_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Log directories written by Odradek."""
-    yield from _populated_broker_dir(BrokerProcess, tmp_path_factory.mktemp("our-files"))
+    yield from _populated_broker_dir(BrokerProcess, tmp_path_factory.mktemp("odradek-files"))
 
 
 @pytest.fixture(scope="session")
 def kafka_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Log directories written by Apache Kafka."""
-    yield from _populated_broker_dir(KafkaProcess, tmp_path_factory.mktemp("their-files"))
+    yield from _populated_broker_dir(KafkaProcess, tmp_path_factory.mktemp("kafka-files"))

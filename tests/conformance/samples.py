@@ -21,7 +21,7 @@ class Sample(NamedTuple):
 
 
 def _sample(index: int) -> Sample:
-    # A null value needs a key in some clients, so no record is without both.
+    # Some clients reject a record whose key and value are both null, so every sample has at least one.
     return Sample(
         key=None if index % 7 == 0 else f"key-{index}".encode(),
         value=None if index % 7 == 3 else f"value-{index} ".encode() + b"x" * (200 + index),

@@ -55,7 +55,7 @@ async def make_consumer(bootstrap: str, unique: str) -> AsyncIterator[MakeConsum
 
 
 async def produce(bootstrap: str, topic: str, **options: Any) -> list[int]:
-    """Send all samples to partition 0 and return the offsets the broker gave them."""
+    """Send all samples to partition 0 and return their assigned offsets."""
     async with AIOKafkaProducer(bootstrap_servers=bootstrap, **options) as producer:
         futures = [
             await producer.send(
@@ -159,14 +159,14 @@ async def test_group_rebalances_on_join_and_leave(four_partition_topic: str, mak
     def assigned(consumer: AIOKafkaConsumer) -> set[int]:
         return {row.partition for row in consumer.assignment()}
 
-    survivor = await make_consumer(four_partition_topic)
-    await wait_until(lambda: assigned(survivor) == PARTITIONS)
-    leaver = await make_consumer(four_partition_topic)
+    remaining_consumer = await make_consumer(four_partition_topic)
+    await wait_until(lambda: assigned(remaining_consumer) == PARTITIONS)
+    leaving_consumer = await make_consumer(four_partition_topic)
     await wait_until(
         lambda: (
-            len(assigned(survivor)) == len(assigned(leaver)) == 2
-            and assigned(survivor) | assigned(leaver) == PARTITIONS
+            len(assigned(remaining_consumer)) == len(assigned(leaving_consumer)) == 2
+            and assigned(remaining_consumer) | assigned(leaving_consumer) == PARTITIONS
         )
     )
-    await leaver.stop()
-    await wait_until(lambda: assigned(survivor) == PARTITIONS)
+    await leaving_consumer.stop()
+    await wait_until(lambda: assigned(remaining_consumer) == PARTITIONS)

@@ -54,7 +54,10 @@ def test_kafka_python_describes_directories_and_moves_a_partition(
     assert describe_replicas(admin, "t") == {a: [(0, False)], b: []}
     [code] = admin.alter_replica_log_dirs({("t", 0, 1): b}).values()
     assert code is NoError
-    eventually(lambda: describe_replicas(admin, "t") == {a: [], b: [(0, False)]}, what="the partition is in B")
+    eventually(
+        lambda: describe_replicas(admin, "t") == {a: [], b: [(0, False)]},
+        what="the partition to move to the second log directory",
+    )
     producer.send("t", b"100")
     producer.close()
     consumer = KafkaConsumer(bootstrap_servers=two_disks.bootstrap, consumer_timeout_ms=20_000)

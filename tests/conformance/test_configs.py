@@ -15,7 +15,7 @@ from tests.support import tool_host
 from tests.support.broker import BrokerProcess, broker_class
 from tests.support.raw_client import RawClient, eventually
 
-TOPIC_SOURCE, BROKER_SOURCE, DEFAULTS_SOURCE, STATIC_SOURCE, BUILT_IN_SOURCE = 1, 2, 3, 4, 5
+TOPIC_SOURCE, BROKER_SOURCE, CLUSTER_DEFAULT_SOURCE, STATIC_SOURCE, BUILT_IN_SOURCE = 1, 2, 3, 4, 5
 
 
 @pytest.fixture(scope="module")
@@ -191,13 +191,13 @@ def test_dynamic_broker_config_applies_live_and_survives_restart(
 ) -> None:
     op = confluent.AlterConfigOpType
 
-    def is_described(value: str, source: int) -> bool:
+    def has_config_value(value: str, source: int) -> bool:
         """Polled because a broker may respond before applying the change, as Kafka does."""
         return describe_config(librdkafka, "topic", topic, "max.message.bytes") == (value, source)
 
     alter_configs(librdkafka, "broker", "1", entry("message.max.bytes", op.SET, "2222"))
-    eventually(lambda: is_described("2222", BROKER_SOURCE))
+    eventually(lambda: has_config_value("2222", BROKER_SOURCE))
     dedicated_broker.restart()
-    eventually(lambda: is_described("2222", BROKER_SOURCE))
+    eventually(lambda: has_config_value("2222", BROKER_SOURCE))
     alter_configs(librdkafka, "broker", "1", entry("message.max.bytes", op.DELETE))
-    eventually(lambda: is_described("1048588", BUILT_IN_SOURCE))
+    eventually(lambda: has_config_value("1048588", BUILT_IN_SOURCE))

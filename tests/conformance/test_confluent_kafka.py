@@ -50,7 +50,7 @@ def make_consumer(bootstrap: str, unique: str) -> Iterator[MakeConsumer]:
 
 
 def produce(bootstrap: str, topic: str, **options: Any) -> list[int]:
-    """Send all samples to partition 0 and return the offsets the broker gave them."""
+    """Send all samples to partition 0 and return their assigned offsets."""
     offsets: list[int] = []
 
     def on_delivery(error: object, message: Message) -> None:
@@ -165,24 +165,24 @@ def test_list_offsets_by_timestamp_earliest_and_latest(bootstrap: str, topic: st
 def test_group_rebalances_on_join_and_leave(
     four_partition_topic: str, make_consumer: MakeConsumer, strategy: str
 ) -> None:
-    survivor = make_consumer(partition_assignment_strategy=strategy)
-    leaver = make_consumer(partition_assignment_strategy=strategy)
+    remaining_consumer = make_consumer(partition_assignment_strategy=strategy)
+    leaving_consumer = make_consumer(partition_assignment_strategy=strategy)
 
     def assigned(consumer: Consumer) -> set[int]:
         consumer.poll(0.05)
         return {row.partition for row in consumer.assignment()}
 
-    survivor.subscribe([four_partition_topic])
-    eventually(lambda: assigned(survivor) == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
-    leaver.subscribe([four_partition_topic])
+    remaining_consumer.subscribe([four_partition_topic])
+    eventually(lambda: assigned(remaining_consumer) == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    leaving_consumer.subscribe([four_partition_topic])
 
-    def is_shared() -> bool:
-        first, second = assigned(survivor), assigned(leaver)
+    def is_evenly_assigned() -> bool:
+        first, second = assigned(remaining_consumer), assigned(leaving_consumer)
         return len(first) == len(second) == 2 and first | second == PARTITIONS
 
-    eventually(is_shared, timeout_s=REBALANCE_TIMEOUT_S)
-    leaver.close()
-    eventually(lambda: assigned(survivor) == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    eventually(is_evenly_assigned, timeout_s=REBALANCE_TIMEOUT_S)
+    leaving_consumer.close()
+    eventually(lambda: assigned(remaining_consumer) == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
 
 
 def test_list_and_describe_group(

@@ -34,7 +34,7 @@ class BackgroundConsumer:
 
     def __init__(self, broker: BrokerProcess, group: str, *topics: str) -> None:
         self.owned: list[tuple[str, int]] = []
-        self.read: set[tuple[str, int, int]] = set()
+        self.consumed: set[tuple[str, int, int]] = set()
         self._is_stopping = threading.Event()
         self._consumer = Consumer(
             {
@@ -54,7 +54,7 @@ class BackgroundConsumer:
             message = self._consumer.poll(0.1)
             self.owned = sorted((tp.topic, tp.partition) for tp in self._consumer.assignment())
             if message is not None and message.error() is None:
-                self.read.add((message.topic(), message.partition(), message.offset()))
+                self.consumed.add((message.topic(), message.partition(), message.offset()))
         self._consumer.close()
 
     def stop(self) -> None:
@@ -79,17 +79,23 @@ def test_librdkafka_group_survives_rebalances_and_broker_crash(
     by_regex = BackgroundConsumer(fast_heartbeat_broker, f"{unique}-regex", f"^{unique}.*")
     all_consumers = [*consumers, by_regex]
     try:
-        eventually(lambda: [len(consumer.owned) for consumer in consumers] == [2, 2, 2], what="a third each")
+        eventually(
+            lambda: [len(consumer.owned) for consumer in consumers] == [2, 2, 2], what="two partitions per consumer"
+        )
         consumers[0].stop()
-        eventually(lambda: [len(consumer.owned) for consumer in consumers[1:]] == [3, 3], what="a half each")
-        eventually(lambda: len(by_regex.owned) == 6, what="all that the expression matches")
+        eventually(
+            lambda: [len(consumer.owned) for consumer in consumers[1:]] == [3, 3],
+            what="three partitions per remaining consumer",
+        )
+        eventually(lambda: len(by_regex.owned) == 6, what="the regex subscriber's assignment")
         fast_heartbeat_broker.kill()
         fast_heartbeat_broker.start()
         _produce(fast_heartbeat_broker, unique, 6, 300)
         eventually(
-            lambda: len(set().union(*(consumer.read for consumer in consumers))) == 600, what="everything is read"
+            lambda: len(set().union(*(consumer.consumed for consumer in consumers))) == 600,
+            what="the group to consume all records",
         )
-        eventually(lambda: len(by_regex.read) == 600, what="everything is read by the expression")
+        eventually(lambda: len(by_regex.consumed) == 600, what="the regex subscriber to consume all records")
         assert sorted(tp for consumer in consumers[1:] for tp in consumer.owned) == [(unique, n) for n in range(6)]
     finally:
         for consumer in all_consumers:

@@ -164,7 +164,7 @@ async def test_async_context_manager():
 
 
 @pytest.fixture
-def orphan(tmp_path: Path) -> Iterator[tuple[int, int, Path]]:
+def application_with_broker(tmp_path: Path) -> Iterator[tuple[int, int, Path]]:
     """Start an application with a broker and yield (parent pid, broker pid, data directory)."""
     code = (
         "import sys; from odradek.testing import EmbeddedBroker; broker = EmbeddedBroker().start();"
@@ -186,8 +186,8 @@ def orphan(tmp_path: Path) -> Iterator[tuple[int, int, Path]]:
     program.stdout.close()
 
 
-def test_broker_exits_when_parent_is_killed(orphan: tuple[int, int, Path]):
-    program, broker, data_dir = orphan
+def test_broker_exits_when_parent_is_killed(application_with_broker: tuple[int, int, Path]):
+    program, broker, data_dir = application_with_broker
     pidfd = os.pidfd_open(broker)
     os.kill(program, signal.SIGKILL)
     assert wait_for_exit(pidfd)
@@ -285,15 +285,15 @@ def test_in_process_monitoring_does_not_disable_gc(monkeypatch: pytest.MonkeyPat
 
 
 def test_in_process_broker_leaks_no_threads_or_descriptors():
-    def use() -> None:
+    def start_and_stop_broker() -> None:
         with EmbeddedBroker(in_process=True) as broker, RawClient(_address(broker)) as client:
             client.create_topic("some", 3)
 
-    use()
+    start_and_stop_broker()
     gc.collect()  # exclude garbage from earlier tests
     threads, descriptors = threading.active_count(), open_descriptors()
     for _ in range(10):
-        use()
+        start_and_stop_broker()
     gc.collect()
     # The counts may drop as resources from earlier tests are released.
     assert threading.active_count() <= threads and open_descriptors() <= descriptors

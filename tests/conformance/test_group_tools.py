@@ -127,15 +127,15 @@ def test_transaction_markers_leave_no_lag(bootstrap: str, unique: str):
     assert [(row["currentOffset"], row["logEndOffset"], row["lag"]) for row in description["offsets"]] == [(4, 4, 0)]
 
 
-@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_signal_commits_written_records_and_exits(
-    bootstrap: str, unique: str, consume_processes: list[ConsumeProcess], number: signal.Signals, status: int
+@pytest.mark.parametrize(("signum", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+def test_signal_commits_offsets_of_printed_records_and_exits(
+    bootstrap: str, unique: str, consume_processes: list[ConsumeProcess], signum: signal.Signals, status: int
 ):
     send(bootstrap, unique, "a", "b")
     group = f"{unique}-g"
     consume_processes.append(ConsumeProcess(bootstrap, "--topic", unique, "--group", group, "--from-beginning"))
     assert consume_processes[0].read_lines(2) == ["a", "b"]
-    assert consume_processes[0].stop(number) == (status, "Processed a total of 2 messages\n")
+    assert consume_processes[0].stop(signum) == (status, "Processed a total of 2 messages\n")
     (description,) = [json.loads(line) for line in _groups(bootstrap, "--describe", "--group", group, "--json")]
     assert (description["state"], [row["currentOffset"] for row in description["offsets"]]) == ("Empty", [2])
 

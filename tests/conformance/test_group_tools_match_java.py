@@ -29,7 +29,7 @@ SCRIPTS = {"groups": "kafka-consumer-groups", "consume": "kafka-console-consumer
 FIRST_MS = int(time.time()) * 1000 - 3_600_000
 RESET_DATETIME = datetime.fromtimestamp(FIRST_MS / 1000 + 1.5, UTC).strftime("%Y-%m-%dT%H:%M:%S.500")
 """Between the second and third record, in UTC. With a +01:00 suffix it is one hour earlier."""
-PER_PARTITION = 5
+RECORDS_PER_PARTITION = 5
 PARTITIONS = 3
 
 # `<t>` is the topic. A leading `.` in a group name expands to the test's unique prefix.
@@ -156,7 +156,7 @@ class ToolEnvironment:
         self._plan, self._plans = directory / "plan", directory / "plans"
         self._plan.write_text(f"{self._topic},0,2\n{self._topic},1,77\n")
         self._plans.write_text(f'"{name}simple","{self._topic}",0,2\n{name}other,{self._topic},1,3\n')
-        self._fill()
+        self._populate_topic()
         with ClusterClient(broker.bootstrap) as client:
             offsets = {TopicPartition(self._topic, 0): 2, TopicPartition(self._topic, 2): 7}
             commit_offsets(client, f"{name}simple", offsets)
@@ -167,13 +167,13 @@ class ToolEnvironment:
         ]
         for kind, members in (("classic", 2), ("consumer", 1)):
             group = f"{name}{kind}"
-            wait_until_stable(broker.bootstrap, group, members=members, committed=PARTITIONS * PER_PARTITION)
+            wait_until_stable(broker.bootstrap, group, members=members, committed=PARTITIONS * RECORDS_PER_PARTITION)
 
-    def _fill(self) -> None:
+    def _populate_topic(self) -> None:
         with RawClient((self.broker.host, self.broker.port)) as client:
             client.create_topic(self._topic, PARTITIONS)
         producer = Producer({"bootstrap.servers": self.broker.bootstrap})
-        for number in range(PARTITIONS * PER_PARTITION):
+        for number in range(PARTITIONS * RECORDS_PER_PARTITION):
             index, partition = divmod(number, PARTITIONS)
             producer.produce(
                 self._topic,
@@ -195,7 +195,7 @@ class ToolEnvironment:
         )
         for placeholder, value in placeholders:
             line = line.replace(placeholder, str(value))
-        # Each side uses separate groups for commands that modify them.
+        # The Odradek and Java tools use separate groups for commands that modify a group.
         line = re.sub(r"(--group )\.(new|reader)", rf"\1{self._name}{side}\2", line)
         line = re.sub(r"(--group )\.", rf"\1{self._name}", line)
         tool, *arguments = shlex.split(line.replace(";", "\\;").replace("|", "\\|"))
@@ -248,7 +248,7 @@ def summary_lines(result: CommandResult) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "script", [READ_ONLY_COMMANDS, MUTATING_COMMANDS, CONSUME_COMMANDS], ids=["shown", "changed", "consumed"]
+    "script", [READ_ONLY_COMMANDS, MUTATING_COMMANDS, CONSUME_COMMANDS], ids=["read-only", "mutating", "consume"]
 )
 def test_output_matches_java_tools(tool_env: ToolEnvironment, script: str) -> None:
     lines = script.strip().splitlines()

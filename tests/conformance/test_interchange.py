@@ -27,7 +27,7 @@ from tests.support.transactions import read_committed, write_transactions
 
 pytestmark = pytest.mark.jvm
 
-# Small segments with entries in their indexes.
+# The small index interval ensures that even small segments have index entries.
 RETAIN_FOREVER = {"retention_ms": "-1", "index_interval_bytes": "200"}
 COMPACT = {
     "cleanup_policy": "compact",
@@ -48,7 +48,7 @@ TOPICS: dict[str, dict[str, str]] = {
 }
 
 
-def _fill(broker: BrokerProcess, client: RawClient, prefix: str = "") -> None:
+def _populate_topics(broker: BrokerProcess, client: RawClient, prefix: str = "") -> None:
     """Create the topics and write the non-transactional data."""
     for topic, configs in TOPICS.items():
         client.create_topic(prefix + topic, **configs)
@@ -75,10 +75,10 @@ def _roll_and_clean(broker: BrokerProcess, client: RawClient, topic: str) -> Non
 class TopicView(NamedTuple):
     """The client-visible state of a topic."""
 
-    start: int
-    end: int
-    stable: int
-    raw: list[bytes]
+    log_start_offset: int
+    log_end_offset: int
+    last_stable_offset: int
+    raw_batches: list[bytes]
     records: list[Record]
     committed: list[Record]
     times: list[tuple[int, int]]
@@ -152,7 +152,7 @@ def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
         kafka = track(KafkaProcess(root / "kafka", PROPERTIES | frequent_checkpoints))
         kafka.start()
         with RawClient((kafka.host, kafka.port)) as client:
-            _fill(kafka, client)
+            _populate_topics(kafka, client)
             for topic in ("transactional", "compacted-transactional"):
                 write_transactions(kafka.bootstrap, topic, count=20, first_timestamp=START)
                 eventually(
@@ -173,7 +173,7 @@ def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
         odradek_initial = _capture_all(ours, "")
         with RawClient((ours.host, ours.port)) as client:
             _modify_topics(ours, client)
-            _fill(ours, client, ODRADEK_PREFIX)
+            _populate_topics(ours, client, ODRADEK_PREFIX)
         odradek_final = _capture_all(ours, "", ODRADEK_PREFIX)
         ours.stop()
 

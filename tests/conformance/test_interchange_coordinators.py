@@ -29,7 +29,7 @@ PROPERTIES = {
     "group.initial.rebalance.delay.ms": "0",
     "group.consumer.assignment.interval.ms": "0",
 }
-NOT_READY = (14, 15, 16)
+COORDINATOR_NOT_READY_ERRORS = (14, 15, 16)
 GROUPS = ("classic", "consumer", "simple", "emptied")
 TRANSACTIONAL_IDS = ("idle", "open", "aborted", "done")
 
@@ -45,11 +45,11 @@ class CoordinatorWorkload:
         self.classic = RawClassicMember(connect(broker), "classic", protocols=protocols, session_timeout_ms=120_000)
         self.dynamic = RawConsumerMember(connect(broker), "consumer", "member-1")
         self.static = RawConsumerMember(connect(broker), "consumer", "member-2", instance="instance")
-        # A partition of the transaction that is open.
+        # A partition that belongs to the open transaction.
         self.open_partition = 0
         self.producers = {name: RawProducer(connect(broker), name, timeout_ms=600_000) for name in TRANSACTIONAL_IDS}
 
-    def move_to(self, broker: BrokerProcess) -> None:
+    def reconnect(self, broker: BrokerProcess) -> None:
         """Reconnect all clients to another broker and wait for its coordinators to load."""
         self.client = connect(broker)
         for participant in (self.classic, self.dynamic, self.static, *self.producers.values()):
@@ -64,11 +64,11 @@ class CoordinatorWorkload:
             self._wait(lambda name=name: self._transactions([name])[0])
 
     def _wait(self, send_request: Callable[[], Any]) -> None:
-        eventually(lambda: send_request().error_code not in NOT_READY, what="coordinators")
+        eventually(lambda: send_request().error_code not in COORDINATOR_NOT_READY_ERRORS, what="coordinators")
 
     # --- setup
 
-    def fill(self) -> None:
+    def populate(self) -> None:
         """Create groups and transactions in various states."""
         commit(self.client, "simple", "t", 17, metadata="seventeen")
         self.classic.join()
@@ -177,7 +177,10 @@ class CoordinatorWorkload:
         open_producer = self.producers["open"]
         open_producer.send("t", "later", partition=self.open_partition)
         assert open_producer.finish(commit=True) == 0
-        eventually(lambda: not _has_pending_commit(self.client, "simple", "t", 1), what="the marker of the offset")
+        eventually(
+            lambda: not _has_pending_commit(self.client, "simple", "t", 1),
+            what="the transactional offset commit to complete",
+        )
         assert (1, offset + 1) not in [(row[1], row[2]) for row in self._offsets("simple")]
         self.open_partition = 2
         assert open_producer.add_partitions("t", 2) == [0]
@@ -203,19 +206,21 @@ def _has_pending_commit(client: RawClient, group: str, topic: str, partition: in
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [(BrokerProcess, KafkaProcess), (KafkaProcess, BrokerProcess)], ids=["ours", "theirs"]
+    ("first", "second"),
+    [(BrokerProcess, KafkaProcess), (KafkaProcess, BrokerProcess)],
+    ids=["odradek-first", "kafka-first"],
 )
 def test_groups_and_transactions_survive_broker_switch(
-    take_over: BrokerSwitcher, first: type[BrokerProcess], second: type[BrokerProcess]
+    switch_broker: BrokerSwitcher, first: type[BrokerProcess], second: type[BrokerProcess]
 ) -> None:
-    broker = take_over(first)
+    broker = switch_broker(first)
     workload = CoordinatorWorkload(broker)
-    workload.fill()
+    workload.populate()
     for number, broker_type in enumerate((second, first, second)):
         before = workload.snapshot()
         assert broker.stop() in (0, 143)
-        broker = take_over(broker_type)
-        workload.move_to(broker)
+        broker = switch_broker(broker_type)
+        workload.reconnect(broker)
         assert workload.snapshot() == before
         workload.resume(100 * (number + 1))
     assert batches.parse_records(workload.client.fetch_all("t"))

@@ -49,9 +49,9 @@ def finalized_level(client: RawClient) -> int:
 def snapshot_state(client: RawClient) -> dict[str, Any]:
     """Return the state that must be identical on both brokers."""
     return {
-        "data": {topic: client.fetch_all(topic) for topic in ("theirs", "ours")},
-        "config": describe_configs(client, "theirs", "retention.ms", "segment.bytes"),
-        "group": fetch_committed(client, "group", "theirs"),
+        "data": {topic: client.fetch_all(topic) for topic in ("topic-a", "topic-b")},
+        "config": describe_configs(client, "topic-a", "retention.ms", "segment.bytes"),
+        "group": fetch_committed(client, "group", "topic-a"),
     }
 
 
@@ -87,30 +87,30 @@ def broker_registration_records(broker: BrokerProcess) -> Iterator[tuple[str, in
     ids=["4.3-IV0", "4.2-IV1"],
 )
 def test_round_trip_preserves_metadata_version(
-    take_over: BrokerSwitcher, kafka: type[KafkaProcess], level: int, versions: dict[str, int]
+    switch_broker: BrokerSwitcher, kafka: type[KafkaProcess], level: int, versions: dict[str, int]
 ) -> None:
-    broker = take_over(kafka)
+    broker = switch_broker(kafka)
     dir_a, dir_b = broker.log_directories
     with connect(broker) as client:
-        client.create_topic("theirs", retention_ms="-1", segment_bytes="2000000")
-        client.append("theirs", batches.from_values("by Kafka"))
-        commit(client, "group", "theirs", 1, metadata="m")
+        client.create_topic("topic-a", retention_ms="-1", segment_bytes="2000000")
+        client.append("topic-a", batches.from_values("by Kafka"))
+        commit(client, "group", "topic-a", 1, metadata="m")
         assert finalized_level(client) == level
         if level >= 30:
             cordon(client, dir_a)
     broker.stop()
     kafka_records = list(broker_registration_records(broker))
 
-    broker = take_over(BrokerProcess)
-    wait_for_leaders(broker, "theirs")
+    broker = switch_broker(BrokerProcess)
+    wait_for_leaders(broker, "topic-a")
     with connect(broker) as client:
         assert finalized_level(client) == level
         assert cordoned(client) == ({str(dir_a)} if level >= 30 else set())
         cordon(client, dir_a)
-        client.create_topic("ours")
-        assert list(replica_locations(client, "ours")) == [str(dir_b)]
-        client.append("ours", batches.from_values("by us"))
-        client.append("theirs", batches.from_values("by us too"))
+        client.create_topic("topic-b")
+        assert list(replica_locations(client, "topic-b")) == [str(dir_b)]
+        client.append("topic-b", batches.from_values("by Odradek"))
+        client.append("topic-a", batches.from_values("by Odradek too"))
         cordon(client, dir_b)
         odradek_state = snapshot_state(client)
     broker.stop()
@@ -125,8 +125,8 @@ def test_round_trip_preserves_metadata_version(
         assert ids == [None, None, True, False], "expected: register, unfence, cordon first, cordon second"
         assert odradek_records[-1][2] == [directory_id(dir_b)]
 
-    broker = take_over(kafka)
-    wait_for_leaders(broker, "theirs")
+    broker = switch_broker(kafka)
+    wait_for_leaders(broker, "topic-a")
     with connect(broker) as client:
         assert finalized_level(client) == level
         assert snapshot_state(client) == odradek_state
@@ -135,13 +135,13 @@ def test_round_trip_preserves_metadata_version(
     broker.stop()
 
 
-def test_kafka_starts_on_directory_formatted_by_odradek(take_over: BrokerSwitcher) -> None:
-    broker = take_over(BrokerProcess)
+def test_kafka_starts_on_directory_formatted_by_odradek(switch_broker: BrokerSwitcher) -> None:
+    broker = switch_broker(BrokerProcess)
     with connect(broker) as client:
-        client.create_topic("theirs", retention_ms="-1")
-        client.create_topic("ours")
-        client.append("ours", batches.from_values("by us"))
-        commit(client, "group", "theirs", 0)
+        client.create_topic("topic-a", retention_ms="-1")
+        client.create_topic("topic-b")
+        client.append("topic-b", batches.from_values("by Odradek"))
+        commit(client, "group", "topic-a", 0)
         cordon(client, broker.log_directories[0])
         assert finalized_level(client) == 29
         odradek_state = snapshot_state(client)
@@ -150,8 +150,8 @@ def test_kafka_starts_on_directory_formatted_by_odradek(take_over: BrokerSwitche
         ("BROKER", 3),
         ("CHANGE", 2),
     }
-    broker = take_over(KafkaProcess)
-    wait_for_leaders(broker, "ours")
+    broker = switch_broker(KafkaProcess)
+    wait_for_leaders(broker, "topic-b")
     with connect(broker) as client:
         assert finalized_level(client) == 29
         assert snapshot_state(client) == odradek_state

@@ -65,7 +65,7 @@ def assert_move_completed(broker: BrokerProcess, data: bytes, producer: Idempote
         assert client.fetch_all("t") == data
         last = (SIZE_MIB - 1) * 3
         code, offset = producer.send(client, last, 3)
-        assert (code, offset) == (0, offset), "a repeated batch is recognised"
+        assert (code, offset) == (0, offset), "a duplicate batch must be acknowledged without an error"
         assert client.fetch_all("t") == data
         assert list(replica_locations(client, "t")) == [str(dir_b)]
     eventually(lambda: not partition_dir_names(dir_a, "t"), what="the source is deleted")
@@ -75,9 +75,9 @@ def assert_move_completed(broker: BrokerProcess, data: bytes, producer: Idempote
 @pytest.mark.parametrize("clean", [True, False], ids=["SIGTERM", "SIGKILL"])
 @pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
 def test_interrupted_move_completes_after_broker_switch(
-    take_over: BrokerSwitcher, first: str, second: str, clean: bool
+    switch_broker: BrokerSwitcher, first: str, second: str, clean: bool
 ) -> None:
-    broker = take_over(BROKER_TYPES[first])
+    broker = switch_broker(BROKER_TYPES[first])
     dir_a, dir_b = broker.log_directories
     with connect(broker) as client:
         create_in(client, "t", dir_a)
@@ -92,7 +92,7 @@ def test_interrupted_move_completes_after_broker_switch(
     broker.stop() if clean else broker.kill()
     assert (partition_dir_names(dir_a, "t"), len(future_dir_names(dir_b, "t"))) == (["t-0"], 1)
 
-    broker = take_over(BROKER_TYPES[second])
+    broker = switch_broker(BROKER_TYPES[second])
     wait_for_leaders(broker, "t")
     with connect(broker) as client:
         assert client.fetch_all("t") == data
@@ -105,22 +105,22 @@ def test_interrupted_move_completes_after_broker_switch(
 
 
 def _crash_between_renames(dir_a: Path, dir_b: Path) -> None:
-    """Simulate a crash between Odradek's two renames: only the future log exists."""
+    """Simulate a crash after the old log was renamed for deletion, but before the future log was renamed."""
     (dir_b / "t-0").rename(dir_b / f"t-0.{uuid.uuid4().hex}-future")
 
 
 def _crash_before_renames(dir_a: Path, dir_b: Path) -> None:
-    """Simulate a crash before the renames: the future log is complete and the metadata is updated."""
+    """Simulate a crash before either log is renamed: the future log is complete and the metadata is updated."""
     shutil.copytree(dir_b / "t-0", dir_a / "t-0")
     _crash_between_renames(dir_a, dir_b)
 
 
 @pytest.mark.parametrize("state", [_crash_between_renames, _crash_before_renames])
 @pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
-def test_interrupted_swap_completes_after_broker_switch(
-    take_over: BrokerSwitcher, first: str, second: str, state: Callable[[Path, Path], None]
+def test_interrupted_future_log_promotion_completes_after_broker_switch(
+    switch_broker: BrokerSwitcher, first: str, second: str, state: Callable[[Path, Path], None]
 ) -> None:
-    broker = take_over(BROKER_TYPES[first])
+    broker = switch_broker(BROKER_TYPES[first])
     dir_a, dir_b = broker.log_directories
     with connect(broker) as client:
         create_in(client, "t", dir_a)
@@ -132,7 +132,7 @@ def test_interrupted_swap_completes_after_broker_switch(
     broker.kill()
     state(dir_a, dir_b)
 
-    broker = take_over(BROKER_TYPES[second])
+    broker = switch_broker(BROKER_TYPES[second])
     wait_for_leaders(broker, "t")
     with connect(broker) as client:
         wait_until_only_in(client, dir_b, "t")

@@ -26,12 +26,12 @@ pytestmark = pytest.mark.jvm
 TIMEOUT_S = 90
 CLASSES = {"standalone": "ConnectStandalone", "distributed": "ConnectDistributed"}
 CONNECTORS = "org.apache.kafka.connect.file.FileStream"
-COUNT = 300
-SLICE = 10
+LINE_COUNT = 300
+LINES_PER_APPEND = 10
 
 
 class Worker:
-    """One worker process."""
+    """A Kafka Connect worker process."""
 
     def __init__(self, directory: Path, mode: str, config: Mapping[str, str], *connectors: Mapping[str, str]) -> None:
         self.url = f"http://127.0.0.1:{free_port()}"
@@ -126,20 +126,20 @@ def test_standalone_worker_copies_file_across_restarts(
     def written() -> list[str]:
         return sink.read_text().splitlines()
 
-    append(source, range(COUNT))
+    append(source, range(LINE_COUNT))
     first = start("standalone", config, *connectors)
-    eventually(lambda: len(written()) == COUNT, timeout_s=TIMEOUT_S, what="the first lines")
+    eventually(lambda: len(written()) == LINE_COUNT, timeout_s=TIMEOUT_S, what="the first lines")
     first.stop()
     broker.kill()
     broker.start()
-    append(source, range(COUNT, 2 * COUNT))
+    append(source, range(LINE_COUNT, 2 * LINE_COUNT))
     start("standalone", config, *connectors)
-    eventually(lambda: len(written()) >= 2 * COUNT, timeout_s=TIMEOUT_S, what="the lines of the second worker")
-    assert written() == lines(range(2 * COUNT)), "a graceful restart causes no loss or duplicates"
+    eventually(lambda: len(written()) >= 2 * LINE_COUNT, timeout_s=TIMEOUT_S, what="the lines of the second worker")
+    assert written() == lines(range(2 * LINE_COUNT)), "a graceful restart causes no loss or duplicates"
     broker.kill()
-    append(source, range(2 * COUNT, 3 * COUNT))
+    append(source, range(2 * LINE_COUNT, 3 * LINE_COUNT))
     broker.start()
-    expected = lines(range(3 * COUNT))
+    expected = lines(range(3 * LINE_COUNT))
     eventually(lambda: set(written()) == set(expected), timeout_s=TIMEOUT_S, what="the lines after the broker restart")
     # Standalone workers are at-least-once, so in-flight lines may be duplicated.
     assert list(dict.fromkeys(written())) == expected
@@ -168,9 +168,9 @@ def test_distributed_worker_delivers_exactly_once_across_kills(
         with RawClient((broker.host, broker.port)) as client:
             return [str(record.value, "ascii") for record in committed_records(client, unique)]
 
-    slices = (range(first, first + SLICE) for first in itertools.count(0, SLICE))
+    slices = (range(first, first + LINES_PER_APPEND) for first in itertools.count(0, LINES_PER_APPEND))
 
-    def has_grown_to(count: int) -> bool:
+    def append_and_check_progress(count: int) -> bool:
         """Append more lines, usually starting a new transaction, and check the worker's progress."""
         append(source, next(slices))
         return len(committed_lines()) >= count
@@ -179,11 +179,21 @@ def test_distributed_worker_delivers_exactly_once_across_kills(
     eventually(
         lambda: first.rest_request("PUT", f"/connectors/{name}/config", connector), timeout_s=TIMEOUT_S, interval_s=0.2
     )
-    eventually(lambda: has_grown_to(COUNT), timeout_s=TIMEOUT_S, interval_s=0.05, what="some lines")
+    eventually(
+        lambda: append_and_check_progress(LINE_COUNT),
+        timeout_s=TIMEOUT_S,
+        interval_s=0.05,
+        what="lines committed by the first worker",
+    )
     first.process.kill()
     second = start("distributed", config)
     delivered = len(committed_lines())
-    eventually(lambda: has_grown_to(delivered + COUNT), timeout_s=TIMEOUT_S, interval_s=0.05, what="more lines")
+    eventually(
+        lambda: append_and_check_progress(delivered + LINE_COUNT),
+        timeout_s=TIMEOUT_S,
+        interval_s=0.05,
+        what="lines committed by the second worker",
+    )
     broker.kill()
     append(source, next(slices))
     broker.start()

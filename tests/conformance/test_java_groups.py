@@ -18,9 +18,9 @@ pytestmark = pytest.mark.jvm
 
 GROUPS = "kafka-consumer-groups"
 GROUP_PROTOCOLS = ["classic", "consumer"]
-PER_PARTITION = 5
-FIRST_MS = 1_000_000
-STEP_MS = 1_000
+RECORDS_PER_PARTITION = 5
+FIRST_TIMESTAMP_MS = 1_000_000
+TIMESTAMP_STEP_MS = 1_000
 
 
 def rows(output: str, group: str) -> list[list[str]]:
@@ -34,19 +34,21 @@ def topic(shared_broker: BrokerProcess, unique: str) -> str:
     with RawClient((shared_broker.host, shared_broker.port)) as client:
         client.create_topic(unique, 2)
     producer = Producer({"bootstrap.servers": shared_broker.bootstrap, "log_level": 0})
-    for number in range(PER_PARTITION):
+    for number in range(RECORDS_PER_PARTITION):
         for partition in (0, 1):
-            producer.produce(unique, str(number), partition=partition, timestamp=FIRST_MS + number * STEP_MS)
+            producer.produce(
+                unique, str(number), partition=partition, timestamp=FIRST_TIMESTAMP_MS + number * TIMESTAMP_STEP_MS
+            )
     assert producer.flush(30) == 0
     return unique
 
 
 @pytest.fixture(params=GROUP_PROTOCOLS)
-def member_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> Iterator[tuple[str, str]]:
+def active_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> Iterator[tuple[str, str]]:
     """The id and protocol of a group whose only member has consumed all records."""
     group = f"{request.param}-{topic}"
     member = BackgroundConsumer(bootstrap, group, [topic], request.param)
-    eventually(lambda: member.committed_count == 2 * PER_PARTITION, what="everything read and committed")
+    eventually(lambda: member.committed_count == 2 * RECORDS_PER_PARTITION, what="everything read and committed")
     yield group, request.param
     member.stop()
 
@@ -56,13 +58,13 @@ def empty_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> s
     """A group whose member has consumed all records and left."""
     group = f"{request.param}-{topic}"
     member = BackgroundConsumer(bootstrap, group, [topic], request.param)
-    eventually(lambda: member.committed_count == 2 * PER_PARTITION, what="everything read and committed")
+    eventually(lambda: member.committed_count == 2 * RECORDS_PER_PARTITION, what="everything read and committed")
     member.stop()
     return group
 
 
-def test_list_and_describe_active_group(tools: KafkaTools, topic: str, member_group: tuple[str, str]) -> None:
-    group, protocol = member_group
+def test_list_and_describe_active_group(tools: KafkaTools, topic: str, active_group: tuple[str, str]) -> None:
+    group, protocol = active_group
     kind, other = protocol.capitalize(), next(kind for kind in GROUP_PROTOCOLS if kind != protocol)
 
     def list_groups(*options: str, tool: str = GROUPS) -> list[list[str]]:
@@ -104,8 +106,8 @@ def test_list_and_describe_active_group(tools: KafkaTools, topic: str, member_gr
     assert rows(all_groups, group) == [[*state[:5], "1"]]
 
 
-def test_active_group_rejects_delete_and_reset(tools: KafkaTools, topic: str, member_group: tuple[str, str]) -> None:
-    group, _ = member_group
+def test_active_group_rejects_delete_and_reset(tools: KafkaTools, topic: str, active_group: tuple[str, str]) -> None:
+    group, _ = active_group
     group_args = ("--group", group)
     assert "The group is not empty." in tools.run(GROUPS, "--delete", *group_args)
     assert tools.run(GROUPS, "--delete-offsets", *group_args, "--topic", topic).count("actively subscribed to it") == 2

@@ -16,8 +16,12 @@ pytestmark = pytest.mark.jvm
 
 RECORDS = 10
 COMMITTED = {0: 0, 1: 4, 2: RECORDS, 3: RECORDS + 5, 4: 2}
-"""Partition 3 is past the log end, 4 is below the log start, 5 has no commit, 6 has an open txn."""
-DELETED_BELOW = 6
+"""Committed offset by partition.
+
+The offset of partition 3 is past the log end, and that of partition 4 is below the log start. Partition 5 has no
+committed offset, and partition 6 has an open transaction.
+"""
+DELETE_RECORDS_OFFSET = 6
 
 
 @pytest.fixture
@@ -69,7 +73,7 @@ def test_lag_matches_kafka_tool(shared_broker: BrokerProcess, tools: KafkaTools,
     assert producer.flush(30) == 0
     consumer.commit(offsets=[TopicPartition(topic, 6, 0)], asynchronous=False)
     with RawClient((shared_broker.host, shared_broker.port)) as client:
-        rows = [{"partition_index": 4, "offset": DELETED_BELOW}]
+        rows = [{"partition_index": 4, "offset": DELETE_RECORDS_OFFSET}]
         client.request("delete_records", 2, topics=[{"name": topic, "partitions": rows}], timeout_ms=10_000)
     metrics = lag_from_metrics(shared_broker, group)
     expected = {0: (0, 10), 1: (4, 6), 2: (10, 0), 3: (15, -5), 4: (2, 8), 5: (-1, -1), 6: (0, 1)}

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.jvm
 MIB = 1 << 20
 MOVED_MIB = int(os.environ.get("ODRADEK_TEST_MOVED_MIB", "128"))
 # Kafka's throttle allows an initial burst of ten seconds' worth of data.
-RATE = MOVED_MIB * MIB // 13
+THROTTLE_BYTES_PER_S = MOVED_MIB * MIB // 13
 UNLIMITED = (str(2**63 - 1), DEFAULT_SOURCE)
 RECORD_COUNT = 20_000
 RECORDS_PER_SECOND = 1_000
@@ -138,9 +138,13 @@ def test_partition_moves_under_produce_and_fetch_load(two_disks: BrokerProcess, 
         before = fill(client, "t", MOVED_MIB)
         producer = PerfProducer(two_disks, "t", tmp_path / "producer.log")
         try:
-            plan.execute(RATE)  # during the producer's JVM startup, so that the producer outlasts the move
+            # Start the move while the producer's JVM is starting, so that the producer is still running when the move
+            # ends.
+            plan.execute(THROTTLE_BYTES_PER_S)
             eventually(lambda: client.end_offset("t") > before, what="the producer sends", timeout_s=TIMEOUT_S)
-            assert describe_configs(client, "1", THROTTLE, resource_type=BROKER)[THROTTLE][0] == str(RATE)
+            assert describe_configs(client, "1", THROTTLE, resource_type=BROKER)[THROTTLE][0] == str(
+                THROTTLE_BYTES_PER_S
+            )
             assert eventually(lambda: future_log_in(client, dir_b, "t")).is_future
             values: list[bytes | None] = []
             offset = before

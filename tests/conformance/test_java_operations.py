@@ -1,4 +1,4 @@
-"""More Kafka tools: elections, features, quorum, client metrics, ACLs, offsets and Streams reset."""
+"""Kafka's tools for leader elections, features, the quorum, client metrics, ACLs, offsets and Streams resets."""
 
 from __future__ import annotations
 

@@ -12,9 +12,9 @@ from tests.support.broker import BrokerFactory, BrokerProcess
 pytestmark = pytest.mark.jvm
 
 RECORD_BYTES = 1_000
-RATE = 400_000
+QUOTA_BYTES_PER_S = 400_000
 COUNT = 8_000
-# A few short windows keep the initial burst negligible relative to the whole run.
+# Two short quota windows keep the initial burst negligible relative to the whole run.
 PROPERTIES = {"quota.window.num": "2", "quota.window.size.seconds": "1"}
 
 
@@ -39,16 +39,19 @@ def _produce(broker: BrokerProcess, topic: str, count: int) -> tuple[float, floa
 
 
 def _matches_quota(rate: float) -> bool:
-    """Return whether a rate is near the quota, tolerating a slow machine but not an excess."""
-    return RATE / 2 < rate < RATE * 1.1
+    """Return whether a rate is near the quota. The lower bound is loose to allow for slow machines."""
+    return QUOTA_BYTES_PER_S / 2 < rate < QUOTA_BYTES_PER_S * 1.1
 
 
 def test_producer_and_consumer_are_throttled_to_quota(broker_factory: BrokerFactory) -> None:
     broker = broker_factory(PROPERTIES)
-    _alter_quota(broker, "--entity-name", "perf", "--add-config", f"producer_byte_rate={RATE}")
-    _alter_quota(broker, "--entity-default", "--add-config", f"consumer_byte_rate={RATE}")
+    _alter_quota(broker, "--entity-name", "perf", "--add-config", f"producer_byte_rate={QUOTA_BYTES_PER_S}")
+    _alter_quota(broker, "--entity-default", "--add-config", f"consumer_byte_rate={QUOTA_BYTES_PER_S}")
     described = _configs(broker, "--describe", "--entity-type", "clients")
-    assert f"producer_byte_rate={float(RATE)}" in described and f"consumer_byte_rate={float(RATE)}" in described
+    assert (
+        f"producer_byte_rate={float(QUOTA_BYTES_PER_S)}" in described
+        and f"consumer_byte_rate={float(QUOTA_BYTES_PER_S)}" in described
+    )
 
     rate, throttled_ms = _produce(broker, "t", COUNT)
     assert _matches_quota(rate)
@@ -64,4 +67,4 @@ def test_producer_and_consumer_are_throttled_to_quota(broker_factory: BrokerFact
 
     _alter_quota(broker, "--entity-name", "perf", "--delete-config", "producer_byte_rate")
     rate, throttled_ms = _produce(broker, "t", COUNT)
-    assert rate > 3 * RATE and throttled_ms == 0
+    assert rate > 3 * QUOTA_BYTES_PER_S and throttled_ms == 0

@@ -92,10 +92,17 @@ def test_sums_are_exact_after_application_and_broker_kills(
     first.process.send_signal(signal.SIGKILL)
     second = start(broker, unique)
     feed(range(COUNT // 2, COUNT))
-    eventually(lambda: processed_count() > COUNT // 2, timeout_s=TIMEOUT_S, interval_s=0.2, what="sums of the second")
+    eventually(
+        lambda: processed_count() > COUNT // 2,
+        timeout_s=TIMEOUT_S,
+        interval_s=0.2,
+        what="output from the restarted application",
+    )
     broker.kill()
     broker.start()
-    eventually(lambda: processed_count() >= COUNT, timeout_s=TIMEOUT_S, interval_s=0.2, what="all is counted")
+    eventually(
+        lambda: processed_count() >= COUNT, timeout_s=TIMEOUT_S, interval_s=0.2, what="all records to be processed"
+    )
 
     tools = KafkaTools(tool_host, broker.bootstrap)
     state = tools.run("kafka-consumer-groups", "--describe", "--group", unique, "--state")

@@ -1,4 +1,4 @@
-"""Apache Kafka's command-line tools, from the same release as our reference."""
+"""Apache Kafka's command-line tools for topics, records and offsets work with the broker."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from tests.support.transactions import is_abort
 pytestmark = pytest.mark.jvm
 
 COUNT = 2_000
-PER_BATCH = 500
+RECORDS_PER_BATCH = 500
 TIMEOUT_S = 90
 
 
@@ -69,18 +69,18 @@ def test_copier_is_exactly_once_across_kills(
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic(source)
         client.create_topic(target)
-        for first in range(0, COUNT, PER_BATCH):
-            client.append(source, batches.from_values(*expected[first : first + PER_BATCH]))
+        for first in range(0, COUNT, RECORDS_PER_BATCH):
+            client.append(source, batches.from_values(*expected[first : first + RECORDS_PER_BATCH]))
 
     def has_copied(count: int) -> bool:
         with RawClient((broker.host, broker.port)) as client:
             return client.list_offset(target, -1, isolation=1).offset > count
 
     first_copier = copier(broker, source, target)
-    eventually(lambda: has_copied(COUNT // 5), timeout_s=TIMEOUT_S, what="some are copied")
+    eventually(lambda: has_copied(COUNT // 5), timeout_s=TIMEOUT_S, what="the first copier to make progress")
     first_copier.kill()
     second = copier(broker, source, target)
-    eventually(lambda: has_copied(COUNT // 2), timeout_s=TIMEOUT_S, what="more are copied")
+    eventually(lambda: has_copied(COUNT // 2), timeout_s=TIMEOUT_S, what="the second copier to make progress")
     broker.kill()
     broker.start()
     assert second.wait(TIMEOUT_S) == 0, "the client survives a restart of the broker"

@@ -58,7 +58,7 @@ def make_consumer(bootstrap: str, unique: str) -> Iterator[MakeConsumer]:
 
 
 def produce(bootstrap: str, topic: str, **options: Any) -> list[int]:
-    """Send all samples to partition 0 and return the offsets the broker gave them."""
+    """Send all samples to partition 0 and return their assigned offsets."""
     producer = KafkaProducer(bootstrap_servers=bootstrap, **options)
     futures = [
         producer.send(
@@ -180,18 +180,18 @@ class PollingConsumer:
 
 
 def test_group_rebalances_on_join_and_leave(four_partition_topic: str, make_consumer: MakeConsumer) -> None:
-    survivor = PollingConsumer(make_consumer(four_partition_topic))
-    eventually(lambda: survivor.assigned == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
-    leaver = PollingConsumer(make_consumer(four_partition_topic))
+    remaining_consumer = PollingConsumer(make_consumer(four_partition_topic))
+    eventually(lambda: remaining_consumer.assigned == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    leaving_consumer = PollingConsumer(make_consumer(four_partition_topic))
 
-    def is_shared() -> bool:
-        first, second = survivor.assigned, leaver.assigned
+    def is_evenly_assigned() -> bool:
+        first, second = remaining_consumer.assigned, leaving_consumer.assigned
         return len(first) == len(second) == 2 and first | second == PARTITIONS
 
-    eventually(is_shared, timeout_s=REBALANCE_TIMEOUT_S)
-    leaver.leave()
-    eventually(lambda: survivor.assigned == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
-    survivor.leave()
+    eventually(is_evenly_assigned, timeout_s=REBALANCE_TIMEOUT_S)
+    leaving_consumer.leave()
+    eventually(lambda: remaining_consumer.assigned == PARTITIONS, timeout_s=REBALANCE_TIMEOUT_S)
+    remaining_consumer.leave()
 
 
 def test_partitions_are_added(admin: KafkaAdminClient, topic: str) -> None:

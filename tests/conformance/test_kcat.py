@@ -112,12 +112,15 @@ def join(kcat: str, bootstrap: str, unique: str, tmp_path: Path) -> Iterator[Cal
 
 def test_group_rebalances_on_join_and_leave(join: Callable[[], Member], four_partition_topic: str) -> None:
     all_partitions = {0, 1, 2, 3}
-    survivor = join()
-    eventually(lambda: survivor.assigned() == all_partitions, timeout_s=60)
-    leaver = join()
+    remaining_consumer = join()
+    eventually(lambda: remaining_consumer.assigned() == all_partitions, timeout_s=60)
+    leaving_consumer = join()
     eventually(
-        lambda: len(survivor.assigned()) == 2 and survivor.assigned() | leaver.assigned() == all_partitions,
+        lambda: (
+            len(remaining_consumer.assigned()) == 2
+            and remaining_consumer.assigned() | leaving_consumer.assigned() == all_partitions
+        ),
         timeout_s=60,
     )
-    leaver.process.send_signal(signal.SIGTERM)
-    eventually(lambda: survivor.assigned() == all_partitions, timeout_s=60)
+    leaving_consumer.process.send_signal(signal.SIGTERM)
+    eventually(lambda: remaining_consumer.assigned() == all_partitions, timeout_s=60)

@@ -15,7 +15,7 @@ from tests.support.disk import partition_dir
 from tests.support.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
 from tests.support.raw_client import RawClient
 
-NEXT = 1_700_000_020_000
+V2_BATCH_TIMESTAMP_MS = 1_700_000_020_000
 
 
 def topic_name(key: tuple[int, str, bool]) -> str:
@@ -46,7 +46,7 @@ def old_broker(broker_factory: BrokerFactory) -> BrokerProcess:
     broker.start()
     with RawClient((broker.host, broker.port)) as client:
         for key in GOLDEN:
-            assert client.append(topic_name(key), from_values("today", timestamp=NEXT)) == 103
+            assert client.append(topic_name(key), from_values("today", timestamp=V2_BATCH_TIMESTAMP_MS)) == 103
     return broker
 
 

@@ -65,7 +65,7 @@ def committed_offset(broker: BrokerProcess) -> int:
             [group] = client.request("offset_fetch", 8, groups=[{"group_id": "g", "topics": topics}]).groups
             return group.topics[0].partitions[0].committed_offset if not group.error_code else None
 
-        eventually(lambda: fetch_offset() is not None, what="the coordinator answers")
+        eventually(lambda: fetch_offset() is not None, what="the group coordinator to load")
         offset = fetch_offset()
         assert offset is not None
         return offset
@@ -83,7 +83,9 @@ def test_interrupted_move_resumes_after_restart(
         [source] = replica_locations(client, "t")
         target = next(path for path in directories if str(path) != source)
         assert move(client, target, "t") == 0
-        eventually(lambda: (replica := future_log_in(client, target, "t")) and replica.size, what="something is copied")
+        eventually(
+            lambda: (replica := future_log_in(client, target, "t")) and replica.size, what="a non-empty future log"
+        )
     end(broker)
     assert len(future_dir_names(target, "t")) == 1
     broker.start()

@@ -103,7 +103,9 @@ def test_corrupt_files_never_crash_the_tools(
         path.write_bytes(content)
 
 
-def test_unclean_shutdown_artifacts_are_notes(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unclean_shutdown_artifacts_are_not_reported_as_corruption(
+    copy: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     for disk in disks(copy):
         (disk / ".kafka_cleanshutdown").unlink()
         (disk / "recovery-point-offset-checkpoint").write_text("0\n0\n")

@@ -25,15 +25,15 @@ def partitions(broker, topic):
     producer.close()
     return len(found)
 
-def test_all_have_one_broker(kafka_broker, kafka_topic):
+def test_shared_broker(kafka_broker, kafka_topic):
     assert partitions(kafka_broker, kafka_topic) == 3
-    test_all_have_one_broker.seen = kafka_broker.bootstrap_servers, kafka_topic
+    test_shared_broker.seen = kafka_broker.bootstrap_servers, kafka_topic
 
-def test_all_have_one_broker_indeed(kafka_broker, kafka_topic):
-    assert kafka_broker.bootstrap_servers == test_all_have_one_broker.seen[0]
-    assert kafka_topic != test_all_have_one_broker.seen[1]
+def test_shared_broker_is_reused(kafka_broker, kafka_topic):
+    assert kafka_broker.bootstrap_servers == test_shared_broker.seen[0]
+    assert kafka_topic != test_shared_broker.seen[1]
 
-def test_alone(kafka_broker, fresh_kafka_broker, kafka_topic):
+def test_fresh_broker(kafka_broker, fresh_kafka_broker, kafka_topic):
     assert fresh_kafka_broker.bootstrap_servers != kafka_broker.bootstrap_servers
     fresh_kafka_broker.kill()
     fresh_kafka_broker.start()
@@ -47,10 +47,10 @@ TWO_WORKERS = """
 import os, pathlib, pytest
 
 @pytest.mark.parametrize("number", range(4))
-def test_where(kafka_broker, number):
-    place = pathlib.Path("places") / os.environ["PYTEST_XDIST_WORKER"]
-    place.parent.mkdir(exist_ok=True)
-    with place.open("a") as file:
+def test_record_broker_address(kafka_broker, number):
+    path = pathlib.Path("addresses") / os.environ["PYTEST_XDIST_WORKER"]
+    path.parent.mkdir(exist_ok=True)
+    with path.open("a") as file:
         file.write(kafka_broker.bootstrap_servers + "\\n")
 """
 
@@ -79,7 +79,7 @@ def test_each_xdist_worker_has_its_own_broker(tmp_path: Path):
     (tmp_path / "test_workers.py").write_text(TWO_WORKERS)
     result = run_pytest(tmp_path, "-n", "2")
     assert "4 passed" in result.stdout, result.stdout + result.stderr
-    worker_addresses = [set(file.read_text().split()) for file in (tmp_path / "places").iterdir()]
+    worker_addresses = [set(file.read_text().split()) for file in (tmp_path / "addresses").iterdir()]
     assert all(len(addresses) == 1 for addresses in worker_addresses)
     assert len(set.union(*worker_addresses)) == len(worker_addresses)
 

@@ -16,13 +16,13 @@ from tests.support.broker import BrokerFactory, BrokerProcess
 from tests.support.quotas import set_quota
 from tests.support.raw_client import RawClient
 
-RATE = 100_000
+QUOTA_BYTES_PER_S = 100_000
 PROPERTIES = {"quota.window.num": "3"}
 BURST_S = 2
 """The burst allowed before throttling starts, in seconds of quota."""
 VALUE = bytes(10_000)
 COUNT = 50
-MIN_DURATION_S = COUNT * len(VALUE) / RATE - BURST_S
+MIN_DURATION_S = COUNT * len(VALUE) / QUOTA_BYTES_PER_S - BURST_S
 """Time needed to transfer the data beyond the burst."""
 
 
@@ -92,7 +92,9 @@ def test_throttled_client_transfers_all_records_at_quota_rate(
     broker = broker_factory(PROPERTIES)
     with RawClient((broker.host, broker.port)) as admin:
         admin.create_topic(unique)
-        set_quota(admin, {"client-id": unique}, producer_byte_rate=RATE, consumer_byte_rate=RATE)
+        set_quota(
+            admin, {"client-id": unique}, producer_byte_rate=QUOTA_BYTES_PER_S, consumer_byte_rate=QUOTA_BYTES_PER_S
+        )
         start_time = time.monotonic()
         assert run(broker.bootstrap, unique, unique) == COUNT
         assert time.monotonic() - start_time > 2 * MIN_DURATION_S * 0.8

@@ -18,7 +18,7 @@ from tests.support.tool_host import CommandResult, KafkaTools, ToolHost
 
 pytestmark = pytest.mark.jvm
 
-MEBIBYTES = 12  # must exceed the throttle's initial burst
+TOPIC_SIZE_MIB = 12  # must exceed the throttle's initial burst
 THROTTLE_ARGS = ("--replica-alter-log-dirs-throttle", "1000")
 
 
@@ -27,20 +27,20 @@ class ReassignTool:
 
     def __init__(
         self,
-        attempt: Callable[..., CommandResult],
+        run_tool: Callable[..., CommandResult],
         client: RawClient,
         topic: str,
         work_dir: Path,
         dir_a: Path,
         dir_b: Path,
     ):
-        self._attempt = attempt
+        self._run_tool = run_tool
         self.topic = topic
         self._plan = work_dir / f"{topic}.json"
         self._dir_a = dir_a
         self._dir_b = dir_b
         create_in(client, topic, dir_a)
-        for _ in range(MEBIBYTES):
+        for _ in range(TOPIC_SIZE_MIB):
             client.append(topic, batches.build([Record(bytes(1000)) for _ in range(1024)]))
 
     def run(
@@ -50,11 +50,11 @@ class ReassignTool:
         if path is not None:
             row["log_dirs"] = [str(path)]
         self._plan.write_text(json.dumps({"version": 1, "partitions": [row]}))
-        result = self._attempt(action, "--reassignment-json-file", str(self._plan), *arguments)
+        result = self._run_tool(action, "--reassignment-json-file", str(self._plan), *arguments)
         return self.normalize(result)
 
     def list(self) -> CommandResult:
-        return self.normalize(self._attempt("--list"))
+        return self.normalize(self._run_tool("--list"))
 
     def normalize(self, result: CommandResult) -> CommandResult:
         out = (

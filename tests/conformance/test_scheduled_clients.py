@@ -1,4 +1,8 @@
-"""Client behavior with pending records, delivery mode changes and rejected timestamps."""
+"""Client behavior on scheduled topics: pending records, delivery mode changes and rejected timestamps.
+
+A scheduled topic hides each record until its timestamp. The delivery watermark is the offset of the first hidden
+record, and the records from that offset onwards are called pending.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ from tests.support.transactional_producer import committed_records
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
 CLIENTS = [pytest.param("java", marks=pytest.mark.jvm), "librdkafka", "kafka-python", "aiokafka"]
-VISIBLE, PENDING = 3, 5
+VISIBLE_COUNT, PENDING_COUNT = 3, 5
 MAX_DELAY_MS = 3_600_000
 STEP_MS = 1_000
 TIMEOUT_S = 30
@@ -60,9 +64,9 @@ def fill(broker: BrokerProcess, name: str, first_due_ms: int) -> Topic:
     """Create a topic with visible records followed by pending ones."""
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic(name, delivery_mode="scheduled", delivery_max_delay_ms=str(MAX_DELAY_MS))
-        for number in range(VISIBLE):
+        for number in range(VISIBLE_COUNT):
             client.append(name, batches.from_values(f"visible {number}", timestamp=int(now_ms()) - 1_000))
-        for number in range(PENDING):
+        for number in range(PENDING_COUNT):
             client.append(name, batches.from_values(f"pending {number}", timestamp=first_due_ms + number * STEP_MS))
     return Topic(name, first_due_ms)
 
@@ -81,11 +85,11 @@ def topic(shared_broker: BrokerProcess, unique: str) -> Topic:
 
 def consume_with_java(host: ClientHost, bootstrap: str, topic: Topic) -> ConsumerState:
     """Read the visible records with the Java consumer."""
-    name = f"stands-{topic.name}"
+    name = f"consumer-{topic.name}"
     seen: list[object] = []
     host.create_client("consumer", name, {"bootstrap.servers": bootstrap}, lambda *record: seen.append(record))
     host.call("start", name, topic.name, "BEGINNING")
-    eventually(lambda: len(seen) == VISIBLE)
+    eventually(lambda: len(seen) == VISIBLE_COUNT)
     [state] = host.call("state", name).split(",")
     position, end, lag = (int(number) for number in state.split("=")[1].split("/"))
     offset_for_time = int(host.call("find", name, topic.name, 0, topic.lookup_timestamp_ms))
@@ -96,11 +100,11 @@ def consume_with_java(host: ClientHost, bootstrap: str, topic: Topic) -> Consume
 def consume_with_librdkafka(bootstrap: str, topic: Topic) -> ConsumerState:
     """Read the visible records with confluent-kafka."""
     stats: list[str] = []
-    settings = {"bootstrap.servers": bootstrap, "group.id": "nobody", "statistics.interval.ms": 100}
-    consumer = Consumer({**settings, "stats_cb": stats.append, "enable.auto.commit": False, "log_level": 0})
+    config = {"bootstrap.servers": bootstrap, "group.id": "unused", "statistics.interval.ms": 100}
+    consumer = Consumer({**config, "stats_cb": stats.append, "enable.auto.commit": False, "log_level": 0})
     tp = ConfluentPartition(topic.name, 0, 0)
     consumer.assign([tp])
-    assert len(consumer.consume(VISIBLE, TIMEOUT_S)) == VISIBLE
+    assert len(consumer.consume(VISIBLE_COUNT, TIMEOUT_S)) == VISIBLE_COUNT
 
     def lag() -> int | None:
         assert consumer.poll(0.05) is None
@@ -110,7 +114,7 @@ def consume_with_librdkafka(bootstrap: str, topic: Topic) -> ConsumerState:
     seen_lag = eventually(lambda: found if (found := lag()) and found > 0 else None)
     [position] = consumer.position([tp])
     _, end = consumer.get_watermark_offsets(tp, timeout=TIMEOUT_S, cached=False)
-    assert consumer.get_watermark_offsets(tp, cached=True)[1] == VISIBLE + PENDING
+    assert consumer.get_watermark_offsets(tp, cached=True)[1] == VISIBLE_COUNT + PENDING_COUNT
     [found] = consumer.offsets_for_times(
         [ConfluentPartition(topic.name, 0, topic.lookup_timestamp_ms)], timeout=TIMEOUT_S
     )
@@ -128,7 +132,7 @@ def consume_with_kafka_python(bootstrap: str, topic: Topic) -> ConsumerState:
 
     def has_read() -> bool:
         read[0] += sum(len(records) for records in consumer.poll(timeout_ms=100).values())
-        return read[0] == VISIBLE
+        return read[0] == VISIBLE_COUNT
 
     eventually(has_read)
     position, highwater = consumer.position(tp), consumer.highwater(tp)
@@ -143,7 +147,7 @@ async def consume_with_aiokafka(bootstrap: str, topic: Topic) -> ConsumerState:
     async with aiokafka.AIOKafkaConsumer(bootstrap_servers=bootstrap) as consumer:
         consumer.assign([tp])
         await consumer.seek_to_beginning(tp)
-        for _ in range(VISIBLE):
+        for _ in range(VISIBLE_COUNT):
             await consumer.getone()
         position, highwater = await consumer.position(tp), consumer.highwater(tp)
         end = (await consumer.end_offsets([tp]))[tp]
@@ -166,22 +170,22 @@ async def test_consumer_stops_at_delivery_watermark_and_counts_pending_as_lag(
         state = {"librdkafka": consume_with_librdkafka, "kafka-python": consume_with_kafka_python}[client](
             bootstrap, topic
         )
-    assert state == ConsumerState(VISIBLE, VISIBLE, PENDING, VISIBLE + 2)
+    assert state == ConsumerState(VISIBLE_COUNT, VISIBLE_COUNT, PENDING_COUNT, VISIBLE_COUNT + 2)
 
 
 def test_kcat_reaches_eof_only_after_all_records_are_due(kcat: str, shared_broker: BrokerProcess, unique: str) -> None:
     """librdkafka detects EOF by the high watermark, so reading to the end waits for pending records."""
-    topic = fill(shared_broker, unique, int(now_ms()) - (PENDING - 2) * STEP_MS)
+    topic = fill(shared_broker, unique, int(now_ms()) - (PENDING_COUNT - 2) * STEP_MS)
 
     def run(*options: str) -> str:
         command = [kcat, "-b", shared_broker.bootstrap, *options]
         return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True).stdout
 
-    due_ms = topic.first_due_ms + (PENDING - 1) * STEP_MS
+    due_ms = topic.first_due_ms + (PENDING_COUNT - 1) * STEP_MS
     end = run("-Q", "-t", f"{topic.name}:0:-1").split()[-1]
-    assert int(end) < VISIBLE + PENDING or now_ms() >= due_ms
+    assert int(end) < VISIBLE_COUNT + PENDING_COUNT or now_ms() >= due_ms
     read = run("-C", "-t", topic.name, "-e", "-q", "-o", "beginning", "-f", "%o\n").split()
-    assert read == [str(number) for number in range(VISIBLE + PENDING)]
+    assert read == [str(number) for number in range(VISIBLE_COUNT + PENDING_COUNT)]
     assert now_ms() >= due_ms
 
 
@@ -194,71 +198,71 @@ def test_admin_client_lists_offsets_and_deletes_up_to_delivery_watermark(bootstr
         return int(found.result(TIMEOUT_S).offset)
 
     assert offset_at(OffsetSpec.earliest()) == 0
-    assert offset_at(OffsetSpec.latest()) == VISIBLE
-    assert offset_at(OffsetSpec.max_timestamp()) == VISIBLE + PENDING - 1
-    for everything in (OFFSET_END, VISIBLE + PENDING):
-        [done] = admin.delete_records([ConfluentPartition(topic.name, 0, everything)]).values()
-        assert done.result(TIMEOUT_S).low_watermark == VISIBLE
-    assert offset_at(OffsetSpec.earliest()) == VISIBLE
+    assert offset_at(OffsetSpec.latest()) == VISIBLE_COUNT
+    assert offset_at(OffsetSpec.max_timestamp()) == VISIBLE_COUNT + PENDING_COUNT - 1
+    for end_offset in (OFFSET_END, VISIBLE_COUNT + PENDING_COUNT):
+        [done] = admin.delete_records([ConfluentPartition(topic.name, 0, end_offset)]).values()
+        assert done.result(TIMEOUT_S).low_watermark == VISIBLE_COUNT
+    assert offset_at(OffsetSpec.earliest()) == VISIBLE_COUNT
 
 
 @pytest.fixture
-def make_sender(bootstrap: str, java_host: ClientHost | None) -> Callable[..., SyncProducer]:
+def make_producer(bootstrap: str, java_host: ClientHost | None) -> Callable[..., SyncProducer]:
     """Return a producer factory that takes a client name, an optional transactional ID and options."""
     return lambda client, *arguments, **options: producer_factories(java_host)[client](bootstrap, *arguments, **options)
 
 
-def send_expecting_error(sender: SyncProducer, topic: str, timestamp_ms: int) -> str:
+def send_expecting_error(producer: SyncProducer, topic: str, timestamp_ms: int) -> str:
     """Send a record that will be rejected and return the client's normalized error name."""
     with pytest.raises(ProduceRejectedError) as exc_info:
-        sender.send(topic, 0, timestamp_ms, "refused")
+        producer.send(topic, 0, timestamp_ms, "refused")
     return str(exc_info.value).split(":")[0].lower().replace("_", "")
 
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_producer_reports_invalid_timestamp_without_retrying(
-    client: str, shared_broker: BrokerProcess, topic: Topic, make_sender: Callable[..., SyncProducer]
+    client: str, shared_broker: BrokerProcess, topic: Topic, make_producer: Callable[..., SyncProducer]
 ) -> None:
     # With idempotence, kafka-python fails all further records after one is rejected.
-    sender = make_sender(client, **({"enable_idempotence": False} if client == "kafka-python" else {}))
-    assert sender.send(topic.name, 0, topic.first_due_ms, "first") == VISIBLE + PENDING
-    assert send_expecting_error(sender, topic.name, int(now_ms()) + 2 * MAX_DELAY_MS).startswith("invalidtimestamp")
-    assert sender.send(topic.name, 0, topic.first_due_ms, "second") == VISIBLE + PENDING + 1
-    assert not isinstance(sender, JavaProducer) or sender.retries() == 0
-    sender.close()
+    producer = make_producer(client, **({"enable_idempotence": False} if client == "kafka-python" else {}))
+    assert producer.send(topic.name, 0, topic.first_due_ms, "first") == VISIBLE_COUNT + PENDING_COUNT
+    assert send_expecting_error(producer, topic.name, int(now_ms()) + 2 * MAX_DELAY_MS).startswith("invalidtimestamp")
+    assert producer.send(topic.name, 0, topic.first_due_ms, "second") == VISIBLE_COUNT + PENDING_COUNT + 1
+    assert not isinstance(producer, JavaProducer) or producer.retries() == 0
+    producer.close()
     request_counts = scrape(shared_broker)["kafka_server_brokertopicmetrics_totalproducerequests_total"]
-    assert request_counts[frozenset({("topic", topic.name)})] == VISIBLE + PENDING + 3
+    assert request_counts[frozenset({("topic", topic.name)})] == VISIBLE_COUNT + PENDING_COUNT + 3
 
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_transaction_can_be_aborted_after_invalid_timestamp(
-    client: str, shared_broker: BrokerProcess, topic: Topic, make_sender: Callable[..., SyncProducer]
+    client: str, shared_broker: BrokerProcess, topic: Topic, make_producer: Callable[..., SyncProducer]
 ) -> None:
-    sender = make_sender(client, f"id-{topic.name}")
+    producer = make_producer(client, f"id-{topic.name}")
     with RawClient((shared_broker.host, shared_broker.port)) as raw_client:
         raw_client.create_topic(f"{topic.name}-2", delivery_mode="scheduled", delivery_max_delay_ms="0")
-        sender.begin()
-        sender.send(f"{topic.name}-2", 0, int(now_ms()) - 1_000, "taken, then aborted")
-        assert send_expecting_error(sender, f"{topic.name}-2", int(now_ms()) + MAX_DELAY_MS).startswith(
+        producer.begin()
+        producer.send(f"{topic.name}-2", 0, int(now_ms()) - 1_000, "accepted, then aborted")
+        assert send_expecting_error(producer, f"{topic.name}-2", int(now_ms()) + MAX_DELAY_MS).startswith(
             "invalidtimestamp"
         )
-        sender.abort()
+        producer.abort()
         # The marker becomes visible once its timestamp has passed.
         eventually(lambda: raw_client.end_offset(f"{topic.name}-2") == 2)
         assert committed_records(raw_client, f"{topic.name}-2") == []
-    sender.close()
+    producer.close()
 
 
-def test_broker_error_message_reaches_client(topic: Topic, make_sender: Callable[..., SyncProducer]) -> None:
+def test_broker_error_message_reaches_client(topic: Topic, make_producer: Callable[..., SyncProducer]) -> None:
     """kafka-python and Java show the broker's message; librdkafka and aiokafka substitute their own."""
-    sender = make_sender("kafka-python")
+    producer = make_producer("kafka-python")
     with pytest.raises(ProduceRejectedError, match=f"delivery.max.delay.ms allows {MAX_DELAY_MS} ms"):
-        sender.send(topic.name, 0, int(now_ms()) + 2 * MAX_DELAY_MS, "refused")
-    sender.close()
+        producer.send(topic.name, 0, int(now_ms()) + 2 * MAX_DELAY_MS, "refused")
+    producer.close()
 
 
 @pytest.mark.parametrize("client", [*CLIENTS, pytest.param("kcat", marks=pytest.mark.external)])
-def test_switching_to_immediate_mode_releases_pending_records(
+def test_switching_to_immediate_mode_makes_pending_records_visible(
     client: str, shared_broker: BrokerProcess, unique: str, java_host: ClientHost | None, request: pytest.FixtureRequest
 ) -> None:
     with contextlib.ExitStack() as stack:
@@ -272,19 +276,19 @@ def test_switching_to_immediate_mode_releases_pending_records(
         send("pending", MAX_DELAY_MS)
         send("behind it", -1_000)
         kcat = request.getfixturevalue("kcat") if client == "kcat" else None
-        reader = consumer_factories(java_host, kcat)[client](shared_broker.bootstrap, ConsumerSpec(unique, 1))
-        stack.callback(reader.stop)
-        expect(reader, "visible")
+        consumer = consumer_factories(java_host, kcat)[client](shared_broker.bootstrap, ConsumerSpec(unique, 1))
+        stack.callback(consumer.stop)
+        assert_received(consumer, "visible")
         set_configs(raw, unique, delivery_mode="immediate")
-        expect(reader, "visible", "pending", "behind it")
+        assert_received(consumer, "visible", "pending", "behind it")
         set_configs(raw, unique, delivery_mode="scheduled")
         send("pending again", MAX_DELAY_MS)
         set_configs(raw, unique, delivery_mode="immediate")
         send("last", 0)
-        expect(reader, "visible", "pending", "behind it", "pending again", "last")
+        assert_received(consumer, "visible", "pending", "behind it", "pending again", "last")
 
 
-def expect(reader: RecordingConsumer, *values: str) -> None:
+def assert_received(consumer: RecordingConsumer, *values: str) -> None:
     """Wait until a consumer has seen these records, and no others."""
-    eventually(lambda: len(reader.received) >= len(values), what=f"{values}, not {reader.received}")
-    assert [record.value for record in reader.received] == list(values)
+    eventually(lambda: len(consumer.received) >= len(values), what=f"{values}, not {consumer.received}")
+    assert [record.value for record in consumer.received] == list(values)

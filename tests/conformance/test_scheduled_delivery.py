@@ -37,27 +37,27 @@ PROPERTIES = {
 }
 CLIENTS = ("java", "librdkafka", "kafka-python", "aiokafka")
 CONSUMERS = (*CLIENTS, "kcat")
-ORDINARY, IN_TRANSACTIONS = "ordinary", "transactions"
-AHEAD_MS = 3_000
+NON_TRANSACTIONAL_TOPIC, TRANSACTIONAL_TOPIC = "ordinary", "transactions"
+DELIVERY_DELAY_MS = 3_000
 STEP_MS = 50
-PER_SENDER = 20
-OLD_PER_SENDER = 2
-SHARED = len(CLIENTS)
+PENDING_RECORDS_PER_PRODUCER = 20
+DUE_RECORDS_PER_PRODUCER = 2
+SHARED_PARTITION = len(CLIENTS)
 """The partition shared by all producers. Each also writes to the partition given by its index in CLIENTS."""
-READY_WITHIN_S = 60
-DELIVERED_WITHIN_S = 30
+ASSIGNMENT_TIMEOUT_S = 60
+DELIVERY_TIMEOUT_S = 30
 LIST_OFFSETS_MARGIN_MS = 500
 # Extra wait after the last record, to detect duplicates.
 GRACE_S = 0.3
 
-COMMITTED = OLD_PER_SENDER + PER_SENDER // 2
+COMMITTED_OFFSET = DUE_RECORDS_PER_PRODUCER + PENDING_RECORDS_PER_PRODUCER // 2
 """The pending offset that the "committed ahead" groups commit in each partition."""
 
-# Consumer modes for the non-transactional topic. Latecomers join while all records are pending.
+# (client, mode) pairs for the non-transactional topic. Late consumers join before the scheduled records are due.
 GROUPS = [*((client, "classic") for client in CONSUMERS), ("java", "consumer"), ("librdkafka", "consumer")]
 FROM_START = [(client, mode) for client in CONSUMERS for mode in ("assigned", "read_committed")]
-LATECOMERS = [(client, mode) for client in CONSUMERS for mode in ("seek to end", "reset to latest", "by time")]
-AHEAD = [(client, "committed ahead") for client in CONSUMERS]
+LATE_CONSUMERS = [(client, mode) for client in CONSUMERS for mode in ("seek to end", "reset to latest", "by time")]
+COMMITTED_AHEAD_CONSUMERS = [(client, "committed ahead") for client in CONSUMERS]
 """Consumers whose group has committed a pending offset and must skip the records before it."""
 TRANSACTIONAL = [(client, mode) for client in CONSUMERS for mode in ("committed", "uncommitted")]
 
@@ -67,10 +67,10 @@ class Scenario:
 
     def __init__(self, broker: BrokerProcess, host: ClientHost | None, kcat: str) -> None:
         self._broker = broker
-        self._reader_factories = consumer_factories(host, kcat)
-        self._senders = producer_factories(host)
-        self.partitions = SHARED + 1
-        self.readers: dict[tuple[str, str], list[RecordingConsumer]] = {}
+        self._consumer_factories = consumer_factories(host, kcat)
+        self._producer_factories = producer_factories(host)
+        self.partitions = SHARED_PARTITION + 1
+        self.consumers: dict[tuple[str, str], list[RecordingConsumer]] = {}
         self.first_due_ms = 0
         self.joined_before_due = False
         self.logs: dict[str, ExpectedDeliveries] = {}
@@ -78,80 +78,86 @@ class Scenario:
     def run(self) -> None:
         """Run the scenario and stop all consumers."""
         with RawClient((self._broker.host, self._broker.port)) as client:
-            for topic in (ORDINARY, IN_TRANSACTIONS):
+            for topic in (NON_TRANSACTIONAL_TOPIC, TRANSACTIONAL_TOPIC):
                 client.create_topic(topic, self.partitions, delivery_mode="scheduled")
             try:
                 self._run_steps(client)
             finally:
-                all_readers = [reader for items in self.readers.values() for reader in items]
-                for reader in all_readers:
-                    reader.request_stop()
-                for reader in all_readers:
-                    reader.stop()
+                all_consumers = [consumer for items in self.consumers.values() for consumer in items]
+                for consumer in all_consumers:
+                    consumer.request_stop()
+                for consumer in all_consumers:
+                    consumer.stop()
 
     def _run_steps(self, client: RawClient) -> None:
-        plain = {name: factory(self._broker.bootstrap) for name, factory in self._senders.items()}
-        in_transactions = {
-            name: factory(self._broker.bootstrap, f"id-{name}") for name, factory in self._senders.items()
+        producers = {name: factory(self._broker.bootstrap) for name, factory in self._producer_factories.items()}
+        transactional_producers = {
+            name: factory(self._broker.bootstrap, f"id-{name}") for name, factory in self._producer_factories.items()
         }
         self._start_consumers()
         past_ms = int(now_ms()) - 1_000
-        for _ in range(OLD_PER_SENDER):
-            self._send_round(plain, past_ms)
-        self.first_due_ms = int(now_ms()) + AHEAD_MS
-        for number in range(PER_SENDER):
-            self._send_round(plain, self.first_due_ms + number * STEP_MS)
-        client.append(ORDINARY, self._mixed_batch(), SHARED)
-        for sender in plain.values():
+        for _ in range(DUE_RECORDS_PER_PRODUCER):
+            self._send_round(producers, past_ms)
+        self.first_due_ms = int(now_ms()) + DELIVERY_DELAY_MS
+        for number in range(PENDING_RECORDS_PER_PRODUCER):
+            self._send_round(producers, self.first_due_ms + number * STEP_MS)
+        client.append(NON_TRANSACTIONAL_TOPIC, self._mixed_batch(), SHARED_PARTITION)
+        for producer in producers.values():
             # Asynchronous sends share batches. However they are batched, no record may arrive before its batch is due.
-            sender.send_all(ORDINARY, SHARED, [self.first_due_ms + number * STEP_MS for number in range(PER_SENDER)])
+            producer.send_all(
+                NON_TRANSACTIONAL_TOPIC,
+                SHARED_PARTITION,
+                [self.first_due_ms + number * STEP_MS for number in range(PENDING_RECORDS_PER_PRODUCER)],
+            )
         self._commit_ahead(client)
         self._start_late_consumers()
-        eventually(self._are_ready, timeout_s=READY_WITHIN_S, what="all late consumers have their partitions")
+        eventually(self._are_ready, timeout_s=ASSIGNMENT_TIMEOUT_S, what="all late consumers have their partitions")
         # Some clients report their assignment before they have fetched the end offsets.
         self.joined_before_due = now_ms() + LIST_OFFSETS_MARGIN_MS < self.first_due_ms
-        self._send_transactions(in_transactions)
+        self._send_transactions(transactional_producers)
         self._wait_for_delivery(client)
-        for sender in (*plain.values(), *in_transactions.values()):
-            sender.close()
+        for producer in (*producers.values(), *transactional_producers.values()):
+            producer.close()
 
     def _start_consumers(self) -> None:
         for client, protocol in GROUPS:
             self._start_consumer(
                 client,
                 protocol,
-                ConsumerSpec(ORDINARY, self.partitions, group=f"{client}-{protocol}", protocol=protocol),
+                ConsumerSpec(NON_TRANSACTIONAL_TOPIC, self.partitions, group=f"{client}-{protocol}", protocol=protocol),
             )
         for client, mode in FROM_START:
             self._start_consumer(
-                client, mode, ConsumerSpec(ORDINARY, self.partitions, read_committed=mode == "read_committed")
+                client,
+                mode,
+                ConsumerSpec(NON_TRANSACTIONAL_TOPIC, self.partitions, read_committed=mode == "read_committed"),
             )
         for client, mode in TRANSACTIONAL:
             is_committed = mode == "committed"
             self._start_consumer(
-                client, mode, ConsumerSpec(IN_TRANSACTIONS, self.partitions, read_committed=is_committed)
+                client, mode, ConsumerSpec(TRANSACTIONAL_TOPIC, self.partitions, read_committed=is_committed)
             )
-        eventually(self._are_ready, timeout_s=READY_WITHIN_S, what="all consumers have their partitions")
+        eventually(self._are_ready, timeout_s=ASSIGNMENT_TIMEOUT_S, what="all consumers have their partitions")
 
     def _are_ready(self) -> bool:
-        all_readers = {key: reader for key, items in self.readers.items() for reader in items}
-        for key, reader in all_readers.items():
-            if reader.failure is not None:
-                raise RuntimeError(f"{' '.join(key)} has failed") from reader.failure
-        waiting = [key for key, reader in all_readers.items() if not reader.is_ready]
+        all_consumers = {key: consumer for key, items in self.consumers.items() for consumer in items}
+        for key, consumer in all_consumers.items():
+            if consumer.failure is not None:
+                raise RuntimeError(f"{' '.join(key)} has failed") from consumer.failure
+        waiting = [key for key, consumer in all_consumers.items() if not consumer.is_ready]
         assert not waiting, waiting
         return True
 
     def _start_consumer(self, client: str, mode: str, consumer_options: ConsumerSpec) -> None:
-        if client in self._reader_factories:
-            self.readers.setdefault((client, mode), []).append(
-                self._reader_factories[client](self._broker.bootstrap, consumer_options)
+        if client in self._consumer_factories:
+            self.consumers.setdefault((client, mode), []).append(
+                self._consumer_factories[client](self._broker.bootstrap, consumer_options)
             )
 
-    def _send_round(self, plain: dict[str, SyncProducer], timestamp_ms: int) -> None:
-        for name, sender in plain.items():
-            for partition in (CLIENTS.index(name), SHARED):
-                sender.send(ORDINARY, partition, timestamp_ms, f"{name} for {timestamp_ms}")
+    def _send_round(self, producers: dict[str, SyncProducer], timestamp_ms: int) -> None:
+        for name, producer in producers.items():
+            for partition in (CLIENTS.index(name), SHARED_PARTITION):
+                producer.send(NON_TRANSACTIONAL_TOPIC, partition, timestamp_ms, f"{name} for {timestamp_ms}")
 
     def _mixed_batch(self) -> bytes:
         """Build a batch with different timestamps, all of whose records are due at the latest one."""
@@ -159,75 +165,79 @@ class Scenario:
         return batches.build([batches.Record(f"mixed {time}".encode(), timestamp=time) for time in times])
 
     def _start_late_consumers(self) -> None:
-        middle_ms = self.first_due_ms + PER_SENDER // 2 * STEP_MS
-        for client, mode in LATECOMERS:
+        middle_ms = self.first_due_ms + PENDING_RECORDS_PER_PRODUCER // 2 * STEP_MS
+        for client, mode in LATE_CONSUMERS:
             self._start_consumer(
                 client,
                 mode,
                 ConsumerSpec(
-                    ORDINARY,
+                    NON_TRANSACTIONAL_TOPIC,
                     self.partitions,
                     start=middle_ms if mode == "by time" else LATEST,
                     group=f"{client}-latest" if mode == "reset to latest" else "",
                 ),
             )
-        for client, mode in AHEAD:
-            self._start_consumer(client, mode, ConsumerSpec(ORDINARY, self.partitions, group=f"{client}-ahead"))
+        for client, mode in COMMITTED_AHEAD_CONSUMERS:
+            self._start_consumer(
+                client, mode, ConsumerSpec(NON_TRANSACTIONAL_TOPIC, self.partitions, group=f"{client}-ahead")
+            )
         for client, protocol in GROUPS:
             self._start_consumer(
                 client,
                 protocol,
-                ConsumerSpec(ORDINARY, self.partitions, group=f"{client}-{protocol}", protocol=protocol),
+                ConsumerSpec(NON_TRANSACTIONAL_TOPIC, self.partitions, group=f"{client}-{protocol}", protocol=protocol),
             )
 
     def _commit_ahead(self, client: RawClient) -> None:
-        for name, _ in AHEAD:
+        for name, _ in COMMITTED_AHEAD_CONSUMERS:
             for partition in range(self.partitions):
-                commit(client, f"{name}-ahead", ORDINARY, COMMITTED, partition=partition)
+                commit(client, f"{name}-ahead", NON_TRANSACTIONAL_TOPIC, COMMITTED_OFFSET, partition=partition)
 
     def _send_transactions(self, producers: dict[str, SyncProducer]) -> None:
         """Commit one transaction and abort another before they are due; commit a third after it is due."""
-        for name, sender in producers.items():
-            for end_transaction, count in ((sender.commit, 5), (sender.abort, 3), (None, 3)):
-                sender.begin()
+        for name, producer in producers.items():
+            for end_transaction, count in ((producer.commit, 5), (producer.abort, 3), (None, 3)):
+                producer.begin()
                 for number in range(count):
                     due_ms = self.first_due_ms + number * STEP_MS
-                    sender.send(IN_TRANSACTIONS, CLIENTS.index(name), due_ms, f"{name} for {due_ms}")
+                    producer.send(TRANSACTIONAL_TOPIC, CLIENTS.index(name), due_ms, f"{name} for {due_ms}")
                 if end_transaction is not None:
                     end_transaction()
         time.sleep(max(0.0, (self.first_due_ms + 1_000 - now_ms()) / 1000))
-        for sender in producers.values():
-            sender.commit()
+        for producer in producers.values():
+            producer.commit()
 
     def _wait_for_delivery(self, client: RawClient) -> None:
-        def all_is_due() -> bool:
+        def all_records_are_due() -> bool:
             return all(
                 client.end_offset(topic, partition) == client.fetch(topic, 0, partition).high_watermark
-                for topic in (ORDINARY, IN_TRANSACTIONS)
+                for topic in (NON_TRANSACTIONAL_TOPIC, TRANSACTIONAL_TOPIC)
                 for partition in range(self.partitions)
             )
 
-        eventually(all_is_due, what="everything is visible")
-        for topic in (ORDINARY, IN_TRANSACTIONS):
+        eventually(all_records_are_due, what="everything is visible")
+        for topic in (NON_TRANSACTIONAL_TOPIC, TRANSACTIONAL_TOPIC):
             self.logs[topic] = ExpectedDeliveries(client, topic, self.partitions)
 
-        def all_is_seen() -> bool:
+        def all_records_are_received() -> bool:
             incomplete = {
                 key: (seen, len(self.expected(key)))
-                for key in self.readers
-                if (seen := len(merge_received(self.readers[key]))) < len(self.expected(key))
+                for key in self.consumers
+                if (seen := len(merge_received(self.consumers[key]))) < len(self.expected(key))
             }
             assert not incomplete, incomplete
             return True
 
         # On timeout, the tests of the affected consumers report the missing records.
         with suppress(AssertionError):
-            eventually(all_is_seen, timeout_s=DELIVERED_WITHIN_S, what="all consumers received all records")
+            eventually(
+                all_records_are_received, timeout_s=DELIVERY_TIMEOUT_S, what="all consumers received all records"
+            )
         time.sleep(GRACE_S)
 
     def log(self, key: tuple[str, str]) -> ExpectedDeliveries:
         """Return the contents of the consumer's topic."""
-        return self.logs[IN_TRANSACTIONS if key in TRANSACTIONAL else ORDINARY]
+        return self.logs[TRANSACTIONAL_TOPIC if key in TRANSACTIONAL else NON_TRANSACTIONAL_TOPIC]
 
     def expected(self, key: tuple[str, str]) -> dict[tuple[int, int], str]:
         """Return the records that a consumer must receive."""
@@ -236,12 +246,15 @@ class Scenario:
         if mode == "committed":
             return log.committed()
         if mode == "by time":
-            middle_ms = self.first_due_ms + PER_SENDER // 2 * STEP_MS
-            stamps = {position: int(value.split()[-1]) for position, value in log.values.items()}
-            first = {p: min(o for (q, o), stamp in stamps.items() if q == p and stamp >= middle_ms) for p, _ in stamps}
+            middle_ms = self.first_due_ms + PENDING_RECORDS_PER_PRODUCER // 2 * STEP_MS
+            timestamps = {position: int(value.split()[-1]) for position, value in log.values.items()}
+            first = {
+                p: min(o for (q, o), timestamp in timestamps.items() if q == p and timestamp >= middle_ms)
+                for p, _ in timestamps
+            }
             return {(p, o): value for (p, o), value in log.values.items() if o >= first[p]}
         if mode == "committed ahead":
-            return {(p, o): value for (p, o), value in log.values.items() if o >= COMMITTED}
+            return {(p, o): value for (p, o), value in log.values.items() if o >= COMMITTED_OFFSET}
         if mode in ("seek to end", "reset to latest"):
             return self._expected_from_latest(key)
         return log.values
@@ -253,7 +266,7 @@ class Scenario:
             return {
                 position: value for position, value in log.values.items() if log.due_ms[position] >= self.first_due_ms
             }
-        first_offsets = {record.partition: record.offset for record in reversed(merge_received(self.readers[key]))}
+        first_offsets = {record.partition: record.offset for record in reversed(merge_received(self.consumers[key]))}
         return {(p, o): value for (p, o), value in log.values.items() if o >= first_offsets.get(p, 0)}
 
 
@@ -279,9 +292,9 @@ def for_each_consumer(*lists: list[tuple[str, str]]) -> pytest.MarkDecorator:
     )
 
 
-@for_each_consumer(GROUPS, FROM_START, LATECOMERS, AHEAD, TRANSACTIONAL)
+@for_each_consumer(GROUPS, FROM_START, LATE_CONSUMERS, COMMITTED_AHEAD_CONSUMERS, TRANSACTIONAL)
 def test_records_are_delivered_once_in_order_and_never_early(scenario: Scenario, key: tuple[str, str]) -> None:
-    seen = merge_received(scenario.readers[key])
+    seen = merge_received(scenario.consumers[key])
     log = scenario.log(key)
     due_ms = log.committed_due_ms() if key[1] == "committed" else log.due_ms
     print(f"{' '.join(key)}: late by {format_lateness(lateness_ms(seen, due_ms, from_ms=scenario.first_due_ms))}")

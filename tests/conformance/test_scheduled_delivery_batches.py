@@ -18,33 +18,33 @@ from tests.support.tool_host import KafkaTools
 
 PAGE = (ROOT / "docs" / "how-to" / "schedule-records.md").read_text()
 TABLE = PAGE.partition("## Set the delivery time\n")[2].partition("\n**")[0]
-BURST = 500
+RECORD_COUNT = 500
 TIMEOUT_S = 60
 
 
-def send_by_java(bootstrap: str, topic: str, settings: dict[str, Any], tools: KafkaTools) -> None:
-    pairs = [f"{name}={value}" for name, value in {"bootstrap.servers": bootstrap, **settings}.items()]
-    size = ("--num-records", str(BURST), "--record-size", "20", "--throughput", "-1")
+def send_with_java(bootstrap: str, topic: str, config: dict[str, Any], tools: KafkaTools) -> None:
+    pairs = [f"{name}={value}" for name, value in {"bootstrap.servers": bootstrap, **config}.items()]
+    size = ("--num-records", str(RECORD_COUNT), "--record-size", "20", "--throughput", "-1")
     tools.run("kafka-producer-perf-test", "--topic", topic, *size, "--command-property", *pairs)
 
 
-def send_by_librdkafka(bootstrap: str, topic: str, settings: dict[str, Any]) -> None:
-    producer = Producer({"bootstrap.servers": bootstrap, "log_level": 0, **settings})
-    for number in range(BURST):
+def send_with_librdkafka(bootstrap: str, topic: str, config: dict[str, Any]) -> None:
+    producer = Producer({"bootstrap.servers": bootstrap, "log_level": 0, **config})
+    for number in range(RECORD_COUNT):
         producer.produce(topic, b"%d" % number)
     assert producer.flush(TIMEOUT_S) == 0
 
 
-def send_by_kafka_python(bootstrap: str, topic: str, settings: dict[str, Any]) -> None:
-    producer = KafkaProducer(bootstrap_servers=bootstrap, **settings)
-    for number in range(BURST):
+def send_with_kafka_python(bootstrap: str, topic: str, config: dict[str, Any]) -> None:
+    producer = KafkaProducer(bootstrap_servers=bootstrap, **config)
+    for number in range(RECORD_COUNT):
         producer.send(topic, b"%d" % number)
     producer.close()
 
 
-async def send_by_aiokafka(bootstrap: str, topic: str, settings: dict[str, Any]) -> None:
-    async with AIOKafkaProducer(bootstrap_servers=bootstrap, **settings) as producer:
-        await asyncio.gather(*[await producer.send(topic, b"%d" % number) for number in range(BURST)])
+async def send_with_aiokafka(bootstrap: str, topic: str, config: dict[str, Any]) -> None:
+    async with AIOKafkaProducer(bootstrap_servers=bootstrap, **config) as producer:
+        await asyncio.gather(*[await producer.send(topic, b"%d" % number) for number in range(RECORD_COUNT)])
 
 
 @pytest.mark.parametrize(
@@ -55,12 +55,12 @@ async def test_documented_config_sends_one_record_per_batch(
 ) -> None:
     [cell] = re.findall(rf"^\| {client}[ ,|].*\| ([^|]+) \|$", TABLE, re.MULTILINE)
     name, value = re.findall(r"`([\w.]+)=(\d+)`", cell)[0]
-    settings, bootstrap = {name: int(value)}, shared_broker.bootstrap
+    config, bootstrap = {name: int(value)}, shared_broker.bootstrap
     if client == "Java":
-        send_by_java(bootstrap, unique, settings, request.getfixturevalue("tools"))
+        send_with_java(bootstrap, unique, config, request.getfixturevalue("tools"))
     elif client == "aiokafka":
-        await send_by_aiokafka(bootstrap, unique, settings)
+        await send_with_aiokafka(bootstrap, unique, config)
     else:
-        {"librdkafka": send_by_librdkafka, "kafka-python": send_by_kafka_python}[client](bootstrap, unique, settings)
+        {"librdkafka": send_with_librdkafka, "kafka-python": send_with_kafka_python}[client](bootstrap, unique, config)
     with RawClient((shared_broker.host, shared_broker.port)) as raw_client:
-        assert [batch.count for batch in batches.parse(raw_client.fetch_all(unique))] == [1] * BURST
+        assert [batch.count for batch in batches.parse(raw_client.fetch_all(unique))] == [1] * RECORD_COUNT

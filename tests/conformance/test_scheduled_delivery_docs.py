@@ -35,7 +35,7 @@ TUTORIAL_COMMANDS = re.findall(
     r"^    (.+)$", TUTORIAL.partition("## Send a delayed record\n")[2].partition("\n## ")[0], re.MULTILINE
 )
 TIMEOUT_S = 60
-MARGIN_S = 0.25
+CLOCK_UNCERTAINTY_S = 0.25
 """Clock uncertainty added to a record's timestamp before it becomes visible."""
 PYTHON = pytest.param("py", id="kafka-python")
 JAVA = pytest.param("java", id="java", marks=pytest.mark.jvm)
@@ -70,7 +70,7 @@ class ExampleProcess:
         try:
             return self._lines.get(timeout=TIMEOUT_S)
         except Empty:
-            pytest.fail(f"a line is missing:\n{self._read_stderr()}")
+            pytest.fail(f"timed out waiting for output:\n{self._read_stderr()}")
 
     def wait_for_failure(self) -> str:
         """Wait for exit status 1 and return stderr."""
@@ -125,7 +125,7 @@ class StoredRecord(NamedTuple):
 
 
 def read_stored_records(broker: BrokerProcess, topic: str) -> list[StoredRecord]:
-    """Return all records of a topic with three partitions, pending ones too, in the order of their offsets."""
+    """Read all records of a three-partition topic from disk, including those that are not yet due."""
     found = []
     for partition in range(3):
         for path in sorted((broker.data_directory / f"{topic}-{partition}").glob("*.log")):
@@ -165,7 +165,7 @@ def test_quickstart_record_is_delivered_when_due(broker_factory: BrokerFactory) 
     """Run the introductory shell commands from the docs."""
     broker = broker_factory()
     assert len(TUTORIAL_COMMANDS) == 3
-    begin_s = time.time()
+    start_s = time.time()
     for line in TUTORIAL_COMMANDS:
         odradek = f"{shlex.quote(sys.executable)} -m odradek"
         command, count = re.subn(
@@ -177,7 +177,7 @@ def test_quickstart_record_is_delivered_when_due(broker_factory: BrokerFactory) 
     received_s = time.time()
     found = re.fullmatch(r"CreateTime:(\d+)\tstand up\n", result.stdout)
     assert found is not None, result.stdout
-    assert begin_s + 0.9 <= int(found[1]) / 1000 <= received_s - MARGIN_S
+    assert start_s + 0.9 <= int(found[1]) / 1000 <= received_s - CLOCK_UNCERTAINTY_S
 
 
 @pytest.mark.parametrize("language", [PYTHON, JAVA])
@@ -195,15 +195,15 @@ def test_retry_example_retries_after_each_delay_then_dead_letters(
     for attempt, (topic, delay_s, fails) in enumerate(
         [("orders.retry.1", 0.3, "123"), ("orders.retry.2", 0.6, "23"), ("orders.dead", 0, "3")], start=2
     ):
-        tries = read_stored_records(broker, topic)
-        assert sorted(row.record.value for row in tries) == [b"fails=" + count.encode() for count in fails]
-        for row in tries:
+        retries = read_stored_records(broker, topic)
+        assert sorted(row.record.value for row in retries) == [b"fails=" + count.encode() for count in fails]
+        for row in retries:
             headers = (("attempt", b"%d" % attempt), ("reason", b"the warehouse is closed"))
             assert row.record.headers == headers and row.record.key == row.record.value
             assert row.due_ms >= int((earliest_s + delay_s) * 1000)
             done_s = arrivals.get(f"{row.record.value.decode()} is done with attempt {attempt}")
-            assert done_s is None or row.due_ms / 1000 + MARGIN_S <= done_s
-        earliest_s += delay_s + MARGIN_S
+            assert done_s is None or row.due_ms / 1000 + CLOCK_UNCERTAINTY_S <= done_s
+        earliest_s += delay_s + CLOCK_UNCERTAINTY_S
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_killed_worker_resumes_from_committed_offset(
     broker = broker_factory()
     first = run(example_file_name("retry", language), broker.bootstrap, "3,60")
     send(broker, "fails=1")
-    eventually(lambda: len(read_stored_records(broker, "orders.retry.1")) == 1, what="the next try")
+    eventually(lambda: len(read_stored_records(broker, "orders.retry.1")) == 1, what="the retry record")
     send(broker, "fails=0")
     first.wait_for_line("fails=0 is done with attempt 1")
     first.close()
@@ -261,7 +261,7 @@ def test_deadline_example_cancels_unpaid_order(
     assert set(arrivals) == {"order-1 is cancelled", "order-2 was paid in time"}
     for row in read_stored_records(broker, "orders.due"):
         [decided_s] = [time_s for line, time_s in arrivals.items() if line.startswith(row.record.key.decode())]
-        assert row.due_ms / 1000 + MARGIN_S <= decided_s
+        assert row.due_ms / 1000 + CLOCK_UNCERTAINTY_S <= decided_s
 
 
 @pytest.mark.parametrize("language", [PYTHON, JAVA])
@@ -292,10 +292,10 @@ def test_interrupted_example_leaves_group_and_exits_silently(
 def test_pytest_example_runs_without_real_delays(tmp_path: Path) -> None:
     for name in ("retry.py", "test_retry.py"):
         (tmp_path / name).write_text(EXAMPLES[name])
-    begin_s = time.monotonic()
+    start_s = time.monotonic()
     result = run_pytest(tmp_path)
     assert result.returncode == 0 and "1 passed" in result.stdout, result.stdout
-    assert time.monotonic() - begin_s < 60
+    assert time.monotonic() - start_s < 60
 
 
 def test_slots_example_assigns_one_time_slot_per_partition(broker_factory: BrokerFactory, rng: random.Random) -> None:
@@ -312,4 +312,4 @@ def test_slots_example_assigns_one_time_slot_per_partition(broker_factory: Broke
     found = read_stored_records(broker, "slots")
     assert len(found) == 200
     slots = {(row.partition, row.due_ms // (slot_s * 1000)) for row in found}
-    assert len({partition for partition, _ in slots}) == len(slots), "a partition has records of one slot"
+    assert len({partition for partition, _ in slots}) == len(slots), "each partition must hold only one time slot"

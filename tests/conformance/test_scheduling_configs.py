@@ -28,7 +28,7 @@ from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.raw_client import RawClient
 from tests.support.tool_host import KafkaTools, ToolHost
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such keys")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled delivery configs")
 
 MODE, MAX_DELAY, MONOTONIC = "delivery.mode", "delivery.max.delay.ms", "delivery.schedule.monotonic"
 UNCERTAINTY = "odradek.log.delivery.clock.uncertainty.ms"
@@ -249,6 +249,8 @@ def test_kafka_configs_tool_sets_configs_that_kafka_topics_tool_rejects(
     assert f"synonyms={{DYNAMIC_TOPIC_CONFIG:{scheduled}}}" in tools.run(*topic, "--describe")
     assert COMPACTED_ERROR in tools.run_expecting_error(*topic, "--alter", "--add-config", "cleanup.policy=compact")
     defaults = ("kafka-configs", "--broker-defaults", "--alter", "--add-config", "log.cleanup.policy=compact")
-    assert f"Topic {unique} would inherit this: {COMPACTED_ERROR}" in tools.run_expecting_error(*defaults)
+    assert f"Topic {unique} would inherit a conflicting config: {COMPACTED_ERROR}" in tools.run_expecting_error(
+        *defaults
+    )
     tools.run(*topic, "--alter", "--delete-config", f"{MODE},{MAX_DELAY}")
     assert MODE not in tools.run(*topic, "--describe")

@@ -106,7 +106,8 @@ configs --describe --topic <t> --entity-type topics
 configs --alter --topic <t> --add-config x=y --add-config-file /x
 topics --delete --topic <t>
 """
-# Kafka applies these some time after they become visible, so they run only against Odradek.
+# Kafka applies broker config changes some time after they appear in its metadata, so these commands run only against
+# Odradek.
 BROKER_CONFIGS = """
 configs --alter --broker 1 --add-config log.cleaner.threads=2
 configs --describe --broker 1
@@ -270,7 +271,7 @@ a:1,b:-\tkey-1\tvalue 1
 c:x:y\tkey-4\t
 -\tkey-5\tü\t€
 """
-READER = ("--property", "parse.key=true", "--property", "parse.headers=true", "--property", "null.marker=-")
+READER_OPTIONS = ("--property", "parse.key=true", "--property", "parse.headers=true", "--property", "null.marker=-")
 
 
 def test_produce_matches_java_records_and_partitioning(
@@ -283,11 +284,19 @@ def test_produce_matches_java_records_and_partitioning(
         for name in (f"{unique}j", f"{unique}o"):
             cli.run("topics", "--create", "--topic", name, "--partitions", "5", bootstrap=broker.bootstrap)
         KafkaTools(tool_host, broker.bootstrap).run(
-            "kafka-console-producer", "--topic", f"{unique}j", *READER, "--compression-codec", "lz4", stdin=lines
+            "kafka-console-producer",
+            "--topic",
+            f"{unique}j",
+            *READER_OPTIONS,
+            "--compression-codec",
+            "lz4",
+            stdin=lines,
         )
         with path.open() as file:
             monkeypatch.setattr("sys.stdin", file)
-            cli.run("produce", "--topic", f"{unique}o", *READER, "--compression-codec", bootstrap=broker.bootstrap)
+            cli.run(
+                "produce", "--topic", f"{unique}o", *READER_OPTIONS, "--compression-codec", bootstrap=broker.bootstrap
+            )
         with RawClient((broker.host, broker.port)) as client:
             java, ours = (
                 {partition: records(client, f"{unique}{suffix}", partition) for partition in range(5)}

@@ -73,13 +73,13 @@ def test_records_are_consumed_once_across_rebalances(
         arguments = ("--topic", four_partition_topic, "--group-id", group, "--group-protocol", protocol)
         return start("kafka-verifiable-consumer", *arguments, "--verbose")
 
-    survivor = consumer()
-    eventually(lambda: survivor.events("partitions_assigned"), timeout_s=TIMEOUT_S)
+    remaining_consumer = consumer()
+    eventually(lambda: remaining_consumer.events("partitions_assigned"), timeout_s=TIMEOUT_S)
     # Produce until stopped, because the second consumer's startup time is unpredictable.
     producer = start("kafka-verifiable-producer", *("--topic", four_partition_topic, "--throughput", "2500"))
-    leaver = consumer()
-    eventually(lambda: len(leaver.events("record_data")) > 100, timeout_s=TIMEOUT_S)
-    leaver.stop()
+    leaving_consumer = consumer()
+    eventually(lambda: len(leaving_consumer.events("record_data")) > 100, timeout_s=TIMEOUT_S)
+    leaving_consumer.stop()
     sent = len(producer.events("producer_send_success"))
     eventually(lambda: len(producer.events("producer_send_success")) > sent + 1000, timeout_s=TIMEOUT_S)
     # The producer switches partitions at random, so with large batches it may take a while to use all of them.
@@ -89,17 +89,17 @@ def test_records_are_consumed_once_across_rebalances(
     count = len(acknowledged)
 
     def consumed() -> list[dict[str, Any]]:
-        return survivor.events("record_data") + leaver.events("record_data")
+        return remaining_consumer.events("record_data") + leaving_consumer.events("record_data")
 
     eventually(lambda: len(consumed()) >= count, timeout_s=TIMEOUT_S, interval_s=0.2)
-    survivor.stop()
+    remaining_consumer.stop()
 
     assert sorted(int(event["value"]) for event in acknowledged) == list(range(count))
     assert Counter(int(event["value"]) for event in consumed()) == Counter(range(count))
     values_by_offset = {(event["partition"], event["offset"]): event["value"] for event in acknowledged}
     assert {(event["partition"], event["offset"]): event["value"] for event in consumed()} == values_by_offset
     assert {partition for partition, _ in values_by_offset} == PARTITIONS
-    for consumer_events in (survivor.events("record_data"), leaver.events("record_data")):
+    for consumer_events in (remaining_consumer.events("record_data"), leaving_consumer.events("record_data")):
         for partition in PARTITIONS:
             offsets = [event["offset"] for event in consumer_events if event["partition"] == partition]
             assert offsets == sorted(offsets)

@@ -20,7 +20,7 @@ from typing import Any
 from odradek.broker.tools.cli import main
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
 
-CALLS, KILL = "ODRADEK_TEST_CALLS", "ODRADEK_TEST_KILL"
+CALLS_FILE_ENV, KILL_FILE_ENV = "ODRADEK_TEST_CALLS", "ODRADEK_TEST_KILL"
 _PARTITION_DIR_PATTERN = re.compile(
     r"/(?P<folder>[^/]+-\d+)(\.[0-9a-f]{32}-(?P<marker>future|delete))?(/(?P<file>[^/]*))?$"
 )
@@ -79,8 +79,8 @@ def operation_name(verb: str, path: str) -> str:
 
 
 def main_with_kill_points() -> int:
-    points = KillPoints(Path(os.environ[CALLS]), Path(os.environ[KILL]))
-    points.wrap(PosixFileSystem, "make_dirs", lambda fs, path: operation_name("make", path))
+    points = KillPoints(Path(os.environ[CALLS_FILE_ENV]), Path(os.environ[KILL_FILE_ENV]))
+    points.wrap(PosixFileSystem, "make_dirs", lambda fs, path: operation_name("mkdir", path))
     points.wrap(PosixFileSystem, "remove_dir", lambda fs, path: operation_name("remove", path))
     points.wrap(PosixFileSystem, "unlink", lambda fs, path: operation_name("unlink", path))
     points.wrap(
@@ -89,7 +89,7 @@ def main_with_kill_points() -> int:
     points.wrap(PosixFileSystem, "write_file", lambda fs, path, *_, **__: operation_name("write", path))
     points.wrap(PosixFileSystem, "sync_dir", sync_operation_name)
     points.wrap(PosixFileSystem, "rename", rename_operation_name)
-    for method, verb in (("write_at", "write"), ("writev_at", "write"), ("truncate", "cut"), ("sync", "sync")):
+    for method, verb in (("write_at", "write"), ("writev_at", "write"), ("truncate", "truncate"), ("sync", "sync")):
         points.wrap(PosixFile, method, lambda file, *_, verb=verb: operation_name(verb, file.path))
     return main(sys.argv[1:])
 
@@ -102,7 +102,7 @@ def sync_operation_name(fs: object, path: str) -> str:
 
 def rename_operation_name(fs: object, source: str, target: str) -> str:
     if classify_path(source) == "future":
-        return f"rename future to {classify_path(target) or 'plain'}"
+        return f"rename future to {classify_path(target) or 'current'}"
     return operation_name("rename to", target)
 
 

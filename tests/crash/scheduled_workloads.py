@@ -62,8 +62,8 @@ class ScheduledProducer(Workload):
 
     def __init__(self, broker: BrokerProcess, partitions: Partitions, acknowledged: AcknowledgedRecords) -> None:
         super().__init__()
-        settings = {"enable.idempotence": True, "linger.ms": 0, "batch.num.messages": 1, **RECONNECT_CONFIG}
-        self._producer = Producer({"bootstrap.servers": broker.bootstrap, **settings})
+        config = {"enable.idempotence": True, "linger.ms": 0, "batch.num.messages": 1, **RECONNECT_CONFIG}
+        self._producer = Producer({"bootstrap.servers": broker.bootstrap, **config})
         self._partitions, self._acknowledged = partitions, acknowledged
         self.count = 0
 
@@ -87,7 +87,7 @@ class ScheduledTransactions(Workload):
 
     def __init__(self, broker: BrokerProcess, partitions: Partitions, acknowledged: AcknowledgedRecords) -> None:
         super().__init__()
-        self._settings = {"bootstrap.servers": broker.bootstrap, "transactional.id": "scheduled", "linger.ms": 0}
+        self._config = {"bootstrap.servers": broker.bootstrap, "transactional.id": "scheduled", "linger.ms": 0}
         self._producer: Producer | None = None
         self._partitions, self._acknowledged = partitions, acknowledged
         self._number = 0
@@ -96,7 +96,7 @@ class ScheduledTransactions(Workload):
     def step(self) -> None:
         try:
             if self._producer is None:
-                self._producer = Producer({**self._settings, **RECONNECT_CONFIG})
+                self._producer = Producer({**self._config, **RECONNECT_CONFIG})
                 self._producer.init_transactions(20)
             self._transact(self._producer)
         except KafkaException:
@@ -150,7 +150,7 @@ class ScheduledConsumer(Workload):
         self.positions = dict.fromkeys(partitions, 0)
 
     def connect(self, broker: BrokerProcess) -> Consumer:
-        client = create_consumer(broker, "nobody", **{"isolation.level": "read_committed"})
+        client = create_consumer(broker, "unused-group", **{"isolation.level": "read_committed"})
         client.assign([TopicPartition(*location, 0) for location in self._partitions])
         return client
 

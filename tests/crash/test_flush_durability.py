@@ -80,7 +80,7 @@ def disk(tmp_path: Path) -> Iterator[SimulatedDisk]:
     yield SimulatedDisk(tmp_path)
 
 
-def put(log: PartitionLog, count: int, *, epoch: int = 0) -> None:
+def append_batches(log: PartitionLog, count: int, *, epoch: int = 0) -> None:
     for _ in range(count):
         append(log, timestamp=NOW + log.log_end_offset, epoch=epoch)
 
@@ -93,17 +93,17 @@ def assert_timestamp_lookups(log: PartitionLog) -> None:
 
 def test_flush_makes_partition_directory_durable(disk):
     log = disk.open()
-    put(log, 3)
+    append_batches(log, 3)
     disk.flush(log)
     disk.after_power_failures(lambda recovered: _assert_complete(recovered, 3))
 
 
 def test_flush_after_kill_makes_unsynced_directory_durable(disk):
     log = disk.open()
-    put(log, 1)
+    append_batches(log, 1)
     log.close_without_flush()
     log = disk.open()
-    put(log, 2)
+    append_batches(log, 2)
     disk.flush(log)
     disk.after_power_failures(lambda recovered: _assert_complete(recovered, 3))
 
@@ -111,39 +111,39 @@ def test_flush_after_kill_makes_unsynced_directory_durable(disk):
 @pytest.mark.parametrize("is_flushed_again", [False, True])
 def test_segment_flushed_before_roll_keeps_max_timestamp(disk, is_flushed_again):
     log = disk.open()
-    put(log, 3)
+    append_batches(log, 3)
     disk.flush(log)
     log.roll()
     if is_flushed_again:
-        put(log, 1)
+        append_batches(log, 1)
         disk.flush(log)
         log.roll()
-        put(log, 1)
+        append_batches(log, 1)
         disk.flush(log)
     disk.after_power_failures(assert_timestamp_lookups)
 
 
 def test_roll_during_flush_is_made_durable_by_next_flush(disk):
     log = disk.open()
-    put(log, 3)
+    append_batches(log, 3)
     plan = log.durability.plan_flush()
     assert plan is not None
     plan.run()
     log.roll()
     log.durability.on_flush_completed(plan)
-    put(log, 1)
+    append_batches(log, 1)
     disk.flush(log)
     log.roll()
-    put(log, 1)
+    append_batches(log, 1)
     disk.flush(log)
     disk.after_power_failures(assert_timestamp_lookups)
 
 
 def test_flush_after_kill_makes_earlier_segment_files_durable(disk):
     log = disk.open()
-    put(log, 3)
+    append_batches(log, 3)
     disk.flush(log)
-    put(log, 3)  # rolls
+    append_batches(log, 3)  # rolls
     log.close_without_flush()
     log = disk.open()
     disk.flush(log)
@@ -194,13 +194,13 @@ def test_flush_syncs_closed_transaction_index(disk):
 
 def test_flush_after_kill_makes_earlier_roll_durable(disk):
     log = disk.open()
-    put(log, 3)
+    append_batches(log, 3)
     disk.flush(log)
     log.roll()
     log.close_without_flush()
     log = disk.open()
     for _ in range(2):
-        put(log, 1)
+        append_batches(log, 1)
         disk.flush(log)
         log.roll()
     disk.after_power_failures(assert_timestamp_lookups)
@@ -208,7 +208,7 @@ def test_flush_after_kill_makes_earlier_roll_durable(disk):
 
 def test_full_truncation_is_durable_before_log_start_checkpoint_is_dropped(disk):
     log = disk.open()
-    put(log, 3)
+    append_batches(log, 3)
     log.roll()
     disk.flush(log)
     log.increment_log_start_offset(2)
@@ -224,9 +224,11 @@ def test_full_truncation_is_durable_before_log_start_checkpoint_is_dropped(disk)
 
 def test_recovered_epochs_are_checkpointed_before_recovery_point_advances(disk):
     log = disk.open()
-    put(log, 2)
+    append_batches(log, 2)
     log.close_without_flush()
-    assert not os.path.exists(os.path.join(log.path, "leader-epoch-checkpoint")), "a flush writes it"
+    assert not os.path.exists(os.path.join(log.path, "leader-epoch-checkpoint")), (
+        "only a flush should write the checkpoint"
+    )
     log = disk.open()
     assert log.epoch_entries() == [(0, 0)]
     disk.flush(log)
@@ -239,9 +241,11 @@ def _assert_epochs(log: PartitionLog, entries: list[tuple[int, int]]) -> None:
 
 def test_recovered_epochs_survive_leader_change_and_clean_shutdown(disk):
     log = disk.open()
-    put(log, 2)
+    append_batches(log, 2)
     log.close_without_flush()
-    assert not os.path.exists(os.path.join(log.path, "leader-epoch-checkpoint")), "a flush writes it"
+    assert not os.path.exists(os.path.join(log.path, "leader-epoch-checkpoint")), (
+        "only a flush should write the checkpoint"
+    )
     log = disk.open()
     log.assign_epoch(1)  # at the log end, without a batch
     log.close()
@@ -253,7 +257,7 @@ def test_power_failure_after_truncation_keeps_remaining_epochs(disk):
     for epoch in range(3):
         log.assign_epoch(epoch)
         log.roll()
-        put(log, 1, epoch=epoch)
+        append_batches(log, 1, epoch=epoch)
     disk.flush(log)
     log.truncate_to(2)
     disk.recovery_point = 2
@@ -269,7 +273,7 @@ def test_crash_during_truncation_leaves_no_gap_or_missing_epoch(tmp_path):
         log = disk.open()
         for epoch in range(3):
             log.assign_epoch(epoch)
-            put(log, 1, epoch=epoch)
+            append_batches(log, 1, epoch=epoch)
             log.roll()
         disk.flush(log)
         calls = disk.fs.calls
@@ -281,7 +285,7 @@ def test_crash_during_truncation_leaves_no_gap_or_missing_epoch(tmp_path):
         assert read_base_offsets(log) == list(range(log.log_end_offset))
         _assert_epochs_match_batches(log)
 
-    for crash_within in range(run_scenario(SimulatedDisk(tmp_path / "whole"))):
+    for crash_within in range(run_scenario(SimulatedDisk(tmp_path / "baseline"))):
         disk = SimulatedDisk(tmp_path / str(crash_within))
         with pytest.raises(SimulatedCrash):
             run_scenario(disk, crash_within)
@@ -298,25 +302,25 @@ def test_truncated_batches_do_not_reappear_in_new_epoch(disk):
     for epoch in (0, 1):
         log.roll()
         log.assign_epoch(epoch)
-        put(log, 1, epoch=epoch)
+        append_batches(log, 1, epoch=epoch)
     disk.flush(log)
     log.truncate_to(1)
     disk.flush(log)
     log.assign_epoch(2)
-    put(log, 1, epoch=2)
+    append_batches(log, 1, epoch=2)
     disk.after_power_failures(_assert_epochs_match_batches)
 
 
 def test_truncated_batches_do_not_reappear_before_new_appends(disk):
     log = disk.open(replace(CONFIG, segment_bytes=100 * SIZE))
-    put(log, 4)
+    append_batches(log, 4)
     log.roll()
-    put(log, 4)
+    append_batches(log, 4)
     disk.flush(log)
     log.truncate_to(2)
     disk.recovery_point = 2
     log.roll()
-    put(log, 1)
+    append_batches(log, 1)
     disk.flush(log)
 
     def check(recovered: PartitionLog) -> None:
@@ -328,25 +332,25 @@ def test_truncated_batches_do_not_reappear_before_new_appends(disk):
 
 def test_tail_truncated_by_recovery_does_not_reappear(disk):
     log = disk.open()
-    put(log, 2)
+    append_batches(log, 2)
     disk.flush(log)
     log._state.segments.active.log.open().write_at(bytes(batch())[:40], 2 * SIZE)
     log._state.segments.active.log.open().sync()
     log.close_without_flush()
     log = disk.open()
     log.roll()
-    put(log, 1)
+    append_batches(log, 1)
     disk.flush(log)
     disk.after_power_failures(lambda recovered: _assert_complete(recovered, 3))
 
 
 def test_reappearing_torn_tail_is_truncated_again(disk):
     log = disk.open()
-    put(log, 2)
+    append_batches(log, 2)
     disk.flush(log)
     segment = log._state.segments.active
     log.roll()
-    put(log, 1)
+    append_batches(log, 1)
     disk.fs.open(segment.log.path).write_at(bytes(batch())[:40], 2 * SIZE)
     disk.flush(log)
     disk.fs.open(segment.log.path).sync()
@@ -357,11 +361,11 @@ def test_reappearing_torn_tail_is_truncated_again(disk):
 def test_batches_overlapping_next_segment_are_truncated(disk):
     """A lost truncation restores batches whose offsets have since been reassigned."""
     log = disk.open()
-    put(log, 2)
+    append_batches(log, 2)
     disk.flush(log)
     segment = log._state.segments.active
     log.roll()
-    put(log, 2)
+    append_batches(log, 2)
     stale_batch = bytearray(batch())
     stale_batch[:8] = (3).to_bytes(8, "big")
     disk.fs.open(segment.log.path).write_at(bytes(stale_batch), 2 * SIZE)

@@ -12,7 +12,7 @@ from tests.crash.workloads import (
     GroupMember,
     IdempotentProducer,
     Ledger,
-    PlainProducer,
+    NonIdempotentProducer,
     Workload,
     apply_to_all,
     committed_offset,
@@ -34,14 +34,14 @@ def test_acknowledged_records_are_not_lost_or_duplicated_across_kills(
     broker_factory: BrokerFactory, rng: random.Random, preallocate: str, rounds: int
 ) -> None:
     broker = broker_factory({"log.segment.bytes": str(1024 * 1024), "log.preallocate": preallocate})
-    ledgers = {name: Ledger(name) for name in ("plain", "once")}
+    ledgers = {name: Ledger(name) for name in ("plain", "idempotent")}
     with connect(broker) as client:
         for name in ledgers:
             client.create_topic(name)
-    plain = PlainProducer(broker, ledgers["plain"])
-    idempotent = IdempotentProducer(broker, ledgers["once"])
-    member = GroupMember(broker, "once", GROUP)
-    workloads: list[Workload] = [plain, idempotent, member]
+    non_idempotent = NonIdempotentProducer(broker, ledgers["plain"])
+    idempotent = IdempotentProducer(broker, ledgers["idempotent"])
+    member = GroupMember(broker, "idempotent", GROUP)
+    workloads: list[Workload] = [non_idempotent, idempotent, member]
     apply_to_all(workloads, Workload.start)
     try:
         eventually(lambda: member.committed > 0, timeout_s=30)
@@ -51,10 +51,10 @@ def test_acknowledged_records_are_not_lost_or_duplicated_across_kills(
             with connect(broker) as client:
                 for ledger in ledgers.values():
                     ledger.check(client)
-            assert committed_offset(broker, GROUP, "once") >= acknowledged_commit
+            assert committed_offset(broker, GROUP, "idempotent") >= acknowledged_commit
             assert [workload.failure for workload in workloads] == [None] * len(workloads)
     finally:
-        apply_to_all([plain, idempotent], Workload.stop)
+        apply_to_all([non_idempotent, idempotent], Workload.stop)
         apply_to_all([member], Workload.stop)
 
     with connect(broker) as client:
@@ -62,19 +62,19 @@ def test_acknowledged_records_are_not_lost_or_duplicated_across_kills(
             ledger.check_from_the_start(client)
             assert ledger.acknowledged_count > rounds
         # The idempotent producer delivered every value exactly once and in order, despite the kills.
-        assert client.end_offset("once") == idempotent.count == ledgers["once"].acknowledged_count
+        assert client.end_offset("idempotent") == idempotent.count == ledgers["idempotent"].acknowledged_count
     assert_group_resumes_at_committed_offset(broker, member)
 
 
 def assert_group_resumes_at_committed_offset(broker: BrokerProcess, member: GroupMember) -> None:
-    committed = committed_offset(broker, GROUP, "once")
+    committed = committed_offset(broker, GROUP, "idempotent")
     assert committed >= member.committed > 0
     assert member.seen >= set(range(committed))
     successor = create_consumer(broker, GROUP)
     try:
         with connect(broker) as client:
-            client.append("once", batches.from_values(b"so that there is something left to read"))
-        successor.subscribe(["once"])
+            client.append("idempotent", batches.from_values(b"so that there is something left to read"))
+        successor.subscribe(["idempotent"])
         first = eventually(lambda: successor.poll(0.1), timeout_s=60)
         assert (first.error(), first.offset()) == (None, committed)
     finally:

@@ -70,7 +70,7 @@ def read_latest_values(client: RawClient) -> dict[bytes | None, bytes | None]:
     return {record.key: record.value for record in batches.parse_records(client.fetch_all(TOPIC))}
 
 
-def leftovers(broker: BrokerProcess) -> list[str]:
+def temporary_cleaner_files(broker: BrokerProcess) -> list[str]:
     return [path.name for path in partition_dir(broker, TOPIC).iterdir() if path.suffix in (".cleaned", ".swap")]
 
 
@@ -100,7 +100,7 @@ def test_latest_record_per_key_survives_kills_during_compaction(
     wait_until_cleaned(broker, TOPIC, active_base_offset(broker, TOPIC))
     with connect(broker) as client:
         assert read_latest_values(client) == newest
-    eventually(lambda: not leftovers(broker), what="no files of unfinished passes")
+    eventually(lambda: not temporary_cleaner_files(broker), what="removal of the .cleaned and .swap files")
 
 
 def test_killed_cleaner_process_is_restarted_without_data_loss(
@@ -112,20 +112,22 @@ def test_killed_cleaner_process_is_restarted_without_data_loss(
         client.create_topic(TOPIC, **{"cleanup.policy": "compact", "internal.segment.bytes": "60000"})
         write(client, rng, newest, 60)
         os.kill(eventually(lambda: cleaner_pids(broker), what="a cleaner process")[0], signal.SIGKILL)
-        eventually(lambda: "cleaning failed topic=compacted" in broker.log_text(), what="a line in the log")
+        eventually(
+            lambda: "cleaning failed topic=compacted" in broker.log_text(), what="the 'cleaning failed' log message"
+        )
         assert "signal 9" in broker.log_text()
         end = active_base_offset(broker, TOPIC)
         another = eventually(lambda: cleaner_pids(broker), what="another cleaner process")
         broker.stop()
         assert all(map(wait_for_exit, another))
-        assert not leftovers(broker)
+        assert not temporary_cleaner_files(broker)
         del broker.properties["log.cleaner.io.max.bytes.per.second"]
         broker.start()
     wait_until_cleaned(broker, TOPIC, end)
     with connect(broker) as client:
         assert read_latest_values(client) == newest
     assert "uncleanable" not in broker.log_text(all_runs=True)
-    eventually(lambda: not cleaner_pids(broker), what="the process ends when nothing is left to do")
+    eventually(lambda: not cleaner_pids(broker), what="the exit of the idle cleaner process")
 
 
 def test_groups_load_from_compacted_offsets_topic(broker_factory: BrokerFactory) -> None:

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.kill_points import CALLS, KILL
-from tests.crash.workloads import IdempotentProducer, Ledger, PlainProducer, Workload, apply_to_all
+from tests.crash.kill_points import CALLS_FILE_ENV, KILL_FILE_ENV
+from tests.crash.workloads import IdempotentProducer, Ledger, NonIdempotentProducer, Workload, apply_to_all
 from tests.support import batches, log_dirs
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="kills Odradek's own process at its own calls")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires kill points inside the Odradek process")
 
-TOPICS = ("plain", "once")
+TOPICS = ("plain", "idempotent")
 NEVER = "3600000"
 PROPERTIES = {
     "log.segment.bytes": str(1024 * 1024),
@@ -31,14 +31,14 @@ PROPERTIES = {
 }
 RECORDS_PER_S = 500
 # Each of these kill points leaves a distinct on-disk state. The others are sampled randomly.
-STEPS = (
-    "make future",
+REQUIRED_KILL_POINTS = (
+    "mkdir future",
     "write future .log",
     "sync future",
     "sync the metadata log",
     "rename to delete",
     "sync first",
-    "rename future to plain",
+    "rename future to current",
     "sync second",
     "write recovery-point-offset-checkpoint.tmp of first",
     "unlink delete .log",
@@ -47,7 +47,7 @@ SAMPLED_KILL_POINTS = int(os.environ.get("ODRADEK_TEST_KILLS", "50")) // 10
 
 
 class KillPointBroker(BrokerProcess):
-    """A broker with kill points."""
+    """A broker that kills itself at a selected file operation; see tests.crash.kill_points for their names."""
 
     def command(self) -> list[str]:
         return [sys.executable, "-m", "tests.crash.kill_points", "serve", str(self.properties_path)]
@@ -62,7 +62,7 @@ class MoveDriver:
         self.broker = KillPointBroker(
             root,
             {"log.dirs": ",".join(map(str, self.directories)), **PROPERTIES},
-            environment={CALLS: str(self.calls), KILL: str(self.kill)},
+            environment={CALLS_FILE_ENV: str(self.calls), KILL_FILE_ENV: str(self.kill)},
         )
         self.ledgers = {name: Ledger(name) for name in TOPICS}
 
@@ -112,10 +112,10 @@ class MoveDriver:
         self.calls.unlink(missing_ok=True)
         for topic in (TOPICS[0], TOPICS[0]):
             self.move(topic)
-            eventually(lambda: not self.leftovers())
+            eventually(lambda: not self.dirs_awaiting_deletion())
         return self.calls.read_text().splitlines()
 
-    def leftovers(self) -> list[str]:
+    def dirs_awaiting_deletion(self) -> list[str]:
         """List the partition directories that await deletion."""
         return [path.name for directory in self.directories for path in directory.glob("*-delete")]
 
@@ -140,15 +140,17 @@ def test_kill_at_any_move_operation_leaves_one_complete_log(tmp_path: Path, rng:
                 for number in range(25):  # a few segments
                     client.append(name, batches.from_values(b"%d." % number + bytes(100_000)))
         workloads: list[Workload] = [
-            PlainProducer(broker, ledgers["plain"]),
-            ThrottledProducer(broker, ledgers["once"]),
+            NonIdempotentProducer(broker, ledgers["plain"]),
+            ThrottledProducer(broker, ledgers["idempotent"]),
         ]
         apply_to_all(workloads, Workload.start)
         try:
             names = driver.discover_kill_points()
-            assert set(names) >= set(STEPS), names
-            others = [name for name in names if name not in STEPS]
-            for number, name in enumerate([*STEPS, *rng.sample(others, min(SAMPLED_KILL_POINTS, len(others)))]):
+            assert set(names) >= set(REQUIRED_KILL_POINTS), names
+            others = [name for name in names if name not in REQUIRED_KILL_POINTS]
+            for number, name in enumerate(
+                [*REQUIRED_KILL_POINTS, *rng.sample(others, min(SAMPLED_KILL_POINTS, len(others)))]
+            ):
                 topic = TOPICS[number % 2]
                 driver.move(topic, kill_at=name)
                 driver.wait_and_verify(topic)
@@ -158,7 +160,7 @@ def test_kill_at_any_move_operation_leaves_one_complete_log(tmp_path: Path, rng:
         with driver.connect() as client:
             for ledger in ledgers.values():
                 ledger.check_from_the_start(client)
-        eventually(lambda: not driver.leftovers())
+        eventually(lambda: not driver.dirs_awaiting_deletion())
         for topic in TOPICS:
             other = driver.directories[1 - driver.wait_and_verify(topic)]
             eventually(lambda other=other, topic=topic: not log_dirs.checkpointed_offsets(other, topic))

@@ -1,4 +1,4 @@
-"""SIGKILL with pending records must not cause early delivery, loss or duplication."""
+"""A SIGKILL while scheduled records are not yet due must not cause early delivery, loss or duplication."""
 
 from __future__ import annotations
 

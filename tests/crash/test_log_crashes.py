@@ -29,7 +29,7 @@ from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, read_a
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=6 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=1200)
 SEEDS_PER_CALL = 3
-BLOCK = 32  # smaller than a batch, so that most writes begin and end inside of one
+BLOCK_BYTES = 32  # smaller than a batch, so that most writes begin and end inside of one
 CHECKPOINT = "recovery-point-offset-checkpoint"
 LOG_STARTS = "log-start-offset-checkpoint"
 
@@ -78,7 +78,7 @@ def open_log(fs, root: str, *, clean: bool = False, config: LogConfig = CONFIG) 
     )
 
 
-def put(log: PartitionLog, guarantees: Guarantees, count: int, *, epoch: int | None = None) -> None:
+def append_batches(log: PartitionLog, guarantees: Guarantees, count: int, *, epoch: int | None = None) -> None:
     for _ in range(count):
         append(log, timestamp=NOW + guarantees.appended, epoch=log.latest_epoch if epoch is None else epoch)
         guarantees.appended = log.log_end_offset
@@ -110,12 +110,12 @@ def flush_sealed(fs, log: PartitionLog, root: str, guarantees: Guarantees) -> No
 
 
 def run_scenario(fs, root: str, guarantees: Guarantees, config: LogConfig, *, defer_writes: bool) -> None:
-    """Open, append over several segments, flush on the way, change epochs, close, open again, append."""
+    """Append across several segments, flushes and leader epochs, then restart cleanly and append again."""
     log = open_log(fs, root, config=config)
     if defer_writes:
         log.direct_writes.enable_deferred_writes()
     log.assign_epoch(1)
-    put(log, guarantees, 8)
+    append_batches(log, guarantees, 8)
     flush(fs, log, root, guarantees)
     log.assign_epoch(2)
     for sequence in range(10):
@@ -125,17 +125,17 @@ def run_scenario(fs, root: str, guarantees: Guarantees, config: LogConfig, *, de
         guarantees.appended = log.log_end_offset
         maybe_write_deferred(log)
     flush(fs, log, root, guarantees)
-    put(log, guarantees, 4)
+    append_batches(log, guarantees, 4)
     flush_sealed(fs, log, root, guarantees)
-    put(log, guarantees, 1)
+    append_batches(log, guarantees, 1)
     log.close()
     guarantees.flushed = guarantees.appended
     write_offsets(fs, os.path.join(root, CHECKPOINT), {TP: log.recovery_point})
     log = open_log(fs, root, clean=True, config=config)
-    put(log, guarantees, 3)
+    append_batches(log, guarantees, 3)
 
 
-def split(data: bytes) -> list[bytes]:
+def split_batches(data: bytes) -> list[bytes]:
     """Split a log of single-record batches into a list indexed by offset."""
     chunks = []
     for header in batch_headers(data):
@@ -144,7 +144,7 @@ def split(data: bytes) -> list[bytes]:
     return chunks
 
 
-def check(root: str, guarantees: Guarantees, reference: list[bytes], context: str) -> None:
+def check_recovered_log(root: str, guarantees: Guarantees, reference: list[bytes], context: str) -> None:
     fs = PosixFileSystem()
     log = open_log(fs, root)
     log.advance_high_watermark(log.log_end_offset)
@@ -178,18 +178,19 @@ def check(root: str, guarantees: Guarantees, reference: list[bytes], context: st
     reopened.close_without_flush()
 
 
-@pytest.mark.parametrize(("write_mode", "seeds"), [("cached", 3), ("direct", 2), ("direct later", 1)])
+@pytest.mark.parametrize(("write_mode", "seeds"), [("cached", 3), ("direct", 2), ("deferred direct", 1)])
 def test_log_recovers_from_crash_at_any_call(tmp_path, write_mode, seeds):
-    is_direct, defer_writes = write_mode != "cached", write_mode == "direct later"
+    is_direct, defer_writes = write_mode != "cached", write_mode == "deferred direct"
     config = replace(CONFIG, preallocate=is_direct)
-    block_bytes = BLOCK if is_direct else None
-    baseline = tmp_path / "whole"
+    block_bytes = BLOCK_BYTES if is_direct else None
+    baseline = tmp_path / "baseline"
     (baseline / "t-0").mkdir(parents=True)
     fs = CrashFS(str(baseline), direct_block_bytes=block_bytes)
     guarantees = Guarantees()
     run_scenario(fs, str(baseline), guarantees, config, defer_writes=defer_writes)
     stored = b"".join(path.read_bytes() for path in sorted((baseline / "t-0").glob("*.log")))
-    reference = split(stored.rstrip(b"\0") + b"\0" if is_direct else stored)  # a record ends with one zero
+    # Strip the zero padding of direct writes, but keep the last record's final byte, which is also zero.
+    reference = split_batches(stored.rstrip(b"\0") + b"\0" if is_direct else stored)
     calls = fs.calls
     assert calls > 100
     first_seed = int(os.environ.get("SEED", "1"))
@@ -203,7 +204,7 @@ def test_log_recovers_from_crash_at_any_call(tmp_path, write_mode, seeds):
         for seed in range(first_seed, first_seed + seeds):
             after = str(tmp_path / "after")
             fs.write_crash_image(after, seed)
-            check(after, guarantees, reference, f"crash_at={crash_at} SEED={seed}")
+            check_recovered_log(after, guarantees, reference, f"crash_at={crash_at} SEED={seed}")
 
 
 def test_log_recovers_from_crash_during_recovery(tmp_path):
@@ -213,8 +214,8 @@ def test_log_recovers_from_crash_during_recovery(tmp_path):
     log = open_log(posix, str(root))
     log.assign_epoch(1)
     guarantees = Guarantees()
-    put(log, guarantees, 20)
-    reference = split(read_all(log))
+    append_batches(log, guarantees, 20)
+    reference = split_batches(read_all(log))
     log.close_without_flush()
     with open(root / "t-0" / f"{18:020d}.log", "ab") as file:
         file.write(bytes(batch())[:50])
@@ -231,7 +232,7 @@ def test_log_recovers_from_crash_during_recovery(tmp_path):
             open_log(crashing, str(attempt))
         for seed in range(SEEDS_PER_CALL):
             crashing.write_crash_image(str(tmp_path / "after"), seed)
-            check(str(tmp_path / "after"), guarantees, reference, f"crash_at={crash_at} seed={seed}")
+            check_recovered_log(str(tmp_path / "after"), guarantees, reference, f"crash_at={crash_at} seed={seed}")
 
 
 # --- deletion ---
@@ -259,18 +260,18 @@ def delete_records(fs, log: PartitionLog, root: str, guarantees: DeletionGuarant
     guarantees.acknowledged_start = offset
 
 
-def expire(fs, log: PartitionLog, root: str, guarantees: DeletionGuarantees, now_ms: int) -> None:
+def apply_retention(fs, log: PartitionLog, root: str, guarantees: DeletionGuarantees, now_ms: int) -> None:
     """Apply retention, checkpointing wherever the periodic task could, then unlink the deleted files."""
     while True:
         if now_ms > NOW + CONFIG.retention_ms:
             guarantees.start = log.log_end_offset
-        removal = log.delete_old_segments(now_ms)
+        deletion = log.delete_old_segments(now_ms)
         guarantees.start = log.log_start_offset
-        if removal is None:
+        if deletion is None:
             break
         save_log_start(fs, log, root)
-        removal.rename()
-        log.complete_deletion(removal)
+        deletion.rename()
+        log.complete_deletion(deletion)
         save_log_start(fs, log, root)
     unlink_files(fs, log._state.deletions.pop_due(1 << 62))
 
@@ -279,24 +280,24 @@ def run_deletion_scenario(fs, root: str, guarantees: DeletionGuarantees) -> None
     """Delete partial and whole segments, expire unflushed data, restart and continue."""
     log = open_log(fs, root)
     log.assign_epoch(1)
-    put(log, guarantees, 8)
+    append_batches(log, guarantees, 8)
     delete_records(fs, log, root, guarantees, 4)
     flush(fs, log, root, guarantees)
     delete_records(fs, log, root, guarantees, 7)
-    expire(fs, log, root, guarantees, NOW)
+    apply_retention(fs, log, root, guarantees, NOW)
     log.assign_epoch(2)
-    put(log, guarantees, 6)
+    append_batches(log, guarantees, 6)
     delete_records(fs, log, root, guarantees, 13)
-    expire(fs, log, root, guarantees, NOW + 2000 + CONFIG.retention_ms)
-    put(log, guarantees, 7, epoch=2)
+    apply_retention(fs, log, root, guarantees, NOW + 2000 + CONFIG.retention_ms)
+    append_batches(log, guarantees, 7, epoch=2)
     flush(fs, log, root, guarantees)
-    expire(fs, log, root, guarantees, NOW + 2000 + CONFIG.retention_ms)
+    apply_retention(fs, log, root, guarantees, NOW + 2000 + CONFIG.retention_ms)
     log.close()
     guarantees.flushed = guarantees.appended
     save_log_start(fs, log, root)
     write_offsets(fs, os.path.join(root, CHECKPOINT), {TP: log.recovery_point})
     log = open_log(fs, root, clean=True)
-    put(log, guarantees, 3, epoch=2)
+    append_batches(log, guarantees, 3, epoch=2)
     delete_records(fs, log, root, guarantees, log.log_end_offset - 1)
 
 
@@ -309,7 +310,7 @@ def check_deletions(root: str, guarantees: DeletionGuarantees, reference: dict[i
     assert guarantees.flushed <= end <= guarantees.appended + 1, context
     data = read_all(log)
     offsets = [header.base_offset for header in batch_headers(data)]
-    stored = dict(zip(offsets, split(data), strict=True))
+    stored = dict(zip(offsets, split_batches(data), strict=True))
     assert all(stored[offset] == reference[offset] for offset in offsets), context
     retained = set(range(guarantees.start, guarantees.flushed))
     assert retained <= set(offsets), context
@@ -324,7 +325,7 @@ def check_deletions(root: str, guarantees: DeletionGuarantees, reference: dict[i
 
 
 def test_crash_during_deletion_preserves_log_start_offset_and_retained_records(tmp_path):
-    baseline = tmp_path / "whole"
+    baseline = tmp_path / "baseline"
     (baseline / "t-0").mkdir(parents=True)
     fs = CrashFS(str(baseline))
     run_deletion_scenario(fs, str(baseline), DeletionGuarantees())
@@ -352,8 +353,8 @@ def reference_batches(tmp_path: Path) -> dict[int, bytes]:
     guarantees = Guarantees()
     for epoch, count in ((1, 8), (2, 16)):
         log.assign_epoch(epoch)
-        put(log, guarantees, count)
+        append_batches(log, guarantees, count)
     log.advance_high_watermark(log.log_end_offset)
-    batches = dict(enumerate(split(read_all(log))))
+    batches = dict(enumerate(split_batches(read_all(log))))
     log.close_without_flush()
     return batches

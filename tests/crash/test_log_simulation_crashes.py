@@ -96,7 +96,7 @@ def start_simulation(root: Path, seed: int, *, is_direct: bool, is_deferring: bo
 @pytest.mark.parametrize(("is_direct", "is_deferring"), [(False, False), (True, False), (True, True)])
 def test_log_matches_model_after_crash_at_any_call(tmp_path, seed, is_direct, is_deferring):
     options = {"is_direct": is_direct, "is_deferring": is_deferring}
-    simulation = start_simulation(tmp_path / "life", seed, **options)
+    simulation = start_simulation(tmp_path / "run", seed, **options)
     first = simulation.fs.calls
     for step in SCRIPT:
         simulation.current_step = step.__name__
@@ -106,7 +106,7 @@ def test_log_matches_model_after_crash_at_any_call(tmp_path, seed, is_direct, is
     simulation.manager.close(clean=False)
     assert calls - first > 150
     for crash_at in range(first + seed % STRIDE, calls, STRIDE):
-        simulation = start_simulation(tmp_path / "life", seed, **options)
+        simulation = start_simulation(tmp_path / "run", seed, **options)
         simulation.fs.crash_at = crash_at
         try:
             with pytest.raises(SimulatedCrash):

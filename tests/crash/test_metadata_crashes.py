@@ -13,7 +13,7 @@ import pytest
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.features import bootstrap_records
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.metadata.loader import check_log_integrity
+from odradek.broker.metadata.loader import verify_and_find_records
 from odradek.broker.metadata.log import MetadataLog, Voter, format_metadata_dir
 from odradek.broker.metadata.snapshot import MetadataRetention, snapshot_deletion_reason
 from odradek.config.views import LogConfig
@@ -62,10 +62,10 @@ class MetadataSimulation:
         plan.run()
         self.log.on_committed(plan, end_offset)
         self.committed |= self.written
-        draft = MetadataImageBuilder(self.image)
+        builder = MetadataImageBuilder(self.image)
         for offset, record in enumerate(records, base_offset):
-            draft.replay(record, offset)
-        self.image, _ = draft.build(end_offset=end_offset, epoch=self.log.epoch, timestamp_ms=0)
+            builder.replay(record, offset)
+        self.image, _ = builder.build(end_offset=end_offset, epoch=self.log.epoch, timestamp_ms=0)
 
     def create(self, number: int) -> None:
         self.execute(TopicRecord(name=f"topic-{number}", topic_id=number.to_bytes(16, "big")))
@@ -76,9 +76,9 @@ class MetadataSimulation:
         while snapshot_deletion_reason(snapshots, RETAIN_NOTHING, log_size_bytes=log.size_bytes, now_ms=0):
             log.delete_snapshot(snapshots.pop(0).id)
             log.advance_log_start(snapshots[0].id)
-            while (removal := log.delete_old_segments()) is not None:
-                removal.rename()
-                log.on_segments_renamed(removal)
+            while (deletion := log.delete_old_segments()) is not None:
+                deletion.rename()
+                log.on_segments_renamed(deletion)
         unlink = log.take_due_deletions()
         if unlink is not None:
             unlink()
@@ -99,7 +99,7 @@ def run_scenario(fs, root: str, simulations: list[MetadataSimulation]) -> None:
 
 def check(root: str, simulations: list[MetadataSimulation], context: str) -> None:
     fs = PosixFileSystem()
-    check_log_integrity(fs, os.path.join(root, str(TP)))
+    verify_and_find_records(fs, os.path.join(root, str(TP)))
     committed = simulations[0].committed if simulations else set()
     written = simulations[0].written if simulations else set()
     reopened = MetadataSimulation(fs, root)
@@ -116,7 +116,7 @@ def test_metadata_log_loads_after_crash_at_any_call(tmp_path: Path) -> None:
     posix = PosixFileSystem()
     formatted.mkdir()
     format_metadata_dir(posix, ManualClock(), str(formatted), str(formatted / str(TP)), VOTER)
-    baseline = tmp_path / "whole"
+    baseline = tmp_path / "baseline"
     shutil.copytree(formatted, baseline)
     fs = CrashFS(str(baseline))
     run_scenario(fs, str(baseline), [])

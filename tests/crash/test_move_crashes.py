@@ -86,15 +86,15 @@ class Broker:
     def log(self) -> PartitionLog:
         return self.manager.logs[TP]
 
-    def put(self, count: int) -> None:
+    def append_and_flush(self, count: int) -> None:
         for _ in range(count):
             append(self.log)
         self.log.flush()
         self.flushed = self.log.log_end_offset
 
     def move(self, dir_name: str) -> None:
-        """Begin or resume a move, and swap."""
-        self.begin(dir_name)
+        """Begin or resume a move, then replace the current log with the future log."""
+        self.copy_to_future_log(dir_name)
         self.assigned_dir = dir_name
         retired = self.manager.retire(TP)
         retired.log_dir.sync()
@@ -108,7 +108,7 @@ class Broker:
         self.fs.sync_dir(str(self.root / dir_name))
         self.checkpoint()
 
-    def begin(self, dir_name: str) -> None:
+    def copy_to_future_log(self, dir_name: str) -> None:
         future = self.manager.future_logs.get(TP)
         if future is not None and future.log_dir.path != str(self.root / dir_name):
             self.manager.drop_future(TP)
@@ -131,36 +131,36 @@ class Broker:
 
 
 def move_and_move_back(broker: Broker) -> None:
-    broker.put(2)
+    broker.append_and_flush(2)
     broker.move("b")
-    broker.put(2)
+    broker.append_and_flush(2)
     broker.purge()
     broker.move("a")
     broker.purge()
-    broker.put(1)
+    broker.append_and_flush(1)
 
 
 def redirect(broker: Broker) -> None:
-    broker.put(2)
-    broker.begin("b")
-    broker.put(2)
+    broker.append_and_flush(2)
+    broker.copy_to_future_log("b")
+    broker.append_and_flush(2)
     broker.move("c")
-    broker.put(1)
+    broker.append_and_flush(1)
     broker.purge()
 
 
 def cancel_and_restart(broker: Broker) -> None:
-    broker.begin("b")
+    broker.copy_to_future_log("b")
     broker.manager.drop_future(TP)
-    broker.put(2)
-    broker.begin("b")
+    broker.append_and_flush(2)
+    broker.copy_to_future_log("b")
     broker.manager.drop_future(TP)
     broker.purge()
     broker.move("b")
 
 
 def delete(broker: Broker) -> None:
-    broker.begin("b")
+    broker.copy_to_future_log("b")
     broker.flushed = 0
     broker.manager.delete(TP)
     broker.purge()
@@ -174,7 +174,7 @@ def prepare(path: Path) -> None:
     broker = Broker(path, "a", flushed=0, fs=PosixFileSystem())
     broker.manager.load_all(lambda tp: CONFIG)
     broker.manager.create(TP, TOPIC_ID, CONFIG)
-    broker.put(4)
+    broker.append_and_flush(4)
     broker.manager.close()
 
 
@@ -212,7 +212,7 @@ def check_restart(root: Path, crashed: Broker) -> None:
         assert end >= crashed.flushed, (end, crashed.flushed)
         retained = read_offsets(broker.log)
         check_gaps(broker.log, retained, crashed.flushed)
-        broker.put(1)
+        broker.append_and_flush(1)
         broker.move("b" if broker.current_dir != "b" else "c")
         broker.purge()
         assert read_offsets(broker.log) == [*retained, end]
@@ -273,13 +273,13 @@ def test_crash_during_move_leaves_one_complete_log(tmp_path, seed, script):
     crash_at_each_call(tmp_path, script, seed)
 
 
-def test_crash_during_failed_swap_leaves_one_complete_log(tmp_path, seed):
+def test_crash_during_failed_promotion_leaves_one_complete_log(tmp_path, seed):
     """The destination is back online, unchanged, after the restart."""
 
     def failing_move(broker: Broker) -> None:
-        broker.put(1)
+        broker.append_and_flush(1)
         broker.move("b")
-        broker.put(2)
+        broker.append_and_flush(2)
 
     crash_at_each_call(tmp_path, failing_move, seed, disk=FailingPromotion)
 

@@ -96,7 +96,7 @@ def create_transactional_log(root: str) -> PartitionLog:
 def with_lost_indexes(root: str) -> None:
     """Truncate one transaction index, zero another and delete the last."""
     log = create_transactional_log(root)
-    bases = log_bases(log)
+    bases = segment_base_offsets(log)
     log.close_without_flush()
     with open(segment_path(root, bases[0], ".txnindex"), "r+b") as file:
         file.truncate(10)
@@ -110,7 +110,7 @@ def with_lost_indexes(root: str) -> None:
 def with_corruption(root: str) -> None:
     """Corrupt one byte in a middle segment."""
     log = create_transactional_log(root)
-    middle = log_bases(log)[1]
+    middle = segment_base_offsets(log)[1]
     log.close_without_flush()
     with open(segment_path(root, middle, ".log"), "r+b") as file:
         file.seek(2 * SIZE)
@@ -141,7 +141,7 @@ def with_overflow(root: str, *, damages_index: bool = False) -> None:
         Path(segment_path(root, 0, ".txnindex")).write_bytes(bytes(68))
 
 
-def log_bases(log: PartitionLog) -> list[int]:
+def segment_base_offsets(log: PartitionLog) -> list[int]:
     return sorted(int(path.stem) for path in Path(log.path).glob("*.log"))
 
 
@@ -155,14 +155,14 @@ def contents(log: PartitionLog) -> tuple[object, ...]:
         log.transactions.collect_aborted(0, log.log_end_offset),
         log.epoch_entries(),
         [repr(entry) for entry in log.active_producers()],
-        log_bases(log),
+        segment_base_offsets(log),
     )
 
 
 CASES = {
     "lost transaction indexes": Case(with_lost_indexes, recovery_point=20),
     "lost transaction indexes, nothing checkpointed": Case(with_lost_indexes),
-    "damage in the middle": Case(with_corruption),
+    "corrupt middle segment": Case(with_corruption),
     "an overflowing segment": Case(with_overflow),
     "an overflowing segment below the recovery point": Case(with_overflow, recovery_point=OVERFLOW_OFFSET + 9),
     "an overflowing segment with an unusable index": Case(

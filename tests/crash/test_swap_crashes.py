@@ -123,7 +123,7 @@ def check_content(root: str, expected, context: str) -> PartitionLog:
 
 
 def test_crash_during_cleaning_leaves_old_or_new_segments(tmp_path):
-    baseline = tmp_path / "whole"
+    baseline = tmp_path / "baseline"
     (baseline / "t-0").mkdir(parents=True)
     fill(str(baseline))
     start = CrashFS(str(baseline))

@@ -27,10 +27,10 @@ EXCLUDED_STEPS = (log_cleaning.clean, log_steps.replicate, log_steps.truncate, l
 EXPECTED_FINDINGS = ("segment-gap", "snapshot", "timeindex-incomplete")
 # Even a clean shutdown leaves files for startup to remove, and sequence gaps from earlier crashes persist.
 CLEAN_SHUTDOWN_FINDINGS = ("leftover", "producer-sequence")
-MOVES = (log_moves.begin_move, log_moves.copy, log_moves.swap, log_moves.finish)
+MOVES = (log_moves.begin_move, log_moves.copy, log_moves.promote_future_log, log_moves.finish)
 
 
-def without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[Any, float]:
+def weights_without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[Any, float]:
     """Exclude `steps` and raise the shutdown weight so that some shutdowns are clean."""
     return {step: weight for step, weight in weights.items() if step not in steps} | {
         log_restarts.stop: SHUTDOWN_WEIGHT
@@ -40,9 +40,10 @@ def without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[Any, flo
 @pytest.mark.parametrize(
     "simulate",
     [
-        partial(log_runner.simulate_log, weights=without(EXCLUDED_STEPS, log_runner.WEIGHTS)),
+        partial(log_runner.simulate_log, weights=weights_without(EXCLUDED_STEPS, log_runner.WEIGHTS)),
         partial(
-            log_runner.simulate_scheduled_log, weights=without((*EXCLUDED_STEPS, *MOVES), log_runner.SCHEDULED_WEIGHTS)
+            log_runner.simulate_scheduled_log,
+            weights=weights_without((*EXCLUDED_STEPS, *MOVES), log_runner.SCHEDULED_WEIGHTS),
         ),
     ],
     ids=["immediate", "scheduled"],
@@ -57,7 +58,7 @@ def test_verify_reports_no_fault_after_any_shutdown(
 
     def verify_and_reopen(simulation: LogSimulation) -> None:
         is_clean = (Path(simulation.directories[0]) / CLEAN_SHUTDOWN_FILE).exists()
-        # Simulated directories have no real cluster identity.
+        # Ignore "identity" findings, because the simulation does not give `meta.properties` real cluster IDs.
         findings = LogDirVerifier(PosixFileSystem(), simulation.directories).run().findings
         relevant = [finding for finding in findings if finding.kind != "identity"]
         faults = [finding for finding in relevant if finding.is_fault and finding.kind not in EXPECTED_FINDINGS]

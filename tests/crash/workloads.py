@@ -32,7 +32,7 @@ class Ledger:
         self._lock = threading.Lock()
         # Acknowledged since the last check; written by the workload thread and drained by `check`.
         self._acknowledged: dict[int, bytes] = {}
-        # The partition's records by offset, as first read; only the check writes.
+        # The partition's records by offset, as first read. Only `check` modifies this list.
         self._records: list[bytes] = []
         self._values: set[bytes] = set()
         self.acknowledged_count = 0
@@ -115,7 +115,7 @@ class Workload:
         """Clean up after the last step."""
 
 
-class PlainProducer(Workload):
+class NonIdempotentProducer(Workload):
     """A non-idempotent acks=all producer. A record whose response was lost may or may not be stored."""
 
     def __init__(self, broker: BrokerProcess, ledger: Ledger) -> None:
@@ -219,13 +219,13 @@ class GroupMember(Workload):
 
 def create_consumer(broker: BrokerProcess, group: str, **options: Any) -> Consumer:
     """Create a consumer with auto-commit disabled."""
-    settings = {
+    config = {
         "bootstrap.servers": broker.bootstrap,
         "group.id": group,
         "enable.auto.commit": False,
         **RECONNECT_CONFIG,
     }
-    return Consumer({**settings, "auto.offset.reset": "earliest", **options})
+    return Consumer({**config, "auto.offset.reset": "earliest", **options})
 
 
 def committed_offset(broker: BrokerProcess, group: str, topic: str) -> int:

@@ -14,7 +14,8 @@ from tests.support import batches
 from tests.support.broker import BrokerProcess, broker_class, is_reference_run
 from tests.support.raw_client import RawClient
 
-# After a kill, Kafka waits for the previous broker session to expire, which takes 9 s by default.
+# Used when the tests run against Apache Kafka, the reference broker. After a kill, Kafka waits for the previous broker
+# session to expire, which takes 9 s by default.
 REFERENCE_PROPERTIES = {"broker.session.timeout.ms": "1000", "broker.heartbeat.interval.ms": "200"}
 
 _counter = itertools.count(1)

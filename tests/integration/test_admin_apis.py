@@ -38,10 +38,10 @@ def test_topic_override_takes_precedence_until_deleted(client: RawClient, make_n
     assert [source for _, _, source in inherited] in ([DEFAULT_SOURCE], [STATIC_BROKER_SOURCE, DEFAULT_SOURCE])
     assert incremental_alter_configs(client, topic, [("max.message.bytes", SET, "5000")]).error_code == 0
     override = ("max.message.bytes", "5000", TOPIC_SOURCE)
-    eventually(lambda: layers() == [override, *inherited], what="the topic's own value")
+    eventually(lambda: layers() == [override, *inherited], what="the topic override to apply")
     assert describe_configs(client, topic, "max.message.bytes")["max.message.bytes"] == ("5000", TOPIC_SOURCE)
     assert incremental_alter_configs(client, topic, [("max.message.bytes", DELETE, None)]).error_code == 0
-    eventually(lambda: layers() == inherited, what="the value below it")
+    eventually(lambda: layers() == inherited, what="the inherited value to apply again")
 
 
 def test_incremental_alter_configs_list_operations_and_errors(client: RawClient, make_name: Callable[..., str]) -> None:
@@ -52,9 +52,9 @@ def test_incremental_alter_configs_list_operations_and_errors(client: RawClient,
         return describe_configs(client, topic, "cleanup.policy")["cleanup.policy"][0]
 
     assert incremental_alter_configs(client, topic, [("cleanup.policy", APPEND, "compact")]).error_code == 0
-    eventually(lambda: policy() == "delete,compact", what="both policies")
+    eventually(lambda: policy() == "delete,compact", what="compact to be appended to the policy")
     assert incremental_alter_configs(client, topic, [("cleanup.policy", SUBTRACT, "delete")]).error_code == 0
-    eventually(lambda: policy() == "compact", what="one policy")
+    eventually(lambda: policy() == "compact", what="delete to be removed from the policy")
     for changes, code in (
         ([("retention.ms", APPEND, "1000")], INVALID_CONFIG),
         ([("no.such.key", SET, "1")], INVALID_CONFIG),
@@ -121,7 +121,7 @@ def test_list_config_resources_filters_by_type(client: RawClient, make_name: Cal
         return {(row.resource_type, row.resource_name) for row in response.config_resources}
 
     expected = {(TOPIC, topic), (CLIENT_METRICS, subscription), (GROUP, group), (BROKER, "1"), (BROKER_LOGGER, "1")}
-    eventually(lambda: listed() >= expected, what="all kinds")
+    eventually(lambda: listed() >= expected, what="all resource types to be listed")
     for kind, name in expected:
         assert (kind, name) in listed(kind)
         assert {found for found, _ in listed(kind)} == {kind}

@@ -71,8 +71,8 @@ def test_admin_state_survives_sigkill(broker_factory: BrokerFactory) -> None:
     broker = broker_factory(AUTHORIZER)
     with RawClient((broker.host, broker.port)) as client:
         alter_admin_state(client)
-        eventually(lambda: describe_admin_state(client) == EXPECTED, what="all is described")
+        eventually(lambda: describe_admin_state(client) == EXPECTED, what="all changes to be visible")
     broker.kill()
     broker.start()
     with RawClient((broker.host, broker.port)) as client:
-        eventually(lambda: describe_admin_state(client) == EXPECTED, what="all is described after the kill")
+        eventually(lambda: describe_admin_state(client) == EXPECTED, what="all changes to be visible after the restart")

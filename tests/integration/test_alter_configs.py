@@ -39,15 +39,16 @@ def test_alter_and_incremental_alter_topic_configs(broker: BrokerProcess, client
 
     assert alter_configs(client, topic, {"compression.type": "gzip"}).error_code == 0
     gzip = ("gzip", TOPIC_SOURCE)
-    eventually(lambda: has_overrides(compression_type=gzip), what="the replacement")
+    eventually(lambda: has_overrides(compression_type=gzip), what="AlterConfigs to replace all overrides")
     assert describe_configs(client, topic, "flush.ms")["flush.ms"] == (str(2**63 - 1), DEFAULT_SOURCE)
 
     assert incremental_alter_configs(client, topic, [("cleanup.policy", SET, "delete")]).error_code == 0
     eventually(
-        lambda: has_overrides(compression_type=gzip, cleanup_policy=("delete", TOPIC_SOURCE)), what="the default set"
+        lambda: has_overrides(compression_type=gzip, cleanup_policy=("delete", TOPIC_SOURCE)),
+        what="an override equal to the default",
     )
     assert incremental_alter_configs(client, topic, [("cleanup.policy", DELETE, None)]).error_code == 0
-    eventually(lambda: has_overrides(compression_type=gzip), what="the override removed")
+    eventually(lambda: has_overrides(compression_type=gzip), what="the override to be removed")
     assert describe_configs(client, topic, "cleanup.policy")["cleanup.policy"] == ("delete", DEFAULT_SOURCE)
 
     assert incremental_alter_configs(client, topic, [("retention.ms", SET, "abc")]).error_code == INVALID_CONFIG
@@ -59,12 +60,12 @@ def test_alter_and_incremental_alter_topic_configs(broker: BrokerProcess, client
     assert dry_run.error_code == 0
     assert incremental_alter_configs(client, topic, [("flush.ms", SET, "777")]).error_code == 0
     after = {"compression_type": gzip, "flush_ms": ("777", TOPIC_SOURCE)}
-    eventually(lambda: has_overrides(**after), what="the last change")
+    eventually(lambda: has_overrides(**after), what="the flush.ms override to apply")
 
     # The new codec applies to later appends without a restart.
     assert incremental_alter_configs(client, topic, [("compression.type", SET, "lz4")]).error_code == 0
     after["compression_type"] = ("lz4", TOPIC_SOURCE)
-    eventually(lambda: has_overrides(**after), what="another codec")
+    eventually(lambda: has_overrides(**after), what="the lz4 override to apply")
     client.append(topic, batches.from_values("v"))
     [stored] = batches.parse(client.fetch_all(topic))
     assert stored.codec == batches.LZ4
@@ -120,21 +121,23 @@ def test_zero_segment_delete_delay(broker_factory, is_reference: bool) -> None:
     broker: BrokerProcess = broker_factory(properties)
     with RawClient(address(broker)) as client:
         for number in range(3):
-            deleted_topic = f"doomed-{number}"
+            deleted_topic = f"to-delete-{number}"
             client.create_topic(deleted_topic, 2)
             client.append(deleted_topic, batches.from_values("v"), 1)
             client.delete_topic(deleted_topic)
 
         def remaining_directories() -> list[str]:
-            return [name for name in os.listdir(broker.data_directory) if name.startswith("doomed")]
+            return [name for name in os.listdir(broker.data_directory) if name.startswith("to-delete")]
 
-        eventually(lambda: not remaining_directories(), what="the directories of deleted topics gone")
+        eventually(lambda: not remaining_directories(), what="the deleted topics' directories to be removed")
 
         client.create_topic("aged", segment_ms="1", retention_ms="1000")
         for number in range(20):
             client.append("aged", batches.build([Record(b"v", timestamp=START + number * 10)]))
-        eventually(lambda: client.start_offset("aged") == 20, what="all expired")
-        eventually(lambda: len(os.listdir(partition_dir(broker, "aged"))) < 7, what="their files gone")
+        eventually(lambda: client.start_offset("aged") == 20, what="all records to expire")
+        eventually(
+            lambda: len(os.listdir(partition_dir(broker, "aged"))) < 7, what="the expired segment files to be removed"
+        )
         assert not list(partition_dir(broker, "aged").glob("*.deleted"))
 
         client.create_topic("rolling", segment_ms="1", retention_ms="-1")
@@ -144,7 +147,7 @@ def test_zero_segment_delete_delay(broker_factory, is_reference: bool) -> None:
         assert logs == list(range(0, 100, 2))
         if not is_reference:  # JVM warm-up would dominate this measurement
             before, start_time = _cpu_s(broker.pid), time.monotonic()
-            eventually(lambda: time.monotonic() - start_time > 1, what="a second of doing nothing")
+            eventually(lambda: time.monotonic() - start_time > 1, what="one idle second to pass")
             assert _cpu_s(broker.pid) - before < 0.5
     start_time = time.monotonic()
     assert broker.stop() in (0, 143)

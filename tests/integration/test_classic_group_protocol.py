@@ -28,7 +28,7 @@ def group(client: RawClient, make_name) -> str:
     return name
 
 
-def _pair(connect: Connect, group: str, **options: int) -> tuple[RawClassicMember, RawClassicMember]:
+def _create_two_member_group(connect: Connect, group: str, **options: int) -> tuple[RawClassicMember, RawClassicMember]:
     """Start two members; the first is the leader."""
     first, second = RawClassicMember(connect(), group, **options), RawClassicMember(connect(), group, **options)
     first.become_stable()
@@ -139,7 +139,7 @@ def test_unassigned_member_gets_empty_assignment(connect: Connect, group: str) -
 
 def test_dead_member_is_removed_after_session_timeout(client: RawClient, connect: Connect, group: str) -> None:
     began = time.monotonic()
-    first, second = _pair(connect, group, session_timeout_ms=6000)
+    first, second = _create_two_member_group(connect, group, session_timeout_ms=6000)
     second.client.close()
     silent_since = time.monotonic()
     while (code := first.heartbeat()) == 0:
@@ -215,7 +215,7 @@ def test_duplicate_instance_id_fences_first_client(client, static_client, make_n
     new = static_client(topic, "a")
     eventually(lambda: new.output == ["assigned [0, 1]"])
     fatal = f"error {KafkaError._FATAL}"  # How librdkafka reports a fenced static member.
-    eventually(lambda: fatal in old.output, what="the older one fenced")
+    eventually(lambda: fatal in old.output, what="the first consumer to be fenced")
     assert fatal not in new.output
 
 
@@ -224,7 +224,7 @@ def _consumer(broker: BrokerProcess, group: str, **config: object) -> Consumer:
     return Consumer(settings | config)
 
 
-def _table(output: str) -> list[dict[str, str]]:
+def _parse_table(output: str) -> list[dict[str, str]]:
     head, *rows = [line.split() for line in output.splitlines() if line.strip() and "has no active" not in line]
     return [dict(zip(head, row, strict=False)) for row in rows]
 
@@ -241,17 +241,17 @@ def test_consumer_groups_tool_describes_active_group(
     eventually(lambda: consumer.poll(1))
     consumer.commit(asynchronous=False)
     common = ("--bootstrap-server", broker.bootstrap, "--group", group, "--describe")
-    [offsets] = _table(tool_host.run("kafka-consumer-groups", *common))
+    [offsets] = _parse_table(tool_host.run("kafka-consumer-groups", *common))
     assert (offsets["TOPIC"], offsets["CURRENT-OFFSET"], offsets["LOG-END-OFFSET"], offsets["LAG"]) == (
         topic,
         "1",
         "3",
         "2",
     )
-    [state] = _table(tool_host.run("kafka-consumer-groups", *common, "--state"))
+    [state] = _parse_table(tool_host.run("kafka-consumer-groups", *common, "--state"))
     assert "Stable" in state.values()
     assert broker.bootstrap in state.values()
-    [member] = _table(tool_host.run("kafka-consumer-groups", *common, "--members"))
+    [member] = _parse_table(tool_host.run("kafka-consumer-groups", *common, "--members"))
     assert member["GROUP"] == group
     consumer.close()
 
@@ -378,5 +378,5 @@ def test_missing_offset_applies_auto_offset_reset(broker: BrokerProcess, client:
             return True
         return message is not None and message.error() is not None
 
-    eventually(poll_fails, what="an error instead of a guess")
+    eventually(poll_fails, what="an offset reset error")
     consumer.close()

@@ -113,11 +113,11 @@ def test_compaction_keeps_latest_value_per_key(
 
 
 def _check_batches(found: list[Batch], sent: dict[int, Batch]) -> None:
-    ends = 0
+    previous_end_offset = 0
     for batch in found:
         assert batch.has_valid_crc
-        assert batch.base_offset >= ends
-        ends = batch.next_offset
+        assert batch.base_offset >= previous_end_offset
+        previous_end_offset = batch.next_offset
         if batch.base_offset in sent:
             original = sent[batch.base_offset]
             assert batch.last_offset_delta == original.last_offset_delta
@@ -172,14 +172,14 @@ def test_tombstones_are_retained_until_delete_horizon(broker: BrokerProcess, cli
         clean_once_more(next(numbers))
         return b"k" not in [record.key for record in batches.parse_records(client.fetch_all(short_retention))]
 
-    eventually(tombstone_is_gone, interval_s=0.5, what="the tombstone dropped")
+    eventually(tombstone_is_gone, interval_s=0.5, what="the tombstone to be removed")
     assert time.monotonic() - start_time > 5
     [tombstone] = [record for record in batches.parse_records(client.fetch_all(long_retention)) if record.key == b"k"]
     assert (tombstone.offset, tombstone.value, tombstone.timestamp) == (1, None, START + 10)
 
 
 DELETE_HORIZON = 0x40
-GAP_END = 22
+LOG_END_OFFSET = 22
 
 
 def _create_log_with_gaps(broker: BrokerProcess, client: RawClient, topic: str) -> list[Batch]:
@@ -193,11 +193,11 @@ def _create_log_with_gaps(broker: BrokerProcess, client: RawClient, topic: str) 
     client.append(topic, _batch((b"filler", b"f" * 800), delta_ms=13))
     client.append(topic, _batch((b"active", b"a" * 1200), delta_ms=14))
     active = active_base_offset(broker, topic)
-    assert active == GAP_END - 1
+    assert active == LOG_END_OFFSET - 1
     wait_until_cleaned(broker, topic, active)
     stored = batches.parse(client.fetch_all(topic))
     offsets = [record.offset for batch in stored for record in batch.records()]
-    assert offsets == [0, 3, 8, 9, *range(12, GAP_END)]
+    assert offsets == [0, 3, 8, 9, *range(12, LOG_END_OFFSET)]
     return stored
 
 
@@ -205,7 +205,7 @@ def test_fetch_skips_compacted_offsets(broker: BrokerProcess, client: RawClient,
     topic = make_name()
     stored = _create_log_with_gaps(broker, client, topic)
     topic_id = client.topic(topic).topic_id
-    for offset in range(GAP_END):
+    for offset in range(LOG_END_OFFSET):
         expected = next(batch.base_offset for batch in stored if batch.last_offset >= offset)
         for size in (1, 50_000_000):
             for version in client.supported_versions("fetch", 4, client.max_version("fetch")):
@@ -226,19 +226,19 @@ async def test_clients_skip_compacted_offsets(broker: BrokerProcess, client: Raw
     topic = make_name()
     stored = _create_log_with_gaps(broker, client, topic)
     offsets = [record.offset for batch in stored for record in batch.records()]
-    for start_offset in range(GAP_END):
+    for start_offset in range(LOG_END_OFFSET):
         expected = [offset for offset in offsets if offset >= start_offset]
         assert _consume_with_confluent(broker.bootstrap, topic, start_offset, len(expected)) == expected
     python_consumer = KafkaConsumer(bootstrap_servers=broker.bootstrap, consumer_timeout_ms=10000)
     python_consumer.assign([TopicPartition(topic, 0)])
-    for start_offset in range(GAP_END):
+    for start_offset in range(LOG_END_OFFSET):
         expected = [offset for offset in offsets if offset >= start_offset]
         python_consumer.seek(TopicPartition(topic, 0), start_offset)
         assert [record.offset for _, record in zip(expected, python_consumer, strict=False)] == expected
     python_consumer.close()
     async with AIOKafkaConsumer(bootstrap_servers=broker.bootstrap) as aio:
         aio.assign([AioTopicPartition(topic, 0)])
-        for start_offset in range(GAP_END):
+        for start_offset in range(LOG_END_OFFSET):
             expected = [offset for offset in offsets if offset >= start_offset]
             aio.seek(AioTopicPartition(topic, 0), start_offset)
             assert [(await asyncio.wait_for(aio.getone(), 10)).offset for _ in expected] == expected

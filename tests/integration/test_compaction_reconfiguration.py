@@ -54,7 +54,10 @@ def test_batches_above_lowered_size_limits_are_compacted(
     client.append(topic, _batch(*((key, b"1") for key in small), codec=codec))
     set_configs(client, topic, max_message_bytes="100000", internal_segment_bytes="100000")
     # Wait until the new limit takes effect.
-    eventually(lambda: client.produce(topic, _batch((b"probe", bytes(200_000)))).error_code == 10, what="the limit")
+    eventually(
+        lambda: client.produce(topic, _batch((b"probe", bytes(200_000)))).error_code == 10,
+        what="the lower size limit to apply",
+    )
     for round_number in range(1, 4):
         client.append(
             topic, _batch(*((key, b"%d" % round_number) for key in small), codec=codec, timestamp=START + 100)
@@ -79,7 +82,7 @@ def test_compaction_after_disabling_compression(broker: BrokerProcess, client: R
         for first in range(0, 300, 50):
             client.append(topic, _batch(*((key, bytes(1500)) for key in keys[first : first + 50])))
     set_configs(client, topic, compression_type="uncompressed")
-    eventually(lambda: _probe_codec(client, topic) == batches.NONE, what="the new codec")
+    eventually(lambda: _probe_codec(client, topic) == batches.NONE, what="the new codec to apply")
     for number in range(1, 4):
         _roll_and_compact(broker, client, topic, number)
         found = _read_latest_values(client, topic)
@@ -111,15 +114,16 @@ def test_switching_between_cleanup_policies(broker: BrokerProcess, client: RawCl
     assert len(batches.parse_records(client.fetch_all(topic))) <= 4
 
     set_configs(client, topic, cleanup_policy="delete", retention_ms="1000")
-    eventually(lambda: client.start_offset(topic) == end + 1, what="compacted segments expired")
+    eventually(lambda: client.start_offset(topic) == end + 1, what="the compacted segments to expire")
     expected.clear()
     set_configs(client, topic, retention_ms="-1")
-    eventually(lambda: _old_record_is_retained(client, topic), what="the longer retention")
+    eventually(lambda: _old_record_is_retained(client, topic), what="unlimited retention to apply")
     first = client.end_offset(topic)
     end = write(6, first_ms=now - 1_800_000)
     assert delete_records(client, topic, first + 2).low_watermark == first + 2
     eventually(
-        lambda: min(partition_dir(broker, topic).glob("*.log")).stem == f"{first + 2:020}", what="segments below gone"
+        lambda: min(partition_dir(broker, topic).glob("*.log")).stem == f"{first + 2:020}",
+        what="segments below the log start offset to be deleted",
     )
     assert _read_latest_values(client, topic, first + 2) == expected
 
@@ -129,7 +133,7 @@ def test_switching_between_cleanup_policies(broker: BrokerProcess, client: RawCl
     assert _read_latest_values(client, topic, first + 2) == expected
     assert len(batches.parse_records(client.fetch_all(topic, offset=first + 2))) <= 4
     set_configs(client, topic, retention_ms="1000")
-    eventually(lambda: client.start_offset(topic) == end + 1, what="expired though compacted")
+    eventually(lambda: client.start_offset(topic) == end + 1, what="retention to delete the compacted segments")
     expected.clear()
 
     set_configs(client, topic, cleanup_policy="compact", retention_ms="1000")

@@ -256,13 +256,13 @@ def test_log_dirs_are_normalized(broker_factory, monkeypatch: pytest.MonkeyPatch
         for topic in topics:
             client.create_topic(topic)
             client.append(topic, batches.from_values(topic))
-        offers_log_dirs = client.supports("describe_log_dirs", 1)
-        if offers_log_dirs:
+        supports_describe_log_dirs = client.supports("describe_log_dirs", 1)
+        if supports_describe_log_dirs:
             assert _log_dirs(client).keys() == {str(absolute), str(relative)}
     assert broker.stop() in (0, 143)
-    where = {topic: [d for d in (absolute, relative) if (d / f"{topic}-0").is_dir()] for topic in topics}
-    assert all(len(found) == 1 for found in where.values())
-    assert {found[0] for found in where.values()} == {absolute, relative}
+    dirs_by_topic = {topic: [d for d in (absolute, relative) if (d / f"{topic}-0").is_dir()] for topic in topics}
+    assert all(len(found) == 1 for found in dirs_by_topic.values())
+    assert {found[0] for found in dirs_by_topic.values()} == {absolute, relative}
     broker.properties["log.dirs"] = f"{absolute},{relative}"
     broker.start()
     with RawClient(address(broker)) as client:
@@ -270,7 +270,7 @@ def test_log_dirs_are_normalized(broker_factory, monkeypatch: pytest.MonkeyPatch
             client.wait_for_topic(topic, 1)
             assert (client.start_offset(topic), client.end_offset(topic)) == (0, 1)
             assert [record.value for record in batches.parse_records(client.fetch_all(topic))] == [topic.encode()]
-        if offers_log_dirs:
+        if supports_describe_log_dirs:
             assert _log_dirs(client).keys() == {str(absolute), str(relative)}
 
 

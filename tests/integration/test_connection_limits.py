@@ -23,7 +23,7 @@ CONCURRENT_CONNECTIONS = 500
 RESPONSE_TIMEOUT_S = 5.0
 MAX_LATENCY_S = 1.0
 FETCH_WAIT_MS = 500
-"""A reset that arrives with a request is detected only when the response is sent."""
+"""Kept short, because the broker notices a reset during a pending Fetch only when it sends the response."""
 MAX_IDLE_MS = 3_000
 CLOSED_BETWEEN_S = (2.9, 8.0)
 KEPT_OPEN_S = 9.0
@@ -35,7 +35,7 @@ def count_descriptors(broker: BrokerProcess) -> int:
 
 def wait_for_descriptor_count(broker: BrokerProcess, expected: int) -> bool:
     """Wait until the broker has about as many descriptors as before."""
-    return eventually(lambda: abs(count_descriptors(broker) - expected) <= 10, what="descriptors")
+    return eventually(lambda: abs(count_descriptors(broker) - expected) <= 10, what="file descriptors to be closed")
 
 
 def reset(client: RawClient) -> None:
@@ -87,7 +87,7 @@ def test_per_ip_limit_is_enforced_and_slots_are_released(broker_factory: BrokerF
     before = count_descriptors(broker)
     for iteration in range(20):
         # Retry: a slot is released only once the broker notices the previous disconnect.
-        clients = [eventually(lambda: try_connect(broker), what="a free place") for _ in range(5)]
+        clients = [eventually(lambda: try_connect(broker), what="a free connection slot") for _ in range(5)]
         with RawClient(address(broker)) as sixth:
             sixth.expect_close()
         assert all(map(is_responsive, clients))
@@ -167,11 +167,11 @@ def test_only_idle_and_stalled_connections_are_closed(broker_factory: BrokerFact
         run_in_background(send_heartbeats),
         ExitStack() as stack,
     ):
-        idle, short, cut = (stack.enter_context(RawClient(address(broker))) for _ in range(3))
+        idle, partial_size_prefix, partial_body = (stack.enter_context(RawClient(address(broker))) for _ in range(3))
         began_idle_s = time.monotonic()
         assert is_responsive(idle)
-        short.socket.sendall(b"\x00\x00")
-        cut.socket.sendall(struct.pack(">i", 100) + bytes(10))
-        for client in (idle, short, cut):
+        partial_size_prefix.socket.sendall(b"\x00\x00")
+        partial_body.socket.sendall(struct.pack(">i", 100) + bytes(10))
+        for client in (idle, partial_size_prefix, partial_body):
             client.expect_close(timeout_s=CLOSED_BETWEEN_S[1])
             assert CLOSED_BETWEEN_S[0] <= time.monotonic() - began_idle_s <= CLOSED_BETWEEN_S[1]

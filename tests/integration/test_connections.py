@@ -33,14 +33,14 @@ def test_unsupported_api_versions_request_gets_v0_response(client: RawClient) ->
     assert response_id == correlation_id
     assert response.error_code == 35
     assert [(row.min_version, row.max_version) for row in response.api_keys if row.api_key == 18] == [(low, high)]
-    new_client = client.request("api_versions", high, client_software_name="probe", client_software_version="1.0")
-    assert new_client.error_code == 0
+    retry_response = client.request("api_versions", high, client_software_name="probe", client_software_version="1.0")
+    assert retry_response.error_code == 0
 
 
 @pytest.mark.parametrize("version", [3, 4])
 def test_api_versions_response_uses_header_v0(client: RawClient, version: int) -> None:
     if not client.supports("api_versions", version):
-        pytest.skip("version not offered")
+        pytest.skip("the broker does not support this version")
     # The client expects no tagged fields in the response header and must consume the whole frame.
     response = client.request("api_versions", version, client_software_name="probe", client_software_version="1.0")
     keys = [row.api_key for row in response.api_keys]
@@ -215,7 +215,7 @@ def _bomb(codec: int) -> bytes:
 
 
 @contextlib.contextmanager
-def _second_client(connection: RawClient, topic: str) -> Iterator[list[float]]:
+def _measure_background_latency(connection: RawClient, topic: str) -> Iterator[list[float]]:
     """Do 20 small produce and fetch round trips a second; yields the list of their durations."""
     latencies: list[float] = []
     stop = threading.Event()
@@ -241,13 +241,13 @@ def test_decompression_bomb_is_bounded(
     broker: BrokerProcess, client: RawClient, connect, make_name, codec: int, compression: str, is_reference: bool
 ) -> None:
     if is_reference and compression == "uncompressed":
-        pytest.skip("the reference inflates the whole batch into its heap")
+        pytest.skip("Apache Kafka decompresses the whole batch into its heap")
     topic, small = make_name("bomb"), make_name("small")
     client.create_topic(topic, compression_type=compression)
     client.create_topic(small)
     before = broker.resident_bytes()
     peak = before
-    with _second_client(connect(), small) as latencies:
+    with _measure_background_latency(connect(), small) as latencies:
         sender = connect(timeout_s=60)
         sender.send("produce", 9, **produce_values(topic, {0: _bomb(codec)}))
         responded = threading.Event()

@@ -76,7 +76,7 @@ INVALID_HEARTBEATS = {
     "a blank rack": ({"member_epoch": 0, "rack_id": ""}, INVALID_REQUEST, "RackId"),
     "no rebalance timeout": ({"member_epoch": 0, "rebalance_timeout_ms": -1}, INVALID_REQUEST, "RebalanceTimeout"),
     "no subscription": ({"member_epoch": 0, "subscribed_topic_names": None}, INVALID_REQUEST, "SubscribedTopic"),
-    "a pause without an instance": ({"member_epoch": -2}, INVALID_REQUEST, "InstanceId"),
+    "a static leave without an instance id": ({"member_epoch": -2}, INVALID_REQUEST, "InstanceId"),
     "a bad regular expression": (
         {"member_epoch": 0, "subscribed_topic_names": None, "subscribed_topic_regex": "("},
         BAD_REGEX,
@@ -231,21 +231,28 @@ def test_rebalance_revokes_only_moved_partitions(
     readers = [BackgroundConsumer(broker, group, topic, owners, "consumer") for _ in range(2)]
     late: BackgroundConsumer | None = None
     try:
-        eventually(lambda: is_fully_assigned(owners, readers), what="two owners")
+        eventually(lambda: is_fully_assigned(owners, readers), what="partitions to be assigned to two consumers")
         before = [set(reader.owned) for reader in readers]
         for reader in readers:
             reader.revoked.clear()
         late = BackgroundConsumer(broker, group, topic, owners, "consumer")
-        eventually(lambda: is_fully_assigned(owners, [*readers, late]), what="three owners")
+        eventually(
+            lambda: is_fully_assigned(owners, [*readers, late]), what="partitions to be assigned to three consumers"
+        )
         for reader, owned in zip(readers, before, strict=True):
             assert reader.revoked == owned - reader.owned, "only reassigned partitions are revoked"
             assert len(reader.owned) == 2
         late.stop()
-        eventually(lambda: is_fully_assigned(owners, readers), what="two owners again")
+        eventually(
+            lambda: is_fully_assigned(owners, readers), what="partitions to return to the two remaining consumers"
+        )
         for partition in range(PARTITIONS):
             client.append(topic, batches.from_values("v"), partition)
         expected = [(partition, 0) for partition in range(PARTITIONS)]
-        eventually(lambda: sorted(readers[0].read + readers[1].read) == expected, what="all records, once")
+        eventually(
+            lambda: sorted(readers[0].read + readers[1].read) == expected,
+            what="each record to be consumed exactly once",
+        )
     finally:
         for reader in (*readers, *([late] if late is not None else [])):
             reader.stop()
@@ -260,9 +267,9 @@ def test_members_of_both_protocols_share_group(
     owners: dict[int, BackgroundConsumer] = {}
     readers = [BackgroundConsumer(broker, group, topic, owners, "classic")]
     try:
-        eventually(lambda: is_fully_assigned(owners, readers), what="the first owner")
+        eventually(lambda: is_fully_assigned(owners, readers), what="the classic consumer's assignment")
         readers.append(BackgroundConsumer(broker, group, topic, owners, "consumer"))
-        eventually(lambda: is_fully_assigned(owners, readers), what="an owner of each protocol")
+        eventually(lambda: is_fully_assigned(owners, readers), what="both consumers to have partitions")
         [row] = [row for row in client.request("list_groups", 5).groups if row.group_id == group]
         assert row.group_type == "consumer"
     finally:

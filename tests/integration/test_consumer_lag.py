@@ -15,7 +15,7 @@ from tests.support.metrics_scraper import scrape
 from tests.support.offsets import commit
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 
 PROPERTIES = {"group.initial.rebalance.delay.ms": "0", "offsets.topic.num.partitions": "5"}
 PARTITIONS, PER_PARTITION = 2, 30

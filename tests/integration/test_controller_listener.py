@@ -37,7 +37,7 @@ class CombinedNode:
 @pytest.fixture
 def combined(broker_factory: BrokerFactory) -> CombinedNode:
     if is_reference_run():
-        pytest.skip("the reference's ports are chosen by its harness")
+        pytest.skip("the Apache Kafka harness configures its own controller listener")
     return CombinedNode(broker_factory)
 
 
@@ -92,8 +92,8 @@ def test_create_topics_through_controller(combined: CombinedNode, controller: Ra
 def test_kafka_tools_work_with_bootstrap_controller(
     combined: CombinedNode, tool: str, arguments: tuple[str, ...], expected: str
 ) -> None:
-    where = ("--bootstrap-controller", f"127.0.0.1:{combined.port}")
-    argv = (*arguments, *where) if tool == "kafka-cluster" else (*where, *arguments)
+    bootstrap_options = ("--bootstrap-controller", f"127.0.0.1:{combined.port}")
+    argv = (*arguments, *bootstrap_options) if tool == "kafka-cluster" else (*bootstrap_options, *arguments)
     result = tool_host.run_unchecked(tool, *argv)
     assert result.code == 0, result.text
     assert expected in result.out

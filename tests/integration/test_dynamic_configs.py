@@ -42,7 +42,7 @@ def test_broker_limit_applies_to_topics_without_override(broker: BrokerProcess, 
             ).error_code
             == 0
         )
-        eventually(lambda: code(inheriting) == MESSAGE_TOO_LARGE, what="the limit")
+        eventually(lambda: code(inheriting) == MESSAGE_TOO_LARGE, what="the size limit to apply")
         assert code(overriding) == 0
         assert (
             incremental_alter_configs(
@@ -50,7 +50,7 @@ def test_broker_limit_applies_to_topics_without_override(broker: BrokerProcess, 
             ).error_code
             == 0
         )
-        eventually(lambda: code(inheriting) == 0, what="the limit to go")
+        eventually(lambda: code(inheriting) == 0, what="the size limit to be removed")
 
 
 def test_cluster_wide_codec_applies_to_next_append(broker: BrokerProcess, client: RawClient, make_name) -> None:
@@ -66,12 +66,12 @@ def test_cluster_wide_codec_applies_to_next_append(broker: BrokerProcess, client
     assert (
         incremental_alter_configs(client, "", [("compression.type", SET, "gzip")], resource_type=BROKER).error_code == 0
     )
-    eventually(lambda: stored_codec() == GZIP, what="the codec")
+    eventually(lambda: stored_codec() == GZIP, what="gzip compression to apply")
     assert (
         incremental_alter_configs(client, "", [("compression.type", DELETE, None)], resource_type=BROKER).error_code
         == 0
     )
-    eventually(lambda: stored_codec() == 0, what="the codec to go")
+    eventually(lambda: stored_codec() == 0, what="the compression override to be removed")
 
 
 def test_a_smaller_segment_size_rolls_at_the_next_append(broker: BrokerProcess, client: RawClient, make_name) -> None:
@@ -116,7 +116,7 @@ def append_config_records(metadata_directory: Path, *records: ConfigRecord) -> N
 
 def test_invalid_stored_configs_are_ignored_with_warning(broker_factory, is_reference: bool) -> None:
     if is_reference:
-        pytest.skip("the reference's log cannot be written by this test")
+        pytest.skip("this test cannot write to Apache Kafka's metadata log")
     broker = broker_factory({"log.retention.hours": "3"})
     with RawClient(address(broker)) as client:
         client.create_topic("t", flush_messages="7")
@@ -154,7 +154,7 @@ def test_invalid_stored_configs_are_ignored_with_warning(broker_factory, is_refe
 
 def test_max_connections_is_dynamic_and_survives_restart(broker_factory, is_reference: bool) -> None:
     if is_reference:
-        pytest.skip("the reference counts connections to itself and cannot stop under this limit")
+        pytest.skip("Apache Kafka counts its internal connections and cannot shut down under this limit")
     broker = broker_factory()
 
     def can_connect() -> bool:
@@ -171,7 +171,7 @@ def test_max_connections_is_dynamic_and_survives_restart(broker_factory, is_refe
             incremental_alter_configs(client, "1", [("max.connections", SET, "1")], resource_type=BROKER).error_code
             == 0
         )
-        eventually(lambda: not can_connect(), what="the limit")
+        eventually(lambda: not can_connect(), what="the connection limit to apply")
     broker.restart()
 
     def try_remove_limit() -> bool:
@@ -189,6 +189,6 @@ def test_max_connections_is_dynamic_and_survives_restart(broker_factory, is_refe
         except ConnectionClosed:
             return False
 
-    eventually(try_remove_limit, what="the only connection")
+    eventually(try_remove_limit, what="the only connection slot to become free")
     with RawClient(address(broker)):
-        eventually(can_connect, what="the limit to go")
+        eventually(can_connect, what="the connection limit to be removed")

@@ -22,7 +22,7 @@ from tests.support.entry_point import HEALTHCHECK, WITHOUT_PRIVILEGES, EntryPoin
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="about the image's own script")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")
 
 GRACE_S = 10
 START_LIMIT_S = 15
@@ -70,7 +70,7 @@ def test_signal_triggers_clean_shutdown(make_entrypoint: EntrypointFactory, numb
 
     container.start(timeout_s=START_LIMIT_S)
     assert "torn" not in container.log_text() and "unclean" not in container.log_text()
-    assert not clean_shutdown_marker(container).exists(), "a SIGKILL from now on is an unclean stop"
+    assert not clean_shutdown_marker(container).exists(), "the marker must be removed at startup"
     with RawClient((container.host, container.port)) as client:
         assert client.end_offset("t") == 1
 
@@ -84,14 +84,14 @@ def test_signal_during_early_startup_terminates_process(make_entrypoint: Entrypo
     assert container.stop(timeout_s=GRACE_S) == 0
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a process the first one")
+@pytest.mark.skipif(os.geteuid() != 0, reason="creating a PID namespace requires root")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signals_are_handled_as_pid_1(make_entrypoint: EntrypointFactory, number: signal.Signals) -> None:
     container = make_entrypoint()
     container.wrapper = ("unshare", "--pid", "--fork")
     container.start()
-    first = int(Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text())
-    os.kill(first, number)
+    init_pid = int(Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text())
+    os.kill(init_pid, number)
     assert container.wait(timeout_s=GRACE_S) == 0
     assert clean_shutdown_marker(container).exists()
 
@@ -126,7 +126,7 @@ def test_read_only_directory_fails_startup(make_entrypoint: EntrypointFactory) -
     container.start()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing a directory's owner requires root")
 def test_directory_owned_by_other_user_fails_startup(make_entrypoint: EntrypointFactory) -> None:
     container = make_entrypoint()
     container.wrapper = WITHOUT_PRIVILEGES

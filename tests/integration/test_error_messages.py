@@ -102,7 +102,7 @@ def heartbeat(**fields: Any) -> InvalidRequest:
 TOPIC, BROKER, LOGGER, METRICS, GROUP = 2, 4, 8, 16, 32
 SET, APPEND = 0, 2
 ENTITY = {"user": "a"}
-SIMPLE = batches.from_values
+make_batch = batches.from_values
 IDEMPOTENT = {"producer_id": 77, "producer_epoch": 0}
 TRANSACTIONAL = IDEMPOTENT | {"base_sequence": 0, "attributes": batches.TRANSACTIONAL}
 ACL = {"resource_type": 2, "resource_name": "t", "resource_pattern_type": 3, "principal": "User:a", "host": "*"}
@@ -229,15 +229,15 @@ INVALID_REQUESTS: list[InvalidRequest] = [
     heartbeat(rebalance_timeout_ms=-1),
     heartbeat(instance_id=""),
     heartbeat(rack_id=""),
-    *(produce(SIMPLE("x"), topic, number) for topic, number in (("nope", 0), ("t", 9), ("__consumer_offsets", 0))),
-    produce(SIMPLE("x"), acks=2),
-    *(produce(batch) for batch in (None, b"", SIMPLE("x") * 2)),
-    *(produce(SIMPLE("x", **{field: 5})) for field in ("magic", "crc", "base_offset", "count")),
-    produce(SIMPLE("x", attributes=batches.CONTROL)),
-    produce(SIMPLE("x", timestamp=4_102_444_800_000)),
-    produce(SIMPLE("x" * 2_000_000)),
-    produce(SIMPLE("x", **TRANSACTIONAL)),
-    produce(SIMPLE("x", **TRANSACTIONAL), transactional_id="nobody"),
+    *(produce(make_batch("x"), topic, number) for topic, number in (("nope", 0), ("t", 9), ("__consumer_offsets", 0))),
+    produce(make_batch("x"), acks=2),
+    *(produce(batch) for batch in (None, b"", make_batch("x") * 2)),
+    *(produce(make_batch("x", **{field: 5})) for field in ("magic", "crc", "base_offset", "count")),
+    produce(make_batch("x", attributes=batches.CONTROL)),
+    produce(make_batch("x", timestamp=4_102_444_800_000)),
+    produce(make_batch("x" * 2_000_000)),
+    produce(make_batch("x", **TRANSACTIONAL)),
+    produce(make_batch("x", **TRANSACTIONAL), transactional_id="nobody"),
 ]
 
 
@@ -268,7 +268,7 @@ def test_error_responses_include_message(prepared_client: RawClient) -> None:
     missing_messages = []
     for api, version, values in INVALID_REQUESTS:
         found = list(iter_errors(prepared_client.request(api, version, **values)))
-        assert found, f"not refused: {api} {values}"
+        assert found, f"request was not rejected: {api} {values}"
         missing_messages += [
             (api, values, code, text) for code, text in found if len((text or "").split()) < MIN_MESSAGE_WORDS
         ]

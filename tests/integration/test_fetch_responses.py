@@ -91,7 +91,7 @@ def test_max_bytes_applies_across_partitions(client: RawClient, make_name) -> No
             assert row.error_code == 0
             total += len(row.records)
             complete_batches = batches.parse(row.records)
-            assert complete_batches or not row.records, "a cut-off batch without a complete one before it"
+            assert complete_batches or not row.records, "a partial batch must follow a complete batch"
             for found in complete_batches:
                 assert found.base_offset == position[row.partition_index]
                 position[row.partition_index] = found.next_offset

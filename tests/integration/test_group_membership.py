@@ -99,7 +99,9 @@ def test_initial_delay_applies_to_group_that_became_empty(broker_factory) -> Non
             assert [member.heartbeat() for member in members] == [0, 0]
 
 
-def _static_pair(connect: Callable[..., RawClient], group: str) -> tuple[RawClassicMember, RawClassicMember]:
+def _create_two_static_members(
+    connect: Callable[..., RawClient], group: str
+) -> tuple[RawClassicMember, RawClassicMember]:
     """Bring up static members a (leader) and b and give them assignments."""
     a = RawClassicMember(connect(), group, instance="a", session_timeout_ms=20000)
     b = RawClassicMember(connect(), group, instance="b", session_timeout_ms=20000)
@@ -119,7 +121,7 @@ def _static_pair(connect: Callable[..., RawClient], group: str) -> tuple[RawClas
 def test_restarted_static_member_keeps_assignment(client: RawClient, connect, make_name) -> None:
     group = make_name("static")
     find_coordinator(client, group)
-    a, b = _static_pair(connect, group)
+    a, b = _create_two_static_members(connect, group)
     for member in (b, a):  # the leader last
         old_id, generation = member.member_id, member.generation
         member.client.close()
@@ -138,7 +140,7 @@ def test_duplicate_instance_id_fences_first_member(client: RawClient, connect, m
     topic, group = make_name(), make_name("static")
     client.create_topic(topic)
     find_coordinator(client, group)
-    a, b = _static_pair(connect, group)
+    a, b = _create_two_static_members(connect, group)
     newer = RawClassicMember(connect(), group, instance="a", session_timeout_ms=20000)
     newer.join()
     assert newer.sync() == b"for a"
@@ -154,7 +156,7 @@ def test_duplicate_instance_id_fences_first_member(client: RawClient, connect, m
 def test_admin_removes_static_member(client: RawClient, connect, make_name) -> None:
     group = make_name("static")
     find_coordinator(client, group)
-    _, b = _static_pair(connect, group)
+    _, b = _create_two_static_members(connect, group)
     rows = [{"member_id": "", "group_instance_id": "a"}, {"member_id": "", "group_instance_id": "ghost"}]
     response = client.request("leave_group", 4, group_id=group, members=rows)
     assert response.error_code == 0
@@ -172,7 +174,7 @@ def test_admin_removes_static_member(client: RawClient, connect, make_name) -> N
 def test_static_members_survive_broker_restart(broker: BrokerProcess, client: RawClient, connect, make_name) -> None:
     group = make_name("static")
     find_coordinator(client, group)
-    members = _static_pair(connect, group)
+    members = _create_two_static_members(connect, group)
     generation = members[0].generation
     broker.restart()
     with RawClient(address(broker)) as new_client, RawClient(address(broker)) as second_client:
@@ -217,7 +219,7 @@ def test_describe_groups(client: RawClient, connect, make_name, version: int) ->
     assert member.member_id in {found.member_id for found in row.members}
     assert len(row.members) == 2
     assert row.protocol_data == ""
-    # Metadata is shown in Stable only; the old assignment stays.
+    # Member metadata is returned only in the Stable state. The previous assignment is still returned.
     described = {found.member_id: (found.member_metadata, found.member_assignment) for found in row.members}
     assert described == {member.member_id: (b"", assignment), waiting.member_id: (b"", b"")}
     member.send_join()

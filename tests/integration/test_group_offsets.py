@@ -221,7 +221,7 @@ def test_topic_deletion_removes_offsets(client: RawClient, connect, make_name, w
         commit(client, group, old, 500)
         commit(client, group, other, 3)
     client.delete_topic(old)
-    eventually(lambda: fetch_committed(client, group, old) == NO_COMMIT, what="offset gone")
+    eventually(lambda: fetch_committed(client, group, old) == NO_COMMIT, what="the committed offset to be deleted")
     assert fetch_committed(client, group, other)[0] == 3
     assert describe(client, group).group_state == ("Stable" if with_member else "Empty")
     client.create_topic(old)

@@ -18,7 +18,7 @@ from tests.support.raw_client import RawClient, eventually
 
 PROPERTIES = {"offsets.topic.num.partitions": "1"}
 PARTITIONS = 12
-MEMBER = Path(__file__).parents[1] / "support" / "consumer_process.py"
+CONSUMER_SCRIPT = Path(__file__).parents[1] / "support" / "consumer_process.py"
 
 
 class ConsumerProcess(LineProcess):
@@ -28,7 +28,7 @@ class ConsumerProcess(LineProcess):
         self.owned: set[int] = set()
         self.read: set[int] = set()
         self.errors: list[str] = []
-        super().__init__(self._on_line, str(MEMBER), client, broker.bootstrap, group, topic, assignor)
+        super().__init__(self._on_line, str(CONSUMER_SCRIPT), client, broker.bootstrap, group, topic, assignor)
 
     def _on_line(self, line: str) -> None:
         kind, _, text = line.partition(" ")
@@ -68,7 +68,7 @@ def _is_fully_assigned(members: list[ConsumerProcess]) -> bool:
 
 
 MIXED = ["confluent", "aiokafka", "confluent", "aiokafka", "confluent"]
-RUNS = {"range": MIXED, "roundrobin": MIXED, "cooperative-sticky": ["confluent"] * 5}
+CLIENTS_BY_ASSIGNOR = {"range": MIXED, "roundrobin": MIXED, "cooperative-sticky": ["confluent"] * 5}
 
 
 @pytest.fixture
@@ -82,14 +82,14 @@ def all_consumers() -> Iterator[list[ConsumerProcess]]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("assignor", RUNS)
+@pytest.mark.parametrize("assignor", CLIENTS_BY_ASSIGNOR)
 def test_no_records_are_lost_as_members_join_leave_and_crash(
     broker: BrokerProcess, client: RawClient, all_consumers: list[ConsumerProcess], make_name, assignor: str
 ) -> None:
     topic, group = make_name(), make_name("group")
     client.create_topic(topic, PARTITIONS)
     find_coordinator(client, group)
-    kinds = RUNS[assignor]
+    kinds = CLIENTS_BY_ASSIGNOR[assignor]
 
     def add() -> ConsumerProcess:
         all_consumers.append(ConsumerProcess(kinds[len(all_consumers)], broker, group, topic, assignor))
@@ -100,15 +100,15 @@ def test_no_records_are_lost_as_members_join_leave_and_crash(
         for _ in range(4):
             running.append(add())
             time.sleep(1)  # Stagger the joins.
-        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="four owners")
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="four consumers to have partitions")
         assert running.pop(0).close() == 0
-        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="three owners")
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="a rebalance after the leave")
         running.pop(0).kill()
-        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="two owners")
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="a rebalance after the crash")
         running.append(add())
-        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="three owners again")
+        eventually(lambda: _is_fully_assigned(running), timeout_s=60, what="a rebalance after the join")
         eventually(lambda: len(acknowledged) > 200)
-    eventually(lambda: describe(client, group).group_state == "Stable", what="the last rebalance is over")
+    eventually(lambda: describe(client, group).group_state == "Stable", what="the group to become stable")
 
     def missing() -> list[int]:
         return sorted(set(acknowledged).difference(*(member.read for member in all_consumers)))

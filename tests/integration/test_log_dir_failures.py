@@ -16,7 +16,7 @@ from tests.support.groups import find_coordinator
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
 from tests.support.transactional_producer import RawProducer
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="looks at Odradek's own process and directories")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="inspects Odradek's process and log directories")
 
 NOT_LEADER = 6
 KAFKA_STORAGE_ERROR = 56
@@ -260,7 +260,7 @@ def test_metadata_directory_failure_under_load_logs_no_traceback(
         RawProducer(client, "id").init().add_partitions("t", *range(PARTITION_COUNT))
         worker = threading.Thread(target=write_until_disconnected, args=(broker,))
         worker.start()
-        eventually(lambda: "new-20" in client.topic_names(), what="work under way")
+        eventually(lambda: "new-20" in client.topic_names(), what="the workload to start")
     for name in removed_dirs:
         shutil.rmtree(dirs[name], ignore_errors=True)  # the broker is still writing to it
     assert broker.wait(timeout_s=DETECTION_TIMEOUT_S) == 1
@@ -294,11 +294,11 @@ def test_broker_survives_directory_failure_under_coordinator_load(
         RawProducer(client, "id").init().add_partitions("t", *range(PARTITION_COUNT))
         worker = threading.Thread(target=write_until_disconnected, args=(broker,))
         worker.start()
-        eventually(lambda: "new-20" in client.topic_names(), what="work under way")
+        eventually(lambda: "new-20" in client.topic_names(), what="the workload to start")
         shutil.rmtree(second, ignore_errors=True)
         eventually(lambda: f"log directory offline dir={second} " in broker.log_text(), timeout_s=DETECTION_TIMEOUT_S)
         seen = len(client.topic_names())
-        eventually(lambda: len(client.topic_names()) > seen + 20, what="work that goes on")
+        eventually(lambda: len(client.topic_names()) > seen + 20, what="the workload to continue")
     assert broker.stop() == 0
     worker.join()
     text = broker.log_text()

@@ -25,7 +25,7 @@ from tests.support.log_dirs import (
 from tests.support.metrics_scraper import Labels, scrape
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 
 KIB, MIB = 1 << 10, 1 << 20
 LOG_METRICS = ("size", "logstartoffset", "logendoffset", "numlogsegments")
@@ -44,7 +44,7 @@ def log_metrics(scraped: Mapping[str, Mapping[Labels, float]], topic: str) -> di
     }
 
 
-def check_sums(broker: BrokerProcess, client: RawClient) -> None:
+def check_log_dir_totals(broker: BrokerProcess, client: RawClient) -> None:
     """Check the per-directory totals against DescribeLogDirs."""
     scraped = scrape(broker)
     listed = {path: logs_in(result) for path, result in describe(client).items()}
@@ -67,18 +67,18 @@ def test_metrics_during_and_after_move(broker_factory: BrokerFactory, tmp_path: 
         before = log_metrics(scrape(broker), "t")
         assert {name: len(series) for name, series in before.items()} == dict.fromkeys(LOG_METRICS, 1)
         assert list(before["logendoffset"].values()) == [6 * KIB]
-        check_sums(broker, client)
+        check_log_dir_totals(broker, client)
 
         set_move_throttle(client, 0)
         assert move(client, b, "t") == 0
         eventually(lambda: future_log_in(client, b, "t"))
         eventually(lambda: _is_copy_stalled(client, b))
         assert log_metrics(scrape(broker), "t") == before
-        check_sums(broker, client)
+        check_log_dir_totals(broker, client)
         set_move_throttle(client, None)
         wait_until_only_in(client, b, "t")
         assert log_metrics(scrape(broker), "t") == before
-        check_sums(broker, client)
+        check_log_dir_totals(broker, client)
     text = broker.http_get("/metrics")
     assert "future" not in "".join(line for line in text.splitlines() if 'topic="t"' in line)
 
@@ -105,6 +105,6 @@ def test_offline_directory_metrics(broker_factory: BrokerFactory, tmp_path: Path
     assert list(scraped["kafka_log_logmanager_offlinelogdirectorycount"].values()) == [1]
     assert list(scraped["kafka_server_replicamanager_offlinereplicacount"].values()) == [1]
     partitions = {dict(labels)["partition"] for labels in log_metrics(scraped, "t")["size"]}
-    assert partitions == {"0"}, "no series of a log that is not there"
+    assert partitions == {"0"}, "an offline partition must have no log metrics"
     broker.close()
     broker.log_path.write_text("")  # discard the expected errors

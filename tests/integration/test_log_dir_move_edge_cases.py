@@ -57,7 +57,7 @@ def start_broker(broker_factory: BrokerFactory, *directories: Path) -> BrokerPro
         {"segment_bytes": str(MIB)},
         {"message_timestamp_type": "LogAppendTime", "compression_type": "gzip"},
     ],
-    ids=["preallocated", "flushed at once", "many segments", "recompressed"],
+    ids=["preallocated", "flushed on every append", "many segments", "recompressed"],
 )
 def test_repeated_moves_under_load(broker_factory: BrokerFactory, tmp_path: Path, configs: dict[str, str]) -> None:
     a, b = new_directories(tmp_path, 2)
@@ -70,7 +70,7 @@ def test_repeated_moves_under_load(broker_factory: BrokerFactory, tmp_path: Path
                 wait_until_only_in(client, destination, "t")
                 workload.wait_for_more(100)
         data = client.fetch_all("t")
-        eventually(lambda: not partition_dir_names(a, "t"), what="the source is deleted")
+        eventually(lambda: not partition_dir_names(a, "t"), what="the source log to be deleted")
     broker.restart()
     wait_for_leaders(broker, "t")
     with RawClient(address(broker)) as client:
@@ -98,8 +98,8 @@ def test_move_preserves_indexes_epochs_and_producer_state(broker_factory: Broker
             wait_until_only_in(client, destination, "t")
             assert {at: client.list_offset("t", at).offset for at in before} == before
             assert _epoch_end(client) == epochs
-            assert producer.send(client, 45, 5) == (0, 135), "a repeated batch is recognised"
-            assert producer.send(client, 60, 5)[0] == 45, "a gap is noticed"
+            assert producer.send(client, 45, 5) == (0, 135), "a duplicate batch must be deduplicated"
+            assert producer.send(client, 60, 5)[0] == 45, "a sequence gap must be rejected"
 
 
 def _epoch_end(client: RawClient) -> tuple[int, int, int]:
@@ -150,11 +150,11 @@ def test_concurrent_moves(broker_factory: BrokerFactory, tmp_path: Path) -> None
                 path: sorted(partition for _, partition in logs) for path, logs in listed.items()
             } == {str(a): [], str(b): list(range(0, count, 2)), str(c): list(range(1, count, 2))}
 
-        eventually(all_moves_completed, timeout_s=60, what="all are where they shall be")
+        eventually(all_moves_completed, timeout_s=60, what="all moves to complete")
         for partition in range(count):
             stored = batches.parse_records(client.fetch_all("t", partition))
             assert [record.value for record in stored] == [b"%d-%d" % (partition, number) for number in range(100)]
-        eventually(lambda: not list(a.glob("t-*")), what="the sources are deleted")
+        eventually(lambda: not list(a.glob("t-*")), what="the source logs to be deleted")
         if not is_reference_run():  # Kafka does not rewrite the checkpoints of an empty directory
             eventually(lambda: not any(checkpointed_offsets(a, "t", partition) for partition in range(count)))
     check_health(broker)
@@ -168,7 +168,7 @@ def test_offsets_topic_partition_moves(broker_factory: BrokerFactory, tmp_path: 
         commit(client, "before", "t", 1)
         [source_dir] = replica_locations(client, OFFSETS)
         destination = b if source_dir == str(a) else a
-        with traffic(broker, "t", group="on its way") as workload:
+        with traffic(broker, "t", group="active-group") as workload:
             assert move(client, destination, OFFSETS) == 0
             commit(client, "during", "t", 2)
             wait_until_only_in(client, destination, OFFSETS)
@@ -176,9 +176,9 @@ def test_offsets_topic_partition_moves(broker_factory: BrokerFactory, tmp_path: 
             commit(client, "after", "t", 3)
         read = sum(map(len, workload.read.values()))
         reported = {
-            group: fetch_committed(client, group, "t")[0] for group in ("before", "during", "after", "on its way")
+            group: fetch_committed(client, group, "t")[0] for group in ("before", "during", "after", "active-group")
         }
-        assert reported == {"before": 1, "during": 2, "after": 3, "on its way": read}
+        assert reported == {"before": 1, "during": 2, "after": 3, "active-group": read}
     broker.kill()
     broker.start()
     wait_for_leaders(broker, OFFSETS)

@@ -54,7 +54,7 @@ PARTITION_MIB = 33
 # Kafka allows an initial burst of ten seconds' quota.
 SLOW_BYTES_PER_SECOND = MIB // 4
 REQUEST_TIMED_OUT = 7
-RECOVERY, START, WATERMARK, CLEANER = (
+RECOVERY_CHECKPOINT, LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, CLEANER_CHECKPOINT = (
     "recovery-point-offset-checkpoint",
     "log-start-offset-checkpoint",
     "replication-offset-checkpoint",
@@ -86,11 +86,11 @@ def wait_for_copy_progress(client: RawClient, directory: Path, topic: str) -> li
 
     def has_decreased() -> bool:
         found = future_log_in(client, directory, topic)
-        assert found is not None, "the move is over before it could be watched"
+        assert found is not None, "the move completed before its progress could be observed"
         lags.append(found.lag)
         return found.lag < lags[0] - KIB // 2
 
-    eventually(has_decreased, what="the lag falls")
+    eventually(has_decreased, what="the future log's lag to decrease")
     return lags
 
 
@@ -113,7 +113,7 @@ def test_partition_moves_under_load(broker_factory: BrokerFactory, tmp_path: Pat
             assert move(client, a, "t") == 0
             wait_until_only_in(client, a, "t")
             assert partition_dir_names(a, "t") == ["t-0"]
-            eventually(lambda: not partition_dir_names(b, "t"), what="the given-up copy is deleted")
+            eventually(lambda: not partition_dir_names(b, "t"), what="the cancelled future log to be deleted")
             workload.wait_for_more()
 
             assert [move(client, b, "t"), move(client, b, "t")] == [0, 0]
@@ -123,10 +123,13 @@ def test_partition_moves_under_load(broker_factory: BrokerFactory, tmp_path: Pat
             assert move(client, b, "t") == 0
             workload.wait_for_more()
             assert replica_locations(client, "t", 1).keys() == replica_locations(client, "t", 2).keys() == {str(a)}
-        eventually(lambda: not partition_dir_names(a, "t"), what="the source is deleted")
+        eventually(lambda: not partition_dir_names(a, "t"), what="the source log to be deleted")
         assert partition_dir_names(b, "t") == ["t-0"]
-        eventually(lambda: not checkpointed_offsets(a, "t"), what="no row in the source")
-        eventually(lambda: {RECOVERY, WATERMARK} <= checkpointed_offsets(b, "t").keys(), what="rows in the destination")
+        eventually(lambda: not checkpointed_offsets(a, "t"), what="the source checkpoint entries to be removed")
+        eventually(
+            lambda: {RECOVERY_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT} <= checkpointed_offsets(b, "t").keys(),
+            what="checkpoint entries in the destination",
+        )
         before = [(client.end_offset("t", partition), client.fetch_all("t", partition)) for partition in range(3)]
     broker.restart()
     wait_for_leaders(broker, "t", 3)
@@ -167,28 +170,35 @@ def test_compaction_continues_after_move(broker_factory: BrokerFactory, tmp_path
         keep_directory_non_empty(client, a)
         write(client, 1)
         cleaned = int(newest_file(a / "c-0", ".log").stem)
-        eventually(lambda: checkpointed_offsets(a, "c").get(CLEANER, 0) >= cleaned, what="cleaned in A")
+        eventually(
+            lambda: checkpointed_offsets(a, "c").get(CLEANER_CHECKPOINT, 0) >= cleaned,
+            what="compaction in the source directory",
+        )
         set_move_throttle(client, 0)
         assert move(client, b, "c") == 0
         assert eventually(lambda: future_log_in(client, b, "c"))
         write(client, 2)
         set_move_throttle(client, None)
         wait_until_only_in(client, b, "c")
-        eventually(lambda: not checkpointed_offsets(a, "c"), what="no row in the source")
+        eventually(lambda: not checkpointed_offsets(a, "c"), what="the source checkpoint entries to be removed")
         eventually(
-            lambda: checkpointed_offsets(b, "c").get(CLEANER, 0) >= cleaned, what="the row is in the destination"
+            lambda: checkpointed_offsets(b, "c").get(CLEANER_CHECKPOINT, 0) >= cleaned,
+            what="a cleaner checkpoint entry in the destination",
         )
         write(client, 3)
         cleaned = int(newest_file(b / "c-0", ".log").stem)
-        eventually(lambda: checkpointed_offsets(b, "c").get(CLEANER, 0) >= cleaned, what="cleaned in B")
+        eventually(
+            lambda: checkpointed_offsets(b, "c").get(CLEANER_CHECKPOINT, 0) >= cleaned,
+            what="compaction in the destination directory",
+        )
         stored = batches.parse_records(client.fetch_all("c"))
         assert {record.key: record.value for record in stored} == newest_values | {b"roll": b"roll"}
-        assert len(stored) < 20, "cleaned: far less than was written"
+        assert len(stored) < 20, "compaction must remove most records"
     broker.restart()
     wait_for_leaders(broker, "c")
     with RawClient(address(broker)) as client:
         assert batches.parse_records(client.fetch_all("c")) == stored
-    eventually(lambda: not partition_dir_names(a, "c"), what="the source is deleted")
+    eventually(lambda: not partition_dir_names(a, "c"), what="the source log to be deleted")
     assert partition_dir_names(b, "c") == ["c-0"]
 
 
@@ -210,16 +220,19 @@ def test_retention_and_delete_records_work_during_and_after_move(broker_factory:
         set_move_throttle(client, None)
         wait_until_only_in(client, b, "r")
         assert client.start_offset("r") == start
-        eventually(lambda: checkpointed_offsets(b, "r").get(START) == start, what="the start is in B's checkpoint")
+        eventually(
+            lambda: checkpointed_offsets(b, "r").get(LOG_START_CHECKPOINT) == start,
+            what="the log start offset to be checkpointed in the destination",
+        )
         stored = batches.parse_records(client.fetch_all("r", offset=start))
         assert [record.offset for record in stored if record.offset >= start] == list(range(start, 12 * KIB))
         set_configs(client, "r", retention_bytes=str(MIB))
         fill(client, "r", 0, 3)
-        eventually(lambda: client.start_offset("r") > 12 * KIB, what="retention in B")
+        eventually(lambda: client.start_offset("r") > 12 * KIB, what="retention in the destination directory")
         start, end = client.start_offset("r"), client.end_offset("r")
         eventually(
             lambda: not checkpointed_offsets(a, "r") and not partition_dir_names(a, "r"),
-            what="nothing left in the source",
+            what="the source log and its checkpoint entries to be deleted",
         )
     broker.restart()
     wait_for_leaders(broker, "r")
@@ -266,7 +279,8 @@ def test_move_is_redirected_to_third_directory(broker_factory: BrokerFactory, tm
         set_move_throttle(client, None)
         wait_until_only_in(client, c, "t")
         eventually(
-            lambda: not partition_dir_names(a, "t") and not partition_dir_names(b, "t"), what="only C has a folder"
+            lambda: not partition_dir_names(a, "t") and not partition_dir_names(b, "t"),
+            what="the source log and the first future log to be deleted",
         )
         assert partition_dir_names(c, "t") == ["t-0"]
 
@@ -282,7 +296,8 @@ def test_topic_is_deleted_during_move(broker_factory: BrokerFactory, tmp_path: P
         assert eventually(lambda: future_log_in(client, b, "t"))
         client.delete_topic("t")
         eventually(
-            lambda: not partition_dir_names(a, "t") and not partition_dir_names(b, "t"), what="both folders are deleted"
+            lambda: not partition_dir_names(a, "t") and not partition_dir_names(b, "t"),
+            what="the current and future logs to be deleted",
         )
         assert not replica_locations(client, "t")
         client.create_topic("t")
@@ -364,7 +379,7 @@ def test_invalid_moves_are_rejected(broker_factory: BrokerFactory, tmp_path: Pat
         client.append(LONG_TOPIC_NAME, batches.from_values("still"))
         client.delete_topic(LONG_TOPIC_NAME)
         # The directory name may be truncated when it is marked for deletion.
-        eventually(lambda: not list(tmp_path.glob("disk-?/nnn*")), what="the folder is deleted")
+        eventually(lambda: not list(tmp_path.glob("disk-?/nnn*")), what="the partition directory to be deleted")
         client.create_topic(LONG_TOPIC_NAME)
         assert client.append(LONG_TOPIC_NAME, batches.from_values("again")) == 0
     broker.restart()

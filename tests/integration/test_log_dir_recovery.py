@@ -42,7 +42,7 @@ def _read_checkpoint(path: Path) -> list[str]:
 def test_corrupt_checkpoints_are_rebuilt(broker: BrokerProcess, make_name, damage: str, is_reference: bool) -> None:
     """Apply the same corruption to every checkpoint file, then restart."""
     if is_reference and damage in ("garbage", "version 9", "count too large"):
-        pytest.skip("the reference takes a directory with an unreadable checkpoint offline")
+        pytest.skip("Apache Kafka takes a directory with an unreadable checkpoint offline")
     topic = make_name("checkpoint")
     with RawClient(address(broker)) as client:
         client.create_topic(topic, segment_ms="3", retention_ms="-1")
@@ -73,7 +73,7 @@ def test_corrupt_checkpoints_are_rebuilt(broker: BrokerProcess, make_name, damag
 
 
 def test_unrelated_files_and_dangling_links_are_untouched(broker: BrokerProcess, make_name) -> None:
-    topic, deleted_topic = make_name("foreign"), make_name("doomed")
+    topic, deleted_topic = make_name("foreign"), make_name("to-delete")
     with RawClient(address(broker)) as client:
         for name in (topic, deleted_topic):
             client.create_topic(name)
@@ -109,7 +109,7 @@ def test_unrelated_directories_are_ignored_or_reported(broker: BrokerProcess, ma
     try:
         broker.wait_ready()
     except Exception:
-        assert broker.process is None, "it neither ran nor ended"
+        assert broker.process is None, "the broker neither became ready nor exited"
         assert name in broker.log_text()
     else:
         with RawClient(address(broker)) as client:
@@ -161,8 +161,11 @@ def test_interrupted_compaction_and_deletion_are_recovered(broker: BrokerProcess
             assert client.list_offset(topic, START + 5).offset == 5
         assert not any(name == "my.topic-1" for name in client.topic_names())
         for topic in topics:
-            eventually(lambda topic=topic: not _leftover_files(partition_dir(broker, topic)), what="left-overs removed")
-        eventually(lambda: not deleted_dir.exists(), what="deleted folder removed")
+            eventually(
+                lambda topic=topic: not _leftover_files(partition_dir(broker, topic)),
+                what="leftover files to be removed",
+            )
+        eventually(lambda: not deleted_dir.exists(), what="the -delete directory to be removed")
     del broker.properties["log.segment.delete.delay.ms"], broker.properties["file.delete.delay.ms"]
 
 

@@ -37,8 +37,8 @@ def _replace_length(length: int) -> Callable[[Path, bytes], None]:
     return damage
 
 
-TORN: dict[str, tuple[Callable[[Path, bytes], None], int]] = {
-    "half a batch more": (_append_half_a_batch, 100),
+TORN_WRITE_CASES: dict[str, tuple[Callable[[Path, bytes], None], int]] = {
+    "trailing partial batch": (_append_half_a_batch, 100),
     "payload byte flipped": (_flip_payload_byte, 99),
     "length too large": (_replace_length(0x7FFFFFFF), 99),
     "length zero": (_replace_length(0), 99),
@@ -48,7 +48,7 @@ TORN: dict[str, tuple[Callable[[Path, bytes], None], int]] = {
 
 def test_torn_last_batch_is_truncated(broker: BrokerProcess, make_name) -> None:
     """Test every variant in one restart, with one topic per variant."""
-    topics = {name: make_name("torn") for name in TORN}
+    topics = {name: make_name("torn") for name in TORN_WRITE_CASES}
     sizes: dict[str, int] = {}
     producers: dict[str, IdempotentProducer] = {}
     with RawClient(address(broker)) as client:
@@ -58,13 +58,13 @@ def test_torn_last_batch_is_truncated(broker: BrokerProcess, make_name) -> None:
             for sequence in range(100):
                 assert producers[topic].send(client, sequence) == (0, sequence)
     broker.kill()
-    for name, (damage, _) in TORN.items():
+    for name, (damage, _) in TORN_WRITE_CASES.items():
         log = newest_file(partition_dir(broker, topics[name]), ".log")
         data = log.read_bytes()
         sizes[name] = len(data)
         damage(log, batches.parse(data)[-1].raw)
     with start(broker, *topics.values()) as client:
-        for name, (_, end) in TORN.items():
+        for name, (_, end) in TORN_WRITE_CASES.items():
             topic = topics[name]
             assert client.end_offset(topic) == end, name
             stored = client.fetch_all(topic)
@@ -154,7 +154,9 @@ def _corrupt_index(kind: str, index: Path, foreign: Path) -> None:
     index.write_bytes(corrupt)
 
 
-@pytest.mark.parametrize("kinds", [("empty", "5 bytes", "zeros"), ("noise", "foreign", "noise")], ids=["cut", "wrong"])
+@pytest.mark.parametrize(
+    "kinds", [("empty", "5 bytes", "zeros"), ("noise", "foreign", "noise")], ids=["wrong size", "wrong entries"]
+)
 def test_corrupt_offset_index_is_rebuilt(broker: BrokerProcess, make_name, kinds: tuple[str, ...]) -> None:
     topic, larger = make_name("index"), make_name("larger")
     with RawClient(address(broker)) as client:

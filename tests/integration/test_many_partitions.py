@@ -13,7 +13,7 @@ from tests.support import batches
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.raw_client import RawClient, produce_values
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="about Odradek's own process")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 
 PARTITIONS = 400
 DESCRIPTORS = 512
@@ -59,7 +59,7 @@ def test_partition_count_is_not_limited_by_file_descriptors(broker: FdLimitedBro
     broker.kill()
     broker.start()
     loaded = re.search(
-        r"logs loaded dir=\S+ count=(\d+) clean=False scanned_bytes=(\d+) cut_bytes=0", broker.log_text()
+        r"logs loaded dir=\S+ count=(\d+) clean=False scanned_bytes=(\d+) truncated_bytes=0", broker.log_text()
     )
     assert loaded is not None
     assert int(loaded[1]) == PARTITIONS

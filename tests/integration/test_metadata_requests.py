@@ -182,7 +182,7 @@ def _check_produce_and_consume(bootstrap: str, topic: str, *, transactional: boo
     assert producer.flush(15) == 0
     consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": topic, "auto.offset.reset": "earliest"})
     consumer.subscribe([topic])
-    message = eventually(lambda: consumer.poll(1.0), what="a record through the group")
+    message = eventually(lambda: consumer.poll(1.0), what="the consumer to receive a record")
     assert message.value() == b"payload"
     consumer.commit(asynchronous=False)
     consumer.close()

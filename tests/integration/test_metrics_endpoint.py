@@ -21,11 +21,11 @@ from tests.support.prometheus_server import promtool
 from tests.support.quotas import set_quota
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 
 TOPICS = ("a.b", "a-b_c")
 CLIENT_IDS = ('quo"te', "back\\slash", "new\nline")
-GOOD, TOO_LARGE, OUT_OF_RANGE = 100, 10, 5
+SUCCESS_COUNT, TOO_LARGE_COUNT, OUT_OF_RANGE_COUNT = 100, 10, 5
 PARTITIONS = 1_000
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
 COUNTER_SUFFIXES = ("_total", "_bucket", "_count", "_sum")
@@ -88,16 +88,16 @@ def generate_load(broker: BrokerProcess) -> None:
     small, large = batches.from_values("x"), batches.build([Record(bytes(5_000))])
     for client_id in CLIENT_IDS:
         with RawClient(address(broker), client_id=client_id) as client:
-            for _ in range(GOOD // 2):
+            for _ in range(SUCCESS_COUNT // 2):
                 client.append(TOPICS[0], small)
     with RawClient(address(broker)) as client:
-        for _ in range(GOOD):
+        for _ in range(SUCCESS_COUNT):
             client.append(TOPICS[1], small)
-        for _ in range(TOO_LARGE):
+        for _ in range(TOO_LARGE_COUNT):
             assert client.produce(TOPICS[1], large).error_code == 10
-        for _ in range(OUT_OF_RANGE):
+        for _ in range(OUT_OF_RANGE_COUNT):
             assert client.fetch(TOPICS[1], 10_000).error_code == 1
-        assert len(batches.parse(client.fetch_all(TOPICS[1]))) == GOOD
+        assert len(batches.parse(client.fetch_all(TOPICS[1]))) == SUCCESS_COUNT
 
 
 def test_format_labels_and_counters(broker: BrokerProcess, scrape: Callable[[], ParsedScrape]) -> None:
@@ -117,20 +117,21 @@ def test_format_labels_and_counters(broker: BrokerProcess, scrape: Callable[[], 
         return after.value(name, **labels) - before.value(name, **labels)
 
     prefix = "kafka_server_brokertopicmetrics"
-    assert increase(f"{prefix}_messagesin_total", topic=TOPICS[1]) == GOOD
-    assert increase(f"{prefix}_messagesin_total", topic=TOPICS[0]) == len(CLIENT_IDS) * (GOOD // 2)
-    assert increase(f"{prefix}_messagesin_total") >= GOOD * 2.5
+    assert increase(f"{prefix}_messagesin_total", topic=TOPICS[1]) == SUCCESS_COUNT
+    assert increase(f"{prefix}_messagesin_total", topic=TOPICS[0]) == len(CLIENT_IDS) * (SUCCESS_COUNT // 2)
+    assert increase(f"{prefix}_messagesin_total") >= SUCCESS_COUNT * 2.5
     size = len(batches.from_values("x"))
-    assert increase(f"{prefix}_bytesin_total", topic=TOPICS[1]) == GOOD * size
-    assert increase(f"{prefix}_bytesout_total", topic=TOPICS[1]) == GOOD * size
-    assert increase(f"{prefix}_bytesrejected_total", topic=TOPICS[1]) > TOO_LARGE * 5_000
-    assert increase(f"{prefix}_totalproducerequests_total", topic=TOPICS[1]) == GOOD + TOO_LARGE
-    assert increase("odradek_network_errors_total", request="produce", error="MESSAGE_TOO_LARGE") == TOO_LARGE
-    assert increase("odradek_network_errors_total", request="fetch", error="OFFSET_OUT_OF_RANGE") == OUT_OF_RANGE
+    assert increase(f"{prefix}_bytesin_total", topic=TOPICS[1]) == SUCCESS_COUNT * size
+    assert increase(f"{prefix}_bytesout_total", topic=TOPICS[1]) == SUCCESS_COUNT * size
+    assert increase(f"{prefix}_bytesrejected_total", topic=TOPICS[1]) > TOO_LARGE_COUNT * 5_000
+    assert increase(f"{prefix}_totalproducerequests_total", topic=TOPICS[1]) == SUCCESS_COUNT + TOO_LARGE_COUNT
+    assert increase("odradek_network_errors_total", request="produce", error="MESSAGE_TOO_LARGE") == TOO_LARGE_COUNT
+    assert increase("odradek_network_errors_total", request="fetch", error="OFFSET_OUT_OF_RANGE") == OUT_OF_RANGE_COUNT
     assert (
-        increase("kafka_network_requestmetrics_errors_total", request="Produce", error="MESSAGE_TOO_LARGE") == TOO_LARGE
+        increase("kafka_network_requestmetrics_errors_total", request="Produce", error="MESSAGE_TOO_LARGE")
+        == TOO_LARGE_COUNT
     )
-    assert increase("odradek_network_request_seconds_count", request="produce") == GOOD * 2.5 + TOO_LARGE
+    assert increase("odradek_network_request_seconds_count", request="produce") == SUCCESS_COUNT * 2.5 + TOO_LARGE_COUNT
     for client_id in CLIENT_IDS:
         assert "odradek_quota_level" in after.with_label("client_id", client_id)
 
@@ -149,7 +150,9 @@ def test_topic_series_are_removed_on_deletion_and_reset_on_recreation(
             total = page.value(name)
             client.delete_topic("short-lived")
         eventually(lambda: not ParsedScrape(broker.http_get("/metrics")).with_label("topic", "short-lived"))
-        assert ParsedScrape(broker.http_get("/metrics")).value(name) >= total, "the sum keeps what was counted"
+        assert ParsedScrape(broker.http_get("/metrics")).value(name) >= total, (
+            "the broker-wide counter must not decrease when a topic is deleted"
+        )
 
 
 @pytest.mark.external

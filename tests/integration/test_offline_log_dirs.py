@@ -153,7 +153,7 @@ def test_directory_removed_at_runtime_goes_offline(broker_factory: BrokerFactory
             client.produce("t", batches.from_values("?"), 1)
             return describe(client)[str(b)].error_code == KAFKA_STORAGE_ERROR
 
-        eventually(is_offline, what="the directory counts as offline")
+        eventually(is_offline, what="the directory to go offline")
         eventually(lambda: client.produce("t", batches.from_values("?"), 1).error_code in OFFLINE_ERRORS)
         check_partition_offline(client, "t", 1)
         check_directory_offline(client, b, a)

@@ -15,33 +15,35 @@ from tests.support.raw_client import RawClient
 from tests.support.transactional_producer import RawProducer, wait_for_markers
 
 NONE = (-1, -1)
-TIMES = {0: 2000, 1: 4000, 2: 6000, 3: 8000, 4: 1000, 5: 9500, 6: 10000, 7: 30000, 8: 20000}
+TIMESTAMP_BY_OFFSET = {0: 2000, 1: 4000, 2: 6000, 3: 8000, 4: 1000, 5: 9500, 6: 10000, 7: 30000, 8: 20000}
 
 
 def _append_at(client: RawClient, topic: str, *timestamps: int) -> None:
     client.append(topic, batches.build([Record(b"v", timestamp=timestamp) for timestamp in timestamps]))
 
 
-def _check_times(client: RawClient, topic: str, expected_offsets: dict[int, int | None]) -> None:
+def _check_timestamp_lookups(client: RawClient, topic: str, expected_offsets: dict[int, int | None]) -> None:
     for version in client.supported_versions("list_offsets"):
         for timestamp, offset in expected_offsets.items():
             result = client.list_offset(topic, timestamp, version=version)
-            expected = NONE if offset is None else (offset, TIMES[offset])
+            expected = NONE if offset is None else (offset, TIMESTAMP_BY_OFFSET[offset])
             assert (result.error_code, result.offset, result.timestamp) == (0, *expected), (version, timestamp)
             if version >= 4:
                 assert result.leader_epoch == (-1 if offset is None else 0)
 
 
-FIRST = {1: 0, 3000: 1, 4000: 1, 9000: None}
-SECOND = {1: 0, 8500: 5, 9500: 5, 9501: None}
-THIRD = {15000: 7, 30001: None}
+IN_ORDER_LOOKUPS = {1: 0, 3000: 1, 4000: 1, 9000: None}
+OUT_OF_ORDER_LOOKUPS = {1: 0, 8500: 5, 9500: 5, 9501: None}
+WITHIN_BATCH_LOOKUPS = {15000: 7, 30001: None}
 
 
 async def _check_clients(bootstrap: str, topic: str) -> None:
     for timestamp, offset in {4000: 1, 9500: 5, 15000: 7, 30001: None}.items():
         python_consumer = KafkaConsumer(bootstrap_servers=bootstrap)
         found = python_consumer.offsets_for_times({TopicPartition(topic, 0): timestamp})[TopicPartition(topic, 0)]
-        assert (found and (found.offset, found.timestamp)) == (None if offset is None else (offset, TIMES[offset]))
+        assert (found and (found.offset, found.timestamp)) == (
+            None if offset is None else (offset, TIMESTAMP_BY_OFFSET[offset])
+        )
         python_consumer.close()
         confluent = ConfluentConsumer({"bootstrap.servers": bootstrap, "group.id": "times"})
         [row] = confluent.offsets_for_times([ConfluentTopicPartition(topic, 0, timestamp)], timeout=10)
@@ -59,18 +61,20 @@ async def test_offsets_by_timestamp(broker: BrokerProcess, client: RawClient, ma
     client.create_topic(topic, **configs, retention_ms="-1")
     for timestamp in (2000, 4000, 6000, 8000):
         _append_at(client, topic, timestamp)
-    _check_times(client, topic, FIRST)
+    _check_timestamp_lookups(client, topic, IN_ORDER_LOOKUPS)
     _append_at(client, topic, 1000)
     _append_at(client, topic, 9500)
-    _check_times(client, topic, SECOND)
+    _check_timestamp_lookups(client, topic, OUT_OF_ORDER_LOOKUPS)
     _append_at(client, topic, 10000, 30000, 20000)
-    _check_times(client, topic, THIRD | {9000: 5})
+    _check_timestamp_lookups(client, topic, WITHIN_BATCH_LOOKUPS | {9000: 5})
     segments = list((broker.data_directory / f"{topic}-0").glob("*.log"))
     assert len(segments) > 2 if configs else len(segments) == 1
     broker.restart()
     with RawClient(address(broker)) as new_client:
         new_client.wait_for_topic(topic, 1)
-        _check_times(new_client, topic, {1: 0, 3000: 1, 4000: 1, 9000: 5, **{9500: 5, 9501: 6}, **THIRD})
+        _check_timestamp_lookups(
+            new_client, topic, {1: 0, 3000: 1, 4000: 1, 9000: 5, **{9500: 5, 9501: 6}, **WITHIN_BATCH_LOOKUPS}
+        )
     await _check_clients(broker.bootstrap, topic)
 
 

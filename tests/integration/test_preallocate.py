@@ -40,7 +40,7 @@ def consume(broker: BrokerProcess, count: int) -> list[int]:
     found: list[int] = []
     while len(found) < count:
         messages = consumer.consume(count - len(found), timeout=20)
-        assert messages, f"only {len(found)} of {count} records came"
+        assert messages, f"only {len(found)} of {count} records were received"
         for message in messages:
             assert message.error() is None
             found.append(int((message.value() or b"").partition(b".")[0]))

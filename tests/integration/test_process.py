@@ -12,7 +12,7 @@ from tests.support import batches
 from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, is_reference_run
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="about Odradek's own process")
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 
 SHUTDOWN_TIMEOUT_MS = 4_000
 
@@ -76,7 +76,7 @@ def test_stalled_client_does_not_block_shutdown(broker_factory: BrokerFactory) -
             client.produce("t", batches.of_size(900_000))
         row = fetch_row(0, 0, partition_max_bytes=1 << 30)
         client.send("fetch", 11, **fetch_values([{"topic": "t", "partitions": [row]}], version=11, max_bytes=1 << 30))
-        eventually(lambda: 'request="fetch"' in broker.http_get("/metrics"), what="the fetch is under way")
+        eventually(lambda: 'request="fetch"' in broker.http_get("/metrics"), what="the broker to process the fetch")
         start_time = time.monotonic()
         assert broker.stop(timeout_s=10) == 0
         assert time.monotonic() - start_time < SHUTDOWN_TIMEOUT_MS / 1000
@@ -91,9 +91,9 @@ def test_second_sigterm_exits_immediately(broker_factory: BrokerFactory) -> None
             client.produce("t", batches.of_size(900_000))
         row = fetch_row(0, 0, partition_max_bytes=1 << 30)
         client.send("fetch", 11, **fetch_values([{"topic": "t", "partitions": [row]}], version=11, max_bytes=1 << 30))
-        eventually(lambda: 'request="fetch"' in broker.http_get("/metrics"), what="the fetch is under way")
+        eventually(lambda: 'request="fetch"' in broker.http_get("/metrics"), what="the broker to process the fetch")
         broker.signal(signal.SIGTERM)
-        eventually(lambda: "stopping reason=SIGTERM" in broker.log_text(), what="the stop has begun")
+        eventually(lambda: "stopping reason=SIGTERM" in broker.log_text(), what="shutdown to begin")
         broker.signal(signal.SIGTERM)
         assert broker.wait(timeout_s=5) == 128 + signal.SIGTERM
     assert not clean_shutdown_marker(broker).exists()

@@ -84,9 +84,9 @@ def test_corrupt_batch_is_rejected(client: RawClient, make_name) -> None:
     assert client.end_offset(topic) == 0
 
 
-GOOD = batches.build(_records(b"a", b"b"))
-INVALID = {
-    "two batches": GOOD + GOOD,
+VALID_BATCH = batches.build(_records(b"a", b"b"))
+INVALID_BATCHES = {
+    "two batches": VALID_BATCH + VALID_BATCH,
     "base offset 5": batches.build(_records(b"a", b"b"), base_offset=5),
     "count 3 with 2 records": batches.build(_records(b"a", b"b"), count=3, last_offset_delta=2),
     "magic 1": batches.legacy_message(b"v", magic=1, timestamp=NOW),
@@ -94,11 +94,11 @@ INVALID = {
 }
 
 
-@pytest.mark.parametrize("name", INVALID)
+@pytest.mark.parametrize("name", INVALID_BATCHES)
 def test_invalid_batch_is_rejected(client: RawClient, make_name, name: str) -> None:
     topic = make_name()
     client.create_topic(topic)
-    assert client.produce(topic, INVALID[name]).error_code == 87
+    assert client.produce(topic, INVALID_BATCHES[name]).error_code == 87
     assert client.end_offset(topic) == 0
 
 

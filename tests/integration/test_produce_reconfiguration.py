@@ -1,4 +1,4 @@
-"""Config changes apply to the next Produce request on an already warmed-up connection."""
+"""Config changes apply to the next Produce request, even on a connection that is already producing."""
 
 import time
 from collections.abc import Callable
@@ -37,11 +37,15 @@ class WarmProducer:
         [stored] = batches.parse(self._admin.fetch(self.topic, offset).records)
         return stored.codec
 
-    def alter_config(self, name: str, value: str | None, *, resource: str = "", kind: int | None = None) -> None:
+    def alter_config(
+        self, name: str, value: str | None, *, resource: str = "", resource_type: int | None = None
+    ) -> None:
         """Set a topic or broker config, or delete it if the value is None."""
         row = (name, DELETE if value is None else SET, value)
-        kinds = {} if kind is None else {"resource_type": kind}
-        result = incremental_alter_configs(self._admin, self.topic if kind is None else resource, [row], **kinds)
+        options = {} if resource_type is None else {"resource_type": resource_type}
+        result = incremental_alter_configs(
+            self._admin, self.topic if resource_type is None else resource, [row], **options
+        )
         assert result.error_code == 0, result
 
     def expect(self, check: Callable[[], bool]) -> None:
@@ -49,7 +53,7 @@ class WarmProducer:
         if self._applies_immediately:
             assert check()
         else:
-            eventually(check, what="the new settings")
+            eventually(check, what="the new config to apply")
 
 
 @pytest.fixture
@@ -118,7 +122,7 @@ def test_min_insync_replicas_is_capped_at_replica_count(warm_producer: WarmProdu
 @pytest.mark.parametrize("resource", ["", "1"], ids=["all brokers", "this broker"])
 def test_inherited_broker_configs(warm_producer: WarmProducer, resource: str) -> None:
     def alter_broker_config(name: str, value: str | None) -> None:
-        warm_producer.alter_config(name, value, resource=resource, kind=BROKER)
+        warm_producer.alter_config(name, value, resource=resource, resource_type=BROKER)
 
     alter_broker_config("message.max.bytes", "200")
     warm_producer.expect(lambda: warm_producer.send().error_code == MESSAGE_TOO_LARGE)

@@ -51,7 +51,7 @@ def topic(client: RawClient, make_name: Callable[..., str]) -> Iterator[str]:
     yield name
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["at once", "after a kill"])
+@pytest.mark.parametrize("is_killed", [False, True], ids=["without restart", "after a kill"])
 def test_last_five_batches_are_deduplicated_and_gaps_rejected(
     broker: BrokerProcess, client: RawClient, topic: str, is_killed: bool, is_reference: bool
 ) -> None:
@@ -65,19 +65,19 @@ def test_last_five_batches_are_deduplicated_and_gaps_rejected(
         producer.client = new_client
         new_client.wait_for_topic(topic, 1)
         for sequence in (25,) if is_killed and is_reference else (25, 5):  # Kafka recovers only the last batch.
-            assert producer.send_all(sequence) == [sequence], "where it was stored"
+            assert producer.send_all(sequence) == [sequence], "a duplicate must return its original offset"
         for rejected in (0, 40):  # Too old to deduplicate, and a gap.
             assert producer.send(rejected).error_code == OUT_OF_ORDER
         assert new_client.end_offset(topic) == 30
         assert producer.send_all(30) == [30]
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["at once", "after a kill"])
+@pytest.mark.parametrize("is_killed", [False, True], ids=["without restart", "after a kill"])
 def test_sequence_wraps_around(
     broker: BrokerProcess, client: RawClient, topic: str, is_killed: bool, is_reference: bool
 ) -> None:
     producer = IdempotentProducer(client, topic)
-    assert producer.send_all(MAX_SEQUENCE - 1, count=4) == [0]  # ends with 1
+    assert producer.send_all(MAX_SEQUENCE - 1, count=4) == [0]  # the last sequence wraps around to 1
     assert producer.send_all(2, count=4) == [4]
     if is_killed:
         broker.kill()
@@ -99,7 +99,7 @@ def test_recreated_topic_has_no_producer_state(client: RawClient, topic: str) ->
     client.delete_topic(topic)
     client.create_topic(topic)
     assert producer.send_all(8, 9) == [0, 1]
-    assert producer.send_all(8) == [0], "a duplicate"
+    assert producer.send_all(8) == [0], "a duplicate must return its original offset"
     assert producer.send(12).error_code == OUT_OF_ORDER
     assert client.end_offset(topic) == 2
 

@@ -170,7 +170,7 @@ def test_controller_mutation_quota_rejects_new_versions_and_throttles_old(
         # With eleven tokens, two topics fit, the third overdraws the bucket and the fourth is rejected.
         throttle_ms, codes, message = create(client, 6, "a", "b", "c", "d")
         assert codes == [0, 0, 0, 89]
-        assert message is None, "the code says it all"
+        assert message is None, "THROTTLING_QUOTA_EXCEEDED has no error message"
         assert 3_000 < throttle_ms <= 4_000
         assert other.topic("d").error_code == 3
         throttle_ms, codes, message = create(client, 5, "e")
@@ -215,7 +215,7 @@ def test_connections_above_rate_are_delayed_not_dropped(broker_factory: BrokerFa
     assert 2 < elapsed_s < 15
 
 
-@pytest.mark.skipif(is_reference_run(), reason="asks for a metric of Odradek")
+@pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 def test_connection_rate_is_dynamic(broker_factory: BrokerFactory) -> None:
     broker = broker_factory({"quota.window.num": "2"})
 
@@ -241,6 +241,6 @@ def test_connections_above_ip_rate_are_closed(broker_factory: BrokerFactory) -> 
     broker = broker_factory({"quota.window.num": "3"})
     with RawClient(address(broker)) as client:
         set_quota(client, {"ip": broker.host}, connection_creation_rate=10)
-        eventually(lambda: connect(broker, 30)[1] > 0, what="the quota")
+        eventually(lambda: connect(broker, 30)[1] > 0, what="the quota to apply")
         set_quota(client, {"ip": broker.host}, connection_creation_rate=None)
-        eventually(lambda: connect(broker, 30)[:2] == (30, 0), what="no quota")
+        eventually(lambda: connect(broker, 30)[:2] == (30, 0), what="the quota to be removed")

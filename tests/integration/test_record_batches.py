@@ -17,7 +17,7 @@ from tests.support.raw_client import RawClient, eventually, produce_values
 
 NOW = int(time.time() * 1000)
 THREE_RECORDS = [Record(b"one", timestamp=NOW), Record(b"two", timestamp=NOW + 1), Record(b"three", timestamp=NOW + 2)]
-GOOD = batches.build(THREE_RECORDS)
+VALID_BATCH = batches.build(THREE_RECORDS)
 
 
 def _overrunning_record() -> bytes:
@@ -26,7 +26,7 @@ def _overrunning_record() -> bytes:
 
 
 def _batch_with_bad_crc() -> bytes:
-    corrupt = bytearray(GOOD)
+    corrupt = bytearray(VALID_BATCH)
     corrupt[17] ^= 1
     return bytes(corrupt)
 
@@ -34,7 +34,7 @@ def _batch_with_bad_crc() -> bytes:
 # name: (records, error code; None = any but 0)
 MALFORMED: dict[str, tuple[bytes, int | None]] = {
     "crc off by one bit": (_batch_with_bad_crc(), 2),
-    "two batches": (GOOD + GOOD, 87),
+    "two batches": (VALID_BATCH + VALID_BATCH, 87),
     "count 5 with 3 records": (batches.build(THREE_RECORDS, count=5), 87),
     "last offset delta 9": (batches.build(THREE_RECORDS, last_offset_delta=9), 87),
     "count 0": (batches.build(THREE_RECORDS, count=0), 87),
@@ -44,7 +44,7 @@ MALFORMED: dict[str, tuple[bytes, int | None]] = {
     "record past the end": (batches.build(THREE_RECORDS, section=_overrunning_record()), None),
     "gzip of noise": (batches.build(THREE_RECORDS, codec=batches.GZIP, section=bytes(range(90))), None),
     "empty": (b"", None),
-    "cut 10 bytes short": (GOOD[:-10], None),
+    "cut 10 bytes short": (VALID_BATCH[:-10], None),
 }
 
 
@@ -54,7 +54,7 @@ def test_malformed_batches_are_rejected_without_side_effects(client: RawClient, 
     client.create_topic(topic, 2, compression_type=compression)
     for version in client.supported_versions("produce", 3, 8, 9, 12):
         for name, (data, code) in MALFORMED.items():
-            values = produce_values(topic, {0: data, 1: GOOD})
+            values = produce_values(topic, {0: data, 1: VALID_BATCH})
             rows = client.request("produce", version, **values).responses[0].partition_responses
             found = {row.index: row for row in rows}
             assert found[1].error_code == 0, name
@@ -62,7 +62,7 @@ def test_malformed_batches_are_rejected_without_side_effects(client: RawClient, 
             assert rejected.error_code != 0 if code is None else rejected.error_code == code, (name, rejected)
             assert rejected.base_offset == -1, name
     assert client.end_offset(topic, 0) == 0
-    assert client.append(topic, GOOD, 0) == 0
+    assert client.append(topic, VALID_BATCH, 0) == 0
 
 
 def test_broker_overwrites_only_offset_and_leader_epoch(broker: BrokerProcess, client: RawClient, make_name) -> None:

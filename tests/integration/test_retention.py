@@ -46,8 +46,8 @@ def _wait_for_a_retention_run(client: RawClient, topic: str) -> None:
 
 
 def test_retention_with_future_timestamps(broker: BrokerProcess, client: RawClient, make_name) -> None:
-    topic, clock = make_name("future"), make_name("clock")
-    client.create_topic(clock, retention_ms="1000")
+    topic, probe_topic = make_name("future"), make_name("clock")
+    client.create_topic(probe_topic, retention_ms="1000")
     configs = {"retention_ms": "1000", "message_timestamp_after_max_ms": FOREVER, "internal_segment_bytes": "100"}
     client.create_topic(topic, 3, **configs)
     future_timestamps = (_now() * 1000, 2**62, START)
@@ -57,8 +57,8 @@ def test_retention_with_future_timestamps(broker: BrokerProcess, client: RawClie
         for offset, timestamp in enumerate(timestamps):
             assert client.append(topic, _batch_at(timestamp), partition) == offset
     # Only partition 2 expires. A segment with a future timestamp blocks deletion of later segments.
-    eventually(lambda: _offset_range(client, topic, 2) == (3, 3), what="normal times expired")
-    _wait_for_a_retention_run(client, clock)
+    eventually(lambda: _offset_range(client, topic, 2) == (3, 3), what="records with past timestamps to expire")
+    _wait_for_a_retention_run(client, probe_topic)
     assert [_offset_range(client, topic, partition) for partition in (0, 1)] == [(0, 3), (0, 3)]
     for timestamp in (0, START, _now() * 1000, 2**62, 2**62 + 1, 2**63 - 1):
         for partition in range(3):
@@ -68,13 +68,16 @@ def test_retention_with_future_timestamps(broker: BrokerProcess, client: RawClie
     assert client.list_offset(topic, -3, 0, version=7).offset == 1
 
     assert delete_records(client, topic, 1, 0).low_watermark == 1
-    eventually(lambda: len(list(partition_dir(broker, topic, 0).glob("*.log"))) == 2, what="the segment below gone")
+    eventually(
+        lambda: len(list(partition_dir(broker, topic, 0).glob("*.log"))) == 2,
+        what="the segment below the log start offset to be deleted",
+    )
     size = len(_batch_at(1))
     set_configs(client, topic, retention_bytes=str(size))
     # Once the two future segments are deleted by size, the old segment after them expires.
     for partition in (0, 1):
         eventually(
-            lambda partition=partition: _offset_range(client, topic, partition) == (3, 3), what="removed by size"
+            lambda partition=partition: _offset_range(client, topic, partition) == (3, 3), what="size-based retention"
         )
     warnings = re.findall(rf"^.*\bWARN.*{topic}-[01].*$", broker.log_text(), re.MULTILINE)
     assert len(warnings) < 60
@@ -91,7 +94,7 @@ def test_retention_with_old_and_missing_timestamps(broker: BrokerProcess, client
     client.append(mixed, _batch_at(START, _now(), START))
     client.append(mixed, _batch_at(START))
     client.append(past, _batch_at(1_500_000_000, 1_500_000_000))
-    eventually(lambda: _offset_range(client, past) == (2, 2), what="the active segment rolled and removed")
+    eventually(lambda: _offset_range(client, past) == (2, 2), what="the active segment to be rolled and deleted")
     consumer.subscribe([past])
     _wait_for_a_retention_run(client, past)
     assert (_offset_range(client, none), _offset_range(client, mixed)) == ((0, 2), (0, 4))
@@ -141,7 +144,7 @@ def test_delete_records(broker: BrokerProcess, client: RawClient, make_name) -> 
 
 def test_log_start_offset_survives_crash(broker: BrokerProcess, make_name, is_reference: bool) -> None:
     if is_reference:
-        pytest.skip("the reference writes its checkpoint of log starts once a minute")
+        pytest.skip("Apache Kafka checkpoints log start offsets only once a minute")
     topic = make_name()
     with RawClient(address(broker)) as client:
         client.create_topic(topic)
@@ -164,8 +167,10 @@ def test_segments_below_log_start_offset_are_deleted(broker: BrokerProcess, clie
     def base_offsets() -> list[int]:
         return [int(path.stem) for path in sorted(partition_dir(broker, topic).glob("*.log*")) if path.suffix == ".log"]
 
-    eventually(lambda: base_offsets() == [4, 6, 8], what="segments 0 and 2 gone")
-    eventually(lambda: not list(partition_dir(broker, topic).glob("*.deleted")), what="their files gone")
+    eventually(lambda: base_offsets() == [4, 6, 8], what="segments 0 and 2 to be deleted")
+    eventually(
+        lambda: not list(partition_dir(broker, topic).glob("*.deleted")), what="the .deleted files to be removed"
+    )
     assert _offset_range(client, topic) == (5, 10)
     assert [
         record.offset for record in batches.parse_records(client.fetch_all(topic, offset=5)) if record.offset >= 5
@@ -175,7 +180,7 @@ def test_segments_below_log_start_offset_are_deleted(broker: BrokerProcess, clie
 @pytest.mark.parametrize("version", [0, 1, 2])
 def test_delete_records_in_every_version(client: RawClient, make_name, version: int) -> None:
     if not client.supports("delete_records", version):
-        pytest.skip(f"version {version} is not offered")
+        pytest.skip(f"version {version} is not supported")
     topic = make_name()
     client.create_topic(topic)
     client.append(topic, _batch_at(_now(), _now()))

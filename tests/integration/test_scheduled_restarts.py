@@ -80,14 +80,16 @@ def test_restart_with_slow_clock_delays_delivery_without_loss(broker: BrokerProc
     broker.start()
     with RawClient(address(broker)) as client:
         client.wait_for_topic(TOPIC, 1)
-        assert client.start_offset(TOPIC) == client.end_offset(TOPIC) == 3, "the log start bounds it"
+        assert client.start_offset(TOPIC) == client.end_offset(TOPIC) == 3, (
+            "the latest offset must not be below the log start offset"
+        )
         assert visible_offsets(client) == []
         assert client.fetch(TOPIC, 3).high_watermark == 6
         clock.set(HOUR_MS / 1000)
         eventually(lambda: client.end_offset(TOPIC) == 6)
         assert visible_offsets(client) == [3, 4, 5]
         clock.set(0)
-        assert visible_offsets(client) == [3, 4, 5], "what was released was taken back"
+        assert visible_offsets(client) == [3, 4, 5], "visible records must stay visible when the clock moves back"
 
 
 def test_restart_with_fast_clock_delivers_early(broker: BrokerProcess, clock: ShiftedClock) -> None:
@@ -106,7 +108,7 @@ def test_restart_with_fast_clock_delivers_early(broker: BrokerProcess, clock: Sh
     broker.restart()
     with RawClient(address(broker)) as client:
         client.wait_for_topic(TOPIC, 1)
-        assert visible_offsets(client) == [0, 1, 2], "a restart asks the clock again"
+        assert visible_offsets(client) == [0, 1, 2], "visibility must be recomputed from the clock after a restart"
 
 
 def test_clock_jump_completes_delayed_fetch(broker: BrokerProcess, clock: ShiftedClock) -> None:
@@ -146,7 +148,9 @@ def test_scheduled_delivery_during_log_dir_move(tmp_path: Path, broker_factory: 
             return position > offsets[-1]
 
         eventually(lambda: consume() or len(seen) > 7)
-        assert log_dirs.future_log_in(client, directories[1], TOPIC), "the move was over too soon"
+        assert log_dirs.future_log_in(client, directories[1], TOPIC), (
+            "the move completed before delivery could be checked"
+        )
         log_dirs.set_move_throttle(client, None)
         eventually(consume)
         log_dirs.wait_until_only_in(client, directories[1], TOPIC)

@@ -33,8 +33,14 @@ def convert_to_zookeeper_layout(log_dir: Path) -> ConfigOverrides:
     """Imitate a ZooKeeper-mode directory, which has no metadata log and no directory.id."""
     shutil.rmtree(log_dir / METADATA)
     (log_dir / "bootstrap.checkpoint").unlink()
-    identity = dict(line.split("=") for line in (log_dir / "meta.properties").read_text().split())
-    lines = ["#", "version=0", f"broker.id={identity['node.id']}", f"cluster.id={identity['cluster.id']}", ""]
+    meta_properties = dict(line.split("=") for line in (log_dir / "meta.properties").read_text().split())
+    lines = [
+        "#",
+        "version=0",
+        f"broker.id={meta_properties['node.id']}",
+        f"cluster.id={meta_properties['cluster.id']}",
+        "",
+    ]
     (log_dir / "meta.properties").write_text("\n".join(lines))
     return {}
 

@@ -35,8 +35,8 @@ def _batch_with_timestamp(middle_timestamp: int, codec: int = batches.NONE) -> b
 
 def _out_of_bounds() -> dict[str, int]:
     return {
-        "two hours late": _now() - 2 * HOUR_MS,
-        "two hours early": _now() + 2 * HOUR_MS,
+        "two hours in the past": _now() - 2 * HOUR_MS,
+        "two hours in the future": _now() + 2 * HOUR_MS,
         "seconds instead of milliseconds": 1_700_000_000,
     }
 
@@ -63,7 +63,7 @@ def test_out_of_range_timestamp_rejects_batch(client: RawClient, make_name, code
     set_configs(client, topic, message_timestamp_type="LogAppendTime")
     eventually(
         lambda: client.produce(topic, _batch_with_timestamp(_now(), codec)).log_append_time_ms != -1,
-        what="the new type",
+        what="LogAppendTime to apply",
     )
     for timestamp in (*_out_of_bounds().values(), -1):
         assert client.produce(topic, _batch_with_timestamp(timestamp, codec)).error_code == 0
@@ -119,7 +119,7 @@ async def _consume_timestamps(bootstrap: str, topic: str) -> list[tuple[int, int
     confluent.assign([ConfluentTopicPartition(topic, 0, 0)])
     for message in confluent.consume(3, timeout=10):
         kind, timestamp = message.timestamp()
-        found.append((timestamp, kind - 1))  # 0 means "not available" there
+        found.append((timestamp, kind - 1))  # librdkafka numbers the types from 1; 0 means "not available"
     confluent.close()
 
     async with AIOKafkaConsumer(bootstrap_servers=bootstrap) as aio:

@@ -136,7 +136,7 @@ def not_scheduled_warning(topic: str) -> str:
         ("3600000", lambda timestamp, before, after: before <= timestamp - 3_600_000 <= after),
         ("9" * 5000, lambda timestamp, before, after: timestamp == (1 << 63) - 1),
     ],
-    ids=["none", "an hour", "beyond all numbers"],
+    ids=["none", "an hour", "int64 overflow"],
 )
 def test_delay_option_shifts_timestamps(
     bootstrap: str, topic: str, shared_broker: BrokerProcess, delay: str, is_stamped: Callable[[int, int, int], bool]
@@ -153,7 +153,7 @@ def test_delay_option_shifts_timestamps(
             for data in (client.fetch_all(topic, partition) for partition in (0, 1))
             for position, _ in iter_batches(data)
         ]
-    assert len(timestamps) == 2, "a batch of one record has a time of its own"
+    assert len(timestamps) == 2, "each record must be in its own batch"
     assert all(is_stamped(timestamp, before, after) for timestamp in timestamps), timestamps
 
 
@@ -310,6 +310,15 @@ def test_listing_topics_imports_minimal_modules(bootstrap: str) -> None:
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     loaded = set(result.stderr.split())
-    assert not loaded & {"asyncio", "uvloop", "storage", "prometheus_client", "pdb", "ssl", "shutil", "threading"}
+    assert not loaded & {
+        "asyncio",
+        "uvloop",
+        "odradek.storage",
+        "prometheus_client",
+        "pdb",
+        "ssl",
+        "shutil",
+        "threading",
+    }
     messages = {name for name in loaded if name.startswith("odradek.protocol.messages.")}
     assert messages == {"odradek.protocol.messages.api_versions", "odradek.protocol.messages.metadata"}

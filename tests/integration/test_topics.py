@@ -110,7 +110,7 @@ def test_create_topics_errors(client: RawClient, make_name) -> None:
 
 
 ASSIGNMENTS = {
-    "hole": ({0: [1], 2: [1]}, 39),
+    "partition gap": ({0: [1], 2: [1]}, 39),
     "no replica": ({0: []}, 39),
     "unknown broker": ({0: [99]}, 39),
     "broker twice": ({0: [1, 1]}, 39),

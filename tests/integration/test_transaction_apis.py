@@ -45,7 +45,7 @@ def describe_transactions(client: RawClient, *names: str) -> list[Struct]:
         rows = client.request("describe_transactions", 0, transactional_ids=list(names)).transaction_states
         return None if any(row.transaction_state.startswith("Prepare") for row in rows) else rows
 
-    return eventually(attempt, what="decided transactions")
+    return eventually(attempt, what="transactions to leave the Prepare states")
 
 
 def consume(broker: BrokerProcess, topic: str, isolation: str, count: int) -> list[bytes]:

@@ -25,7 +25,7 @@ PROPERTIES = {"transaction.state.log.num.partitions": "1", "offsets.topic.num.pa
 TRANSACTIONS = 30
 PAUSE_S = 0.1
 
-Read = list[tuple[int, str]]
+ConsumedRecords = list[tuple[int, str]]
 """Offset and value of each record, in the order received."""
 
 
@@ -33,8 +33,8 @@ class ConfluentReader:
     """Reads committed records with librdkafka until stopped."""
 
     def __init__(self, bootstrap: str, topic: str, group: str) -> None:
-        self.read: Read = []
-        self._settings = {
+        self.read: ConsumedRecords = []
+        self._config = {
             "bootstrap.servers": bootstrap,
             "group.id": f"{group}-confluent",
             "isolation.level": "read_committed",
@@ -43,7 +43,7 @@ class ConfluentReader:
         self._topic = topic
 
     def run(self, stop: threading.Event) -> None:
-        consumer = Consumer(self._settings)
+        consumer = Consumer(self._config)
         consumer.subscribe([self._topic])
         while not stop.is_set():
             message = consumer.poll(0.1)
@@ -56,7 +56,7 @@ class AioReader:
     """Reads committed records with aiokafka until stopped."""
 
     def __init__(self, bootstrap: str, topic: str, group: str) -> None:
-        self.read: Read = []
+        self.read: ConsumedRecords = []
         self._bootstrap, self._topic, self._group = bootstrap, topic, f"{group}-aio"
 
     def run(self, stop: threading.Event) -> None:
@@ -98,7 +98,7 @@ def reading(*readers: Reader) -> Iterator[None]:
 
 
 def run_transactions(
-    broker: BrokerProcess, topic: str, transactional_id: str, rng: random.Random, committed: Read
+    broker: BrokerProcess, topic: str, transactional_id: str, rng: random.Random, committed: ConsumedRecords
 ) -> None:
     """Run half of the transactions, keeping each open briefly, and record the committed values."""
     with RawClient(address(broker)) as client:
@@ -119,13 +119,16 @@ def test_consumers_receive_exactly_the_committed_records(
 ) -> None:
     topic = make_name()
     client.create_topic(topic)
-    expected: Read = []
+    expected: ConsumedRecords = []
 
     def readers(group: str) -> list[Reader]:
         return [kind(broker.bootstrap, topic, group) for kind in (ConfluentReader, AioReader)]
 
     def wait_for(readers: list[Reader]) -> None:
-        eventually(lambda: all(len(entry.read) >= len(expected) for entry in readers), what="all that was committed")
+        eventually(
+            lambda: all(len(entry.read) >= len(expected) for entry in readers),
+            what="all committed records to be consumed",
+        )
 
     live, late_readers = readers(f"{topic}-live"), readers(f"{topic}-later")
     with reading(*live):
@@ -153,7 +156,7 @@ def test_consumers_receive_exactly_the_committed_records(
 @pytest.mark.parametrize("version", range(4, 18))
 def test_fetch_stops_at_last_stable_offset(client: RawClient, make_name: Callable[..., str], version: int) -> None:
     if not client.supports("fetch", version):
-        pytest.skip(f"Fetch v{version} is not offered")
+        pytest.skip(f"Fetch v{version} is not supported")
     topic = make_name()
     client.create_topic(topic)
     first, second = (RawProducer(client, make_name("txn")).init() for _ in range(2))
@@ -169,7 +172,8 @@ def test_fetch_stops_at_last_stable_offset(client: RawClient, make_name: Callabl
             [(entry.producer_id, entry.first_offset) for entry in row.aborted_transactions],
         )
 
-    plain = batches.from_values("plain", timestamp=int(time.time() * 1000))  # in the segment of the others
+    # A current timestamp keeps this batch in the same segment as the transactional ones.
+    plain = batches.from_values("plain", timestamp=int(time.time() * 1000))
     client.append(topic, plain)
     for producer in (first, second):
         producer.add_partitions(topic, 0)
@@ -178,7 +182,7 @@ def test_fetch_stops_at_last_stable_offset(client: RawClient, make_name: Callabl
     client.append(topic, plain)  # at 3
     assert fetched() == (1, [0], [])
     assert first.end(commit=False) == 0  # the marker is at 4
-    eventually(lambda: stable_offset(client, topic) == 2, what="abort of the first")
+    eventually(lambda: stable_offset(client, topic) == 2, what="the first transaction to be aborted")
     assert fetched() == (2, [0, 1], [(first.producer_id, 1)])
     assert second.end(commit=False) == 0  # the marker is at 5
     assert wait_for_markers(client, topic) == 6

@@ -39,7 +39,9 @@ def values(client: RawClient, topic: str) -> list[bytes | None]:
 
 def move_and_wait(client: RawClient, destination: Path) -> None:
     assert move(client, destination, "t") == 0
-    eventually(lambda: list(replica_locations(client, "t")) == [str(destination)], what="move")
+    eventually(
+        lambda: list(replica_locations(client, "t")) == [str(destination)], what="the log directory move to complete"
+    )
 
 
 def open_producers(client: RawClient, topic: str) -> list[tuple[int, int]]:
@@ -72,7 +74,9 @@ def test_open_transaction_continues_after_restart(
         assert fetch_offset(client, "g", "t", stable=True)[1] == 88
         producer.client = client
         assert producer.produce("t", producer.batch("gap", sequence=7)).error_code == OUT_OF_ORDER
-        assert producer.produce("t", producer.batch("a")).base_offset == 0, "recognised as the one before the restart"
+        assert producer.produce("t", producer.batch("a")).base_offset == 0, (
+            "a batch sent before the restart must be deduplicated"
+        )
         assert producer.send("t", "b") == 1
         eventually(lambda: producer.end(commit=is_commit) == 0, what="end of the transaction")
         assert wait_for_markers(client, "t") == 3

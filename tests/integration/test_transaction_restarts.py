@@ -22,10 +22,10 @@ PROPERTIES = {"transaction.state.log.num.partitions": "1", "offsets.topic.num.pa
 PARTITIONS = (0, 1, 2)
 
 
-def begin(client: RawClient, fresh: Callable[..., str]) -> tuple[str, RawProducer]:
-    topic = fresh()
+def begin(client: RawClient, make_name: Callable[..., str]) -> tuple[str, RawProducer]:
+    topic = make_name()
     client.create_topic(topic, len(PARTITIONS))
-    producer = RawProducer(client, fresh("txn")).init()
+    producer = RawProducer(client, make_name("txn")).init()
     assert producer.add_partitions(topic, *PARTITIONS) == [0, 0, 0]
     send(producer, topic, "a")
     return topic, producer

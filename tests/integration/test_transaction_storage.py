@@ -51,13 +51,16 @@ def _start_with_log(broker: BrokerProcess, topic: str, log: TransactionalLog, **
     broker.kill()
     replace_log(broker, topic, log.segments)
     client = start(broker, topic)
-    eventually(lambda: client.list_offset(topic, -1, isolation=1).offset == log.next_offset, what="all of it stable")
+    eventually(
+        lambda: client.list_offset(topic, -1, isolation=1).offset == log.next_offset,
+        what="the last stable offset to reach the log end",
+    )
     return client
 
 
 def _consume(bootstrap: str, topic: str, isolation: str, end: int) -> list[tuple[int, bytes, bytes | None]]:
-    settings = {"bootstrap.servers": bootstrap, "group.id": "reader", "isolation.level": isolation}
-    consumer = Consumer({**settings, "enable.partition.eof": True, "enable.auto.commit": False})
+    config = {"bootstrap.servers": bootstrap, "group.id": "reader", "isolation.level": isolation}
+    consumer = Consumer({**config, "enable.partition.eof": True, "enable.auto.commit": False})
     consumer.assign([TopicPartition(topic, 0, 0)])
     found = []
     while (message := consumer.poll(10)) is not None and message.error() is None:
@@ -94,7 +97,7 @@ def test_missing_or_corrupt_transaction_indexes_are_rebuilt(
         assert read_committed(client, topic) == log.committed
         assert _consume(broker.bootstrap, topic, "read_committed", log.next_offset) == _as_tuples(log.committed)
         for offset in range(log.next_offset):
-            # One batch at a time, so that the ranges cannot come from a later one.
+            # Fetch one batch at a time, so that the aborted transactions are those listed for this batch.
             found = client.fetch(topic, offset, isolation=1, partition_max_bytes=1)
             [batch] = batches.parse(found.records)
             listed = {(row.producer_id, row.first_offset) for row in found.aborted_transactions}

@@ -26,24 +26,24 @@ NO_OFFSET = -1
 class Scenario:
     """A group with a committed offset, and a producer that commits for it."""
 
-    def __init__(self, client: RawClient, fresh: Callable[..., str], *, partitions: int = 1) -> None:
-        self.topic, self.group = fresh(), fresh("group")
+    def __init__(self, client: RawClient, make_name: Callable[..., str], *, partitions: int = 1) -> None:
+        self.topic, self.group = make_name(), make_name("group")
         client.create_topic(self.topic, partitions)
         find_coordinator(client, self.group)
         commit(client, self.group, self.topic, 10)
-        self.producer = RawProducer(client, fresh("txn"), timeout_ms=60_000).init()
+        self.producer = RawProducer(client, make_name("txn"), timeout_ms=60_000).init()
 
     @property
     def client(self) -> RawClient:
         return self.producer.client
 
-    def stage(self, offset: int) -> None:
+    def commit_pending_offset(self, offset: int) -> None:
         assert self.producer.add_group(self.group) == 0
         assert self.producer.commit_offsets(self.group, [(self.topic, 0, offset)]) == [0]
 
     def end(self, *, commit: bool) -> None:
         assert self.producer.finish(commit=commit) == 0
-        eventually(lambda: self.fetch(stable=True)[1] == 0, what="offsets decided")
+        eventually(lambda: self.fetch(stable=True)[1] == 0, what="the pending offsets to be resolved")
 
     def fetch(self, *, stable: bool = False) -> tuple[int, int]:
         return fetch_offset(self.client, self.group, self.topic, stable=stable)
@@ -64,7 +64,7 @@ def restart(broker: BrokerProcess, scenario: Scenario, *, is_killed: bool) -> Ra
 
 
 def test_pending_offsets_are_hidden_and_dropped_on_abort(scenario: Scenario) -> None:
-    scenario.stage(20)
+    scenario.commit_pending_offset(20)
     assert scenario.fetch() == (10, 0)
     assert scenario.fetch(stable=True) == (NO_OFFSET, UNSTABLE)
     for version in range(7, 10):
@@ -91,7 +91,7 @@ def is_unstable(scenario: Scenario, version: int) -> bool:
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
 def test_pending_offsets_survive_restart(broker: BrokerProcess, scenario: Scenario, is_killed: bool) -> None:
-    scenario.stage(30)
+    scenario.commit_pending_offset(30)
     with restart(broker, scenario, is_killed=is_killed):
         assert scenario.fetch(stable=True) == (NO_OFFSET, UNSTABLE)
         scenario.end(commit=True)
@@ -101,7 +101,7 @@ def test_pending_offsets_survive_restart(broker: BrokerProcess, scenario: Scenar
 
 
 def test_later_commit_record_wins(broker: BrokerProcess, scenario: Scenario) -> None:
-    scenario.stage(40)
+    scenario.commit_pending_offset(40)
     commit(scenario.client, scenario.group, scenario.topic, 35)
     scenario.end(commit=True)
     assert scenario.fetch(stable=True) == (35, 0)
@@ -119,10 +119,10 @@ def test_pending_offsets_are_dropped_on_transaction_timeout(
     other = RawProducer(client, make_name("txn")).init()
     assert scenario.fetch(stable=True) == (NO_OFFSET, UNSTABLE)
     eventually(
-        lambda: scenario.fetch(stable=True) == (10, 0), timeout_s=8, what="abort of the transaction that is left"
+        lambda: scenario.fetch(stable=True) == (10, 0), timeout_s=8, what="the abandoned transaction to be aborted"
     )
     scenario.producer = other
-    scenario.stage(60)
+    scenario.commit_pending_offset(60)
     scenario.end(commit=True)
     assert scenario.fetch(stable=True) == (60, 0)
 
@@ -132,7 +132,7 @@ def test_invalid_transactional_commit_is_rejected(
     scenario: Scenario, make_name: Callable[..., str], version: int
 ) -> None:
     if not scenario.client.supports("txn_offset_commit", version):
-        pytest.skip(f"TxnOffsetCommit v{version} is not offered")
+        pytest.skip(f"TxnOffsetCommit v{version} is not supported")
     producer, unknown = scenario.producer, make_name("group")
     assert producer.add_group(scenario.group) == producer.add_group(unknown) == 0
     offsets = [(scenario.topic, 0, 20), (scenario.topic, 7, 20)]

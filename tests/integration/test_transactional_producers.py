@@ -68,7 +68,7 @@ def test_producer_ids_are_unique_across_crash(broker: BrokerProcess, client: Raw
 # --- timeouts
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["silent", "silent over a kill"])
+@pytest.mark.parametrize("is_killed", [False, True], ids=["without restart", "after a kill"])
 def test_abandoned_transaction_is_aborted_and_producer_fenced(
     broker: BrokerProcess, client: RawClient, make_name: Callable[..., str], is_killed: bool
 ) -> None:
@@ -110,11 +110,11 @@ def test_abandoned_transaction_is_aborted_and_producer_fenced(
 # --- EndTxn
 
 
-def _begin(client: RawClient, fresh: Callable[..., str], topic: str | None = None) -> tuple[str, RawProducer]:
+def _begin(client: RawClient, make_name: Callable[..., str], topic: str | None = None) -> tuple[str, RawProducer]:
     if topic is None:
-        topic = fresh()
+        topic = make_name()
         client.create_topic(topic, 2)
-    producer = RawProducer(client, fresh("txn")).init()
+    producer = RawProducer(client, make_name("txn")).init()
     _write_to_both_partitions(producer, topic)
     return topic, producer
 
@@ -189,7 +189,7 @@ def test_produce_to_partition_outside_transaction_is_rejected(
     client: RawClient, make_name: Callable[..., str], version: int
 ) -> None:
     if not client.supports("produce", version):
-        pytest.skip(f"Produce v{version} is not offered")
+        pytest.skip(f"Produce v{version} is not supported")
     topic = make_name()
     client.create_topic(topic, 2)
     expected_code = ABORTABLE if version >= 11 else INVALID_TXN_STATE
@@ -266,8 +266,8 @@ def test_librdkafka_reports_fatal_fenced_error(
 ) -> None:
     topic = make_name()
     client.create_topic(topic)
-    settings = {"bootstrap.servers": broker.bootstrap, "transactional.id": make_name("txn")}
-    old, new = Producer(settings), Producer(settings)
+    config = {"bootstrap.servers": broker.bootstrap, "transactional.id": make_name("txn")}
+    old, new = Producer(config), Producer(config)
     old.init_transactions(30)
     old.begin_transaction()
     old.produce(topic, b"old")

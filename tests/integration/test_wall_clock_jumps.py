@@ -99,7 +99,8 @@ def test_clients_survive_backward_and_forward_clock_jumps(
         generation = members[0].generation
         workload = Workload(client, members, RawProducer(client, "id").init(), topic)
         workload.step()
-        for shift_s, outcomes in ((-HOUR_S, {0}), (HOUR_S, {0, FENCED})):  # two hours are longer than its timeout
+        # The second jump is two hours forward, which exceeds the transaction timeout and may fence the producer.
+        for shift_s, outcomes in ((-HOUR_S, {0}), (HOUR_S, {0, FENCED})):
             spanning_producer = RawProducer(client, f"over{shift_s}").init()
             assert spanning_producer.add_partitions("other", 0) == [0]
             spanning_producer.send("other", "over the step")

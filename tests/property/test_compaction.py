@@ -1,4 +1,4 @@
-"""Model-based test of compaction with random keys, tombstones, codecs, transactions and map sizes.
+"""Model-based test of compaction with random keys, tombstones, codecs, transactions and offset map sizes.
 
 After each cleaning:
 

@@ -1,7 +1,10 @@
 """Model-based test that scheduled delivery never releases a batch early or loses one.
 
 The rules append, truncate, roll, apply retention, restart, switch the delivery mode, move the clock in both directions,
-change the uncertainty and apply delayed search results. A consumer reads below the watermark throughout.
+change the clock uncertainty and apply delayed search results. A consumer reads below the watermark throughout.
+
+The delivery watermark is the offset of the first batch whose timestamp is not yet due. Batches below it are released,
+which means visible to consumers.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         self.batches: list[Batch] = []
         self.end = 0
         self.released = 0  # highest reported watermark; lowered by truncation or restart
-        self.position = 0  # of the consumer
+        self.position = 0  # The consumer's next offset.
         self.searches: list[tuple[object, PendingBatchSearch, int]] = []
 
     @initialize(steps=st.sampled_from([9, 20, 512]))
@@ -221,7 +224,8 @@ class DeliveryStateMachine(RuleBasedStateMachine):
     def apply_search(self) -> None:
         result, search, uncertainty_ms = self.searches.pop()
         self.log.delivery.apply_search_result(search, result)
-        extra_uncertainty_ms = self.config.delivery_clock_uncertainty_ms - uncertainty_ms  # since planning
+        # The uncertainty may have changed since the search was created.
+        extra_uncertainty_ms = self.config.delivery_clock_uncertainty_ms - uncertainty_ms
         self.check_watermark(max(self.clock.now, search.now_ms + extra_uncertainty_ms))
 
     # --- truncation and retention ---
@@ -255,9 +259,9 @@ class DeliveryStateMachine(RuleBasedStateMachine):
 
     def apply_retention(self) -> None:
         end = self.log.released_end_offset
-        while (removal := self.log.delete_old_segments(self.clock.now)) is not None:
-            removal.rename()
-            self.log.complete_deletion(removal)
+        while (deletion := self.log.delete_old_segments(self.clock.now)) is not None:
+            deletion.rename()
+            self.log.complete_deletion(deletion)
         assert self.start <= end
 
     @rule(what=st.sampled_from(["empty", "roll", "retain", "flip"]))

@@ -1,6 +1,7 @@
-"""Without any fetches, the scheduler releases exactly the batches that are due.
+"""Without any fetches, the delivery scheduler exposes exactly the batches whose timestamps are due.
 
-The watermark may lag by one sleep interval after a wall clock change. Otherwise it is exact to the millisecond.
+The delivery watermark (the offset below which consumers may read) may lag by one sleep interval after a wall clock
+change. Otherwise it is exact to the millisecond.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class PartitionModel:
         self.name = name
         self.partition: Partition = hosted.create(name, config=SCHEDULED)
         self.times_ms: list[int] = []
-        self.released = 0  # lower bound
+        self.released = 0  # A lower bound for the watermark.
 
     def append(self, delay_ms: int) -> None:
         if self.partition.is_leader:
@@ -67,7 +68,7 @@ def test_scheduler_releases_exactly_the_due_batches(
     tmp_path_factory: pytest.TempPathFactory, life: list[tuple[str, str, int]]
 ) -> None:
     hosted = PartitionHost(tmp_path_factory.mktemp("logs"))
-    schedules = {name: PartitionModel(hosted, name) for name in TOPICS}
+    models = {name: PartitionModel(hosted, name) for name in TOPICS}
     late_ms = 0  # how much longer the watermark may lag after a clock change
     for action, name, amount in life:
         if action == "pass":
@@ -77,19 +78,19 @@ def test_scheduler_releases_exactly_the_due_batches(
             hosted.clock.wall_offset_ms += amount
             late_ms = MAX_SLEEP_MS
         elif action == "append":
-            schedules[name].append(amount)
+            models[name].append(amount)
         elif action == "other mode":
             config = IMMEDIATE if hosted.configs[name].is_scheduled else SCHEDULED
             hosted.configure(name, config)
         else:
-            partition = schedules[name].partition
+            partition = models[name].partition
             hosted.set_leader(name, OTHER_ID if partition.is_leader else NODE_ID, partition.leader_epoch + 1)
-        for schedule in schedules.values():
+        for schedule in models.values():
             schedule.check(is_late=late_ms > 0 or action != "pass")
-        tracked_count = sum(schedule.partition.delivery is not None for schedule in schedules.values())
+        tracked_count = sum(schedule.partition.delivery is not None for schedule in models.values())
         assert (len(hosted.delivery_scheduler), hosted.timers.next_in_ms is not None) == (
             tracked_count,
             tracked_count > 0,
         )
     hosted.logs.close(clean=False)
-    hosted.pools.close()
+    hosted.executors.close()

@@ -14,8 +14,8 @@ from odradek.storage.segment.log_file import LogFile, Preallocation, WriteQueue
 from tests.support.sim.crash_fs import CrashFS
 
 BLOCK = 512
-EDGES = st.sampled_from([1, BLOCK - 1, BLOCK, BLOCK + 1, 4096, 4097])
-SIZES = st.one_of(EDGES, st.integers(1, 3000))
+BOUNDARY_SIZES = st.sampled_from([1, BLOCK - 1, BLOCK, BLOCK + 1, 4096, 4097])
+SIZES = st.one_of(BOUNDARY_SIZES, st.integers(1, 3000))
 STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("append"), SIZES),
@@ -47,11 +47,11 @@ class Driver:
         getattr(self, kind)(number)
         assert self.log.size == len(self.model)
         assert self.log.read(0, len(self.model)) == self.model
-        tail = self.log.direct_appender
-        written = len(self.model) if tail is None else tail.written_bytes
+        appender = self.log.direct_appender
+        written = len(self.model) if appender is None else appender.written_bytes
         content = self.path.read_bytes()
         assert content[:written] == self.model[:written]
-        if tail is not None and not self.queue.is_deferred:
+        if appender is not None and not self.queue.is_deferred:
             assert len(content) - len(self.model) < BLOCK
             assert not any(content[len(self.model) :])
 
@@ -81,8 +81,8 @@ class Driver:
             self.plan(0)
             self.complete_write(0)
 
-    def truncate(self, back: int) -> None:
-        size = max(0, len(self.model) - back)
+    def truncate(self, bytes_to_remove: int) -> None:
+        size = max(0, len(self.model) - bytes_to_remove)
         if self.log.direct_appender is not None and not self._is_unwritten(size):
             self._drain()
         self.log.truncate(size)
@@ -112,9 +112,9 @@ class Driver:
 @settings(max_examples=60)
 @given(steps=STEPS, cache_bytes=st.sampled_from([0, 1000, 100_000]))
 def test_file_content_matches_model(steps, cache_bytes, is_deferred, is_real):
-    with tempfile.TemporaryDirectory() as folder:
-        fs = PosixFileSystem() if is_real else CrashFS(folder, direct_block_bytes=BLOCK)
-        driver = Driver(fs, f"{folder}/file.log", cache_bytes, is_deferred=is_deferred)
+    with tempfile.TemporaryDirectory() as directory:
+        fs = PosixFileSystem() if is_real else CrashFS(directory, direct_block_bytes=BLOCK)
+        driver = Driver(fs, f"{directory}/file.log", cache_bytes, is_deferred=is_deferred)
         for kind, number in steps:
             driver.step(kind, number)
         driver.step("reopen", 0)

@@ -31,7 +31,7 @@ def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
     hosted = PartitionHost(tmp_path / "a", tmp_path / "b")
     hosted.create("t", 3)
     yield hosted
-    hosted.pools.close()
+    hosted.executors.close()
     hosted.logs.close(clean=False)
 
 
@@ -55,7 +55,7 @@ def biased_atoms(atoms: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.Searc
 def test_describe_log_dirs_lists_each_directory_once(
     hosted: PartitionHost, messages: Strategy, atoms: dict[str, Any], version: int
 ) -> None:
-    handler = DescribeLogDirsApi(hosted.logs, hosted.pools.run_io)
+    handler = DescribeLogDirsApi(hosted.logs, hosted.executors.run_io)
     dirs_by_partition = {
         tp: log_dir.path for tp in hosted.logs.logs if (log_dir := hosted.logs.dir_for_partition(tp)) is not None
     }

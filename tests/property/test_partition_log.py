@@ -68,7 +68,7 @@ def test_scheduled_log_is_durable_across_crashes(seed, tmp_path, monkeypatch):
 
 
 def reduce_scan_limits(monkeypatch, seed):
-    """Lower the step limits for most seeds, so that multiple advances and searches are needed."""
+    """Lower the delivery scan limits for most seeds, so that multiple advances and searches are needed."""
     if seed % 4:
         for name in ("MAX_STEPS", "INLINE_LATENESS_STEPS", "_PROBE_STEPS"):
             monkeypatch.setattr(f"odradek.storage.delivery.watermark.{name}", 9 + seed % 4)

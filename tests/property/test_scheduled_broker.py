@@ -21,7 +21,7 @@ def _disable_fsync(monkeypatch):
     """Skip fsyncs and copy pauses, since this test simulates no power failures."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
-    monkeypatch.setattr("odradek.broker.background.moves.move.PAUSE_SECONDS", 0)
+    monkeypatch.setattr("odradek.broker.background.moves.move.GIL_YIELD_SECONDS", 0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

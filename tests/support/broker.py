@@ -130,16 +130,18 @@ class BrokerProcess:
             )
 
     def wait_ready(self, *, timeout_s: float | None = None) -> None:
-        """Wait for the ready line of the process launched last."""
+        """Wait until the most recently launched process logs that it has started."""
         assert self.process is not None
         deadline = time.monotonic() + (timeout_s or self.start_timeout_s)
         while READY_LINE not in self.log_text():
             if self.process.poll() is not None:
                 code, self.process = self.process.returncode, None
-                raise BrokerStartupError(f"ended with {code} before it was ready:\n{self.log_tail()}")
+                raise BrokerStartupError(
+                    f"the broker exited with status {code} before it was ready:\n{self.log_tail()}"
+                )
             if time.monotonic() > deadline:
                 self.kill()
-                raise BrokerStartupError(f"not ready in time:\n{self.log_tail()}")
+                raise BrokerStartupError(f"timed out waiting for the broker to start:\n{self.log_tail()}")
             time.sleep(POLL_INTERVAL_S)
         with socket.create_connection((self.host, self.port), timeout=5):
             pass

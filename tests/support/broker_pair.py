@@ -59,7 +59,7 @@ class BrokerPair:
     def assert_same(self, run: Callable[[BrokerProcess, RawClient], _T]) -> _T:
         """Run the same steps on both brokers, assert that the results are equal, and return the result."""
         ours, kafka = self.run_on_both(run)
-        assert ours == kafka, f"ours, Kafka's: {differences(ours, kafka)}"
+        assert ours == kafka, f"differences as (Odradek, Kafka): {differences(ours, kafka)}"
         return ours
 
     def run_on_both(self, run: Callable[[BrokerProcess, RawClient], _T]) -> tuple[_T, _T]:

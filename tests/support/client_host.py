@@ -79,7 +79,7 @@ class ClientHost:
                 else:
                     future.set_exception(JavaClientError(fields[2]))
         for future in self._pending.values():
-            future.set_exception(JavaClientError("the JVM has ended"))
+            future.set_exception(JavaClientError("the JVM has exited"))
 
     def close(self) -> None:
         """Stop the JVM."""

@@ -1,7 +1,9 @@
-"""A consumer for tests that must kill one: ``consumer_process.py CLIENT BOOTSTRAP GROUP TOPIC ASSIGNOR``.
+"""A consumer in its own process, so that tests can kill it.
 
-Prints ``owned P P …``, ``read N N …`` (the values, which are numbers) and ``error TEXT``; commits after each batch;
-leaves when its standard input closes.
+Usage: ``consumer_process.py CLIENT BOOTSTRAP GROUP TOPIC ASSIGNOR``
+
+It prints ``owned <partitions>`` when its assignment changes, ``read <values>`` for consumed records and ``error
+<text>`` for errors. It commits after each poll, and leaves the group when its standard input closes.
 """
 
 import asyncio
@@ -9,7 +11,7 @@ import contextlib
 import sys
 import threading
 
-SESSION_MS = 6000
+SESSION_TIMEOUT_MS = 6000
 
 
 def emit(kind: str, *fields: object) -> None:
@@ -26,7 +28,7 @@ def run_confluent(bootstrap: str, group: str, topic: str, assignor: str, stop_ev
             "bootstrap.servers": bootstrap,
             "group.id": group,
             "partition.assignment.strategy": assignor,
-            "session.timeout.ms": SESSION_MS,
+            "session.timeout.ms": SESSION_TIMEOUT_MS,
             "heartbeat.interval.ms": 500,
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,
@@ -69,7 +71,7 @@ async def run_aiokafka(bootstrap: str, group: str, topic: str, assignor: str, st
         bootstrap_servers=bootstrap,
         group_id=group,
         partition_assignment_strategy=[{"range": RangePartitionAssignor}.get(assignor, RoundRobinPartitionAssignor)],
-        session_timeout_ms=SESSION_MS,
+        session_timeout_ms=SESSION_TIMEOUT_MS,
         heartbeat_interval_ms=500,
         auto_offset_reset="earliest",
         enable_auto_commit=False,

@@ -111,7 +111,7 @@ class LibrdkafkaConsumer(RecordingConsumer):
         consumer = Consumer(
             {
                 "bootstrap.servers": self.bootstrap,
-                "group.id": spec.group or "nobody",
+                "group.id": spec.group or "unused",
                 "group.protocol": spec.protocol,
                 "auto.offset.reset": spec.start if spec.group else EARLIEST,
                 "enable.auto.commit": bool(spec.group),

@@ -1,7 +1,7 @@
-"""Builds and runs the container image without an engine, using buildah's chroot isolation and debootstrap.
+"""Builds and runs the container image without Docker, using buildah's chroot isolation and debootstrap.
 
-Results are cached in build/image: the base until `make clean`, and the image until its inputs change. Containers share
-the host network.
+Images are cached in build/image. The Debian base image is kept until `make clean`, and the Odradek image is rebuilt
+when its input files change. Containers share the host network.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.broker import POLL_INTERVAL_S, READY_LINE, ROOT
 from tests.support.raw_client import eventually
 
 TOOLS = ("buildah", "debootstrap", "make")
-SUITE = "trixie"
+DEBIAN_SUITE = "trixie"
 BUILD_DIR = ROOT / "build" / "image"
 BASE = "localhost/odradek-test-base"
 REPOSITORY = "localhost/odradek-test"
@@ -107,7 +107,7 @@ def _build_base() -> None:
     """Build a minimal Debian base with the host's package index config and certificates."""
     container = buildah("from", "scratch")
     root = Path(buildah("mount", container))
-    command = ["debootstrap", "--variant=minbase", SUITE, str(root)]
+    command = ["debootstrap", "--variant=minbase", DEBIAN_SUITE, str(root)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=False)
     assert result.returncode == 0, result.stdout[-2000:] + result.stderr
     for path in (*root.glob("var/cache/apt/archives/*.deb"), *root.glob("var/lib/apt/lists/*_*")):
@@ -158,7 +158,7 @@ class Container:
             )
 
     def wait_ready(self, timeout_s: float = 30) -> None:
-        """Wait for the ready line."""
+        """Wait until the broker logs that it has started."""
 
         def ready() -> bool:
             assert self.process is not None and self.process.poll() is None, self.log_text()
@@ -200,7 +200,7 @@ class Container:
         raise AssertionError(f"no broker is running:\n{self.log_text()}")
 
     def stop(self, signum: signal.Signals = signal.SIGTERM, *, timeout_s: float = 30) -> int:
-        """Send the broker a signal, as an engine does to process 1, and return the exit status."""
+        """Send the broker a signal, as `docker stop` does, and return the exit status."""
         os.kill(self.broker_pid(), signum)
         return self.wait(timeout_s=timeout_s)
 

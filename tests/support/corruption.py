@@ -22,7 +22,10 @@ DELTA_POSITION, MAX_TIMESTAMP_POSITION, PRODUCER_EPOCH_POSITION, SEQUENCE_POSITI
 
 
 class Fault(NamedTuple):
-    """A fault's name, the kind that `verify` must report, and an injector that returns the affected file."""
+    """A fault's name, the problem kind that `odradek verify` must report, and the function that injects it.
+
+    `inject` takes the parent of the log directories and returns the path of the affected file.
+    """
 
     name: str
     kind: str
@@ -189,7 +192,7 @@ def set_unknown_codec(root: Path) -> Path:
 @fault("records")
 def duplicate_record_offset(root: Path) -> Path:
     path = files(root, "spread-0", ".log")[0]
-    # length, attributes, timestamp delta, offset delta
+    # The offset delta follows the record's length, attributes and timestamp delta, which take one byte each.
     return patch_batch(path, 2, batches.HEADER_SIZE + 3, b"\x04")
 
 
@@ -202,7 +205,8 @@ def lower_batch_max_timestamp(root: Path) -> Path:
 def set_unknown_control_type(root: Path) -> Path:
     path = files(root, "transactional-0", ".log")[0]
     index = find_batch_index(path, lambda batch: bool(batch.attributes & batches.CONTROL) and batch.base_offset > 4)
-    # length, attributes, timestamp delta, offset delta, key length, version of the key
+    # The control type follows the record's length, attributes, timestamp delta, offset delta, key length and key
+    # version.
     return patch_batch(path, index, batches.HEADER_SIZE + 7, struct.pack(">h", 3))
 
 

@@ -93,7 +93,9 @@ def lateness_ms(
 
 def format_lateness(late_ms: list[float]) -> str:
     """Format the median and maximum lateness."""
-    return f"{statistics.median(late_ms):7.1f} ms, at most {late_ms[-1]:7.1f} ms, of {len(late_ms)}" if late_ms else "-"
+    return (
+        f"median {statistics.median(late_ms):7.1f} ms, max {late_ms[-1]:7.1f} ms, n={len(late_ms)}" if late_ms else "-"
+    )
 
 
 def merge_received(consumers: Iterable[RecordingConsumer]) -> list[ReceivedRecord]:

@@ -12,7 +12,7 @@ from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS
 
 
 class FakeScheduledPartition:
-    """A fake partition with one pending batch whose release consumes event loop time."""
+    """A fake partition with one batch that is not yet due. Each `release_due_records` call takes 0.4 ms."""
 
     def __init__(self, tp: str, harness: DeliverySchedulerHarness, due_ms: int) -> None:
         self.tp = tp
@@ -20,7 +20,7 @@ class FakeScheduledPartition:
         self.due_ms: int | None = due_ms
         self.next_due_ms: int | None = None  # due time after the next release
         self.is_lagging = False
-        self.stays_behind = False  # regardless of the search result
+        self.keeps_lagging = False  # if set, searches never bring the delivery watermark up to date
         self.has_unmeasured_ranges = False
         self.has_failed = False
         self.log = self
@@ -34,19 +34,19 @@ class FakeScheduledPartition:
     def run(self) -> None:
         self.harness.searched.append(self.tp)
         if self.fails:
-            raise RuntimeError("out of order")
+            raise RuntimeError("injected failure")
 
     def apply_search_result(self, search: FakeScheduledPartition, found: None) -> bool:
-        self.is_lagging = self.stays_behind
+        self.is_lagging = self.keeps_lagging
         return False
 
     def release_due_records(self) -> None:
         self.harness.clock.now_ns += 400_000
         self.harness.released.append(self.tp)
         if self.fails:
-            raise RuntimeError("out of order")
+            raise RuntimeError("injected failure")
         self.due_ms = self.next_due_ms
-        self.harness.deliveries.reschedule(self)  # type: ignore[arg-type]
+        self.harness.scheduler.reschedule(self)  # type: ignore[arg-type]
 
 
 class NanosecondClock:
@@ -67,12 +67,12 @@ class DeliverySchedulerHarness:
 
     def __init__(self) -> None:
         self.clock = NanosecondClock()
-        self.calls: list[tuple[float, Callable[[], None]]] = []
+        self.pending_timers: list[tuple[float, Callable[[], None]]] = []
         self.stats = DeliveryStats()
         self.released: list[str] = []
         self.searched: list[str] = []
         self.running_count = self.max_running = 0  # concurrent searches
-        self.deliveries = DeliveryScheduler(self, self.clock, self.run_io, CLOCK_UNCERTAINTY_MS, self.stats)
+        self.scheduler = DeliveryScheduler(self, self.clock, self.run_io, CLOCK_UNCERTAINTY_MS, self.stats)
 
     async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
         self.running_count += 1
@@ -87,23 +87,23 @@ class DeliverySchedulerHarness:
         """Run the event loop until all searches have finished."""
         for _ in range(20):
             await asyncio.sleep(0)
-        assert not self.deliveries._searcher._running_count
+        assert not self.scheduler._searcher._running_count
 
     def call_later(self, delay_ms: float, callback: Callable[[], None]) -> DeliverySchedulerHarness:
-        self.calls.append((delay_ms, callback))
+        self.pending_timers.append((delay_ms, callback))
         return self
 
     def cancel(self) -> None:
-        self.calls.pop()
+        self.pending_timers.pop()
 
     def add_partition(self, due_ms: int) -> FakeScheduledPartition:
-        partition = FakeScheduledPartition(f"t-{len(self.deliveries)}", self, due_ms)
-        self.deliveries.reschedule(partition)  # type: ignore[arg-type]
+        partition = FakeScheduledPartition(f"t-{len(self.scheduler)}", self, due_ms)
+        self.scheduler.reschedule(partition)  # type: ignore[arg-type]
         return partition
 
-    def run_next(self) -> float:
-        ((delay_ms, callback),) = self.calls
-        self.calls.clear()
+    def fire_next_timer(self) -> float:
+        ((delay_ms, callback),) = self.pending_timers
+        self.pending_timers.clear()
         self.clock.now_ns += int(delay_ms * 1_000_000)
         callback()
         return delay_ms

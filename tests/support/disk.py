@@ -23,7 +23,7 @@ def newest_file(directory: Path, suffix: str) -> Path:
 
 
 def start(broker: BrokerProcess, *topics: str) -> RawClient:
-    """Start the broker within the limit and wait until the topics have leaders."""
+    """Start the broker, assert that it took less than STARTUP_TIMEOUT_S, and wait for the topics' leaders."""
     started = time.monotonic()
     broker.start()
     assert time.monotonic() - started < STARTUP_TIMEOUT_S

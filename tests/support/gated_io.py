@@ -20,8 +20,8 @@ from tests.support.transaction_verifier import ScriptedVerifier
 T = TypeVar("T")
 
 
-class GatedPools(Executors):
-    """Releases calls one at a time, or all of them while the gate is open."""
+class GatedExecutors(Executors):
+    """Blocks each call until the test calls `release` or `open`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,15 +52,15 @@ class GatedProduceHarness:
     """A Produce handler over real log directories whose disk I/O the test controls."""
 
     def __init__(self, *directories: Path) -> None:
-        self.pools = GatedPools()
-        self.host = PartitionHost(*directories, pools=self.pools, page_cache_bytes=0)
+        self.executors = GatedExecutors()
+        self.host = PartitionHost(*directories, executors=self.executors, page_cache_bytes=0)
         assert self.host.disk is not None
         self.disk: DurabilityManager = self.host.disk
         self.api = ProduceApi(
             self.host.manager,
             self.host.image,
             LeaderHints(self.host.image),
-            self.pools,
+            self.executors,
             ScriptedVerifier(self.host.manager),
             frozenset(),
         )

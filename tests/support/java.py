@@ -104,7 +104,7 @@ def _compile(source: Path) -> Path:
                 check=False,
             )
             assert result.returncode == 0, result.stdout + result.stderr
-            with contextlib.suppress(OSError):  # another worker was quicker
+            with contextlib.suppress(OSError):  # another pytest worker has already compiled it
                 classes_dir.rename(directory)
     return directory
 

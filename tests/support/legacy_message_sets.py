@@ -83,4 +83,4 @@ GOLDEN: dict[tuple[int, str, bool], bytes] = {
         "a0000000026b32ffffffff00000000"
     ),
 }
-"""(magic, codec, has LogAppendTime) → the set"""
+"""The encoded message sets by (magic, codec, whether the timestamp type is LogAppendTime)."""

@@ -17,14 +17,14 @@ class LineProcess:
             stderr=subprocess.DEVNULL,
             text=True,
         )
-        self._take = on_line
+        self._line_callback = on_line
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
 
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
-            self._take(line.strip())
+            self._line_callback(line.strip())
 
     def close(self) -> int:
         """Close stdin, wait for the process, drain its output and return the exit code."""

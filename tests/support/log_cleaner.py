@@ -24,7 +24,7 @@ from tests.support.sim.logs import read_all
 COMPACT = LogConfig(cleanup_policy=frozenset({"compact"}), file_delete_delay_ms=0)
 
 
-class InlinePools:
+class InlineExecutors:
     """Runs executor calls on the event loop, invoking a test hook before each."""
 
     def __init__(self) -> None:
@@ -91,17 +91,17 @@ class CleanerHarness:
 
     def __init__(self, hosted: PartitionHost, start_worker: CleanerWorkerFactory | None = None) -> None:
         self.hosted = hosted
-        self.pools: Any = InlinePools()
+        self.executors: Any = InlineExecutors()
         self.config = CleanerConfig(dedupe_buffer_size=1 << 22, io_buffer_size=1 << 15)
         self.workers: list[FakeCleanerWorker] = []
         self.blocks_tasks = False  # if set, tasks wait for proceed()
         self.spawn_error: OSError | None = None  # raised when starting a worker
         self.passes: list[str] = []  # topics in the order they were cleaned
-        self.after_pass_calls: list[tuple[str, bool]] = []  # (topic, is_busy) after each completed pass
+        self.after_pass_calls: list[tuple[str, bool]] = []  # (topic, is_cleaning) after each completed pass
         self.cleaner = LogCleaner(
             logs=hosted.logs,
             partitions=hosted.manager,
-            pools=self.pools,
+            executors=self.executors,
             clock=hosted.clock,
             rng=SeededRng(5),
             config=lambda: self.config,

@@ -23,7 +23,7 @@ from tests.support.sim.logs import read_all
 CONFIG = AlterLogDirsConfig(threads=1, backoff_ms=1_000)
 
 
-class BlockablePools:
+class BlockableExecutors:
     """Runs each call in the next event loop iteration, or on release if its pool is blocked."""
 
     def __init__(self) -> None:
@@ -53,14 +53,14 @@ class LogDirMoveHarness:
     """Partitions in several log directories, their moves, and the resulting directory assignments."""
 
     def __init__(self, *directories: Path, config: AlterLogDirsConfig = CONFIG, **options: Any) -> None:
-        self.pools: Any = BlockablePools()
-        self.host = PartitionHost(*directories, pools=self.pools, **options)
+        self.executors: Any = BlockableExecutors()
+        self.host = PartitionHost(*directories, executors=self.executors, **options)
         assert self.host.disk is not None
         self.disk = self.host.disk
         self.logs, self.clock = self.host.logs, self.host.clock
         self.cleaner = CleanerHarness(self.host).cleaner
         self.checkpoints = CheckpointScheduler(
-            self.logs, self.host.manager, self.disk.flusher, self.pools, self.clock, LogManagerConfig()
+            self.logs, self.host.manager, self.disk.flusher, self.executors, self.clock, LogManagerConfig()
         )
         self.assigned: list[tuple[TopicPartition, bytes]] = []
         self.before_assigned: Callable[[], None] = lambda: None
@@ -70,7 +70,7 @@ class LogDirMoveHarness:
             cleaner=self.cleaner,
             durability=self.disk,
             checkpoints=self.checkpoints,
-            pools=self.pools,
+            executors=self.executors,
             monotonic_ns=self.clock.monotonic_ns,
             config=config,
             assign=self._assign,
@@ -113,8 +113,8 @@ class LogDirMoveHarness:
 
     async def close(self) -> None:
         """Release all blocked calls, stop the moves and close the logs."""
-        self.pools.is_blocked = lambda pool: False
-        self.pools.release(len(self.pools.waiting))
+        self.executors.is_blocked = lambda pool: False
+        self.executors.release(len(self.executors.waiting))
         await self.moves.close()
         await self.disk.close()
         self.logs.close(clean=False)
@@ -128,7 +128,7 @@ class LogDirMoveHarness:
 
     def fail(self, path: Path) -> None:
         """Take a log directory offline."""
-        self.host.manager.handle_storage_failure(StorageFailure("as if the disk were broken", str(path)))
+        self.host.manager.handle_storage_failure(StorageFailure("simulated disk failure", str(path)))
         self.moves.abort_obsolete_moves()
 
 

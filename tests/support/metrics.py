@@ -35,7 +35,7 @@ from tests.support.prometheus import build_registry
 
 def build_metrics_harness(directory: Path) -> MetricsHarness:
     """Build a harness with one two-partition topic, three records and a few requests."""
-    host = PartitionHost(directory, pools=Executors())
+    host = PartitionHost(directory, executors=Executors())
     partition = host.create("t", partitions=2)
     partition.append(build_batch([(None, b"a"), (None, b"b")], timestamp=NOW_MS))
     host.manager.get("t", 1).append(build_batch([(None, b"c")], timestamp=NOW_MS))
@@ -80,8 +80,8 @@ class MetricsHarness:
         )
         connections: Any = _FakeConnections()
         assert host.disk is not None
-        pools = scheduler = cast(Any, None)  # unused: only the recovery results are read
-        recovery = LogRecoveryManager(host.logs, pools, scheduler, 1, lambda: 0)
+        executors = scheduler = cast(Any, None)  # unused: only the recovery results are read
+        recovery = LogRecoveryManager(host.logs, executors, scheduler, 1, lambda: 0)
         self.cleaner = CleanerHarness(host).cleaner
         self.cleaner._passes[TopicPartition("t", 1)] = cast(
             Any, SimpleNamespace(tp=TopicPartition("t", 1), read_bytes=70, remaining_bytes=30)
@@ -91,23 +91,23 @@ class MetricsHarness:
         self.now_ns = 0
         self.quotas = ClientQuotaPublisher(QuotaConfig(), NetworkConfig(), lambda: self.now_ns, cast(Any, None))
         self._exceed_quotas()
-        sync_times = FsyncMetrics(lambda: 0)
-        sync_times.register_dirs(log_dir.path for log_dir in host.logs.dirs)
+        fsync_stats = FsyncMetrics(lambda: 0)
+        fsync_stats.register_dirs(log_dir.path for log_dir in host.logs.dirs)
         components = MonitoredComponents(
             stats=self.stats,
             lifecycle=self.phase,
-            connections=connections,
+            socket_server=connections,
             partitions=host.manager,
             delivery_scheduler=host.delivery_scheduler,
             fetch_sessions=_FakeFetchSessions(),
             recovery=recovery,
-            disk_io=host.disk,
+            durability=host.disk,
             cleaner=self.cleaner,
             log_dir_moves=cast(Any, _FakeLogDirMoves()),
             log_manager=host.logs,
             log_dir_monitor=cast(Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})),
             client_metrics=self.client_metrics,
-            fsync_stats=sync_times,
+            fsync_stats=fsync_stats,
             client_quotas=self.quotas.clients,
             connection_quotas=self.quotas.connections,
             config=BrokerConfig(node_id=1),
@@ -116,7 +116,7 @@ class MetricsHarness:
             retention=cast(Any, SimpleNamespace(last_run_seconds=0.25)),
             coordinators=lambda: self.coordinators,
         )
-        lag = LagMonitor(host.manager, host.pools, host.clock)
+        lag = LagMonitor(host.manager, host.executors, host.clock)
         lag.latest = _lag_snapshot()
         components.loop_monitor = EventLoopMonitor(lambda: 0, lambda: 0)
         self.sources = tuple(broker_sources(components, lag))

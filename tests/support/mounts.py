@@ -33,7 +33,7 @@ TOOLS = ("mkfs.ext4", "mount", "umount")
 
 _ADD_SEALS, _SEAL_GROW, _SEAL_WRITE = 1033, 0x4, 0x8
 _EXT4_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
-_FILLER_NAME = ".stuffing"
+_FILLER_NAME = ".filler"
 
 
 class LoopDisk:
@@ -99,7 +99,7 @@ class LoopDisk:
         """Trigger an ext4 error that remounts the file system read-only."""
         device = f"{os.major(self._device)}:{os.minor(self._device)}"
         name = Path(f"/sys/dev/block/{device}").resolve().name
-        Path(f"/sys/fs/ext4/{name}/trigger_fs_error").write_text("a test asked for it")
+        Path(f"/sys/fs/ext4/{name}/trigger_fs_error").write_text("error injected by a test")
 
     def break_writes(self) -> None:
         """Make all device writes fail. Existing data stays readable."""

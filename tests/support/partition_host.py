@@ -119,9 +119,9 @@ class RecordingDiskIo:
     def flush(self, partition: Partition, below: int) -> None:
         self.requests.append(("flush", partition.tp.partition, below))
 
-    def flush_in_time(self, partition: Partition) -> None:
+    def schedule_timed_flush(self, partition: Partition) -> None:
         if partition.log.durability.ms_until_flush(NOW_MS) is not None:
-            self.requests.append(("flush in time", partition.tp.partition, -1))
+            self.requests.append(("timed flush", partition.tp.partition, -1))
 
     def write(self, partition: Partition) -> None:
         self.requests.append(("write", partition.tp.partition, partition.log.log_end_offset))
@@ -131,18 +131,18 @@ class RecordingDiskIo:
 
 
 class PartitionHost:
-    """One broker's partitions as API handlers see them. Background I/O runs only if `pools` is given."""
+    """One broker's partitions as API handlers see them. Background I/O runs only if `executors` is given."""
 
     def __init__(
         self,
         *directories: Path,
-        pools: Executors | None = None,
+        executors: Executors | None = None,
         page_cache_bytes: int = -1,
         fs: FileSystem | None = None,
         seed: int = 1,
     ) -> None:
         self.clock = ManualClock()
-        self.pools = pools or Executors()
+        self.executors = executors or Executors()
         self.fs: FileSystem = fs or PosixFileSystem()
         self.page_cache = PageCacheBudget(page_cache_bytes)
         self.page_cache_evictions: list[tuple[str, int, int]] = []  # (path, position, size)
@@ -164,13 +164,17 @@ class PartitionHost:
         self.failed_dirs: list[str] = []
         self.recording_disk = RecordingDiskIo()
         self.disk: DurabilityManager | None = None
-        if pools is not None:
+        if executors is not None:
             self.disk = DurabilityManager(
-                pools, self.clock, self.page_cache, lambda *drop: self.page_cache_evictions.append(drop)
+                executors, self.clock, self.page_cache, lambda *drop: self.page_cache_evictions.append(drop)
             )
         self.timers = ManualTimers(self.clock)
         self.delivery_scheduler = DeliveryScheduler(
-            self.timers, self.clock, self.pools.run_io, LogConfig().delivery_clock_uncertainty_ms, self.delivery_stats
+            self.timers,
+            self.clock,
+            self.executors.run_io,
+            LogConfig().delivery_clock_uncertainty_ms,
+            self.delivery_stats,
         )
         self.manager = PartitionManager(
             logs=self.logs,

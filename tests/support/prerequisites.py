@@ -41,7 +41,7 @@ def skip_if_in_memory(directory: Path) -> None:
     except BlockingIOError:
         pass
     except OSError:
-        pytest.skip(f"the file system of {directory} has no page cache of its own")
+        pytest.skip(f"the file system of {directory} does not support RWF_NOWAIT reads")
     finally:
         os.close(descriptor)
         file.unlink()

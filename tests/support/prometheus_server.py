@@ -135,7 +135,7 @@ class Prometheus:
         """Wait until the condition holds."""
 
         def check() -> bool:
-            assert self._process is not None and self._process.poll() is None, f"Prometheus ended:\n{self.log()}"
+            assert self._process is not None and self._process.poll() is None, f"Prometheus exited:\n{self.log()}"
             return condition()
 
         eventually(check, timeout_s=timeout_s, interval_s=POLL_INTERVAL_S, what=what)

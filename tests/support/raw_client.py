@@ -204,7 +204,7 @@ class RawClient:
         """Delete a topic and wait until metadata no longer lists it."""
         response = self.request("delete_topics", 6, topics=[{"name": name}], timeout_ms=15000)
         assert response.responses[0].error_code == 0, response
-        eventually(lambda: name not in self.topic_names(), what=f"{name} gone")
+        eventually(lambda: name not in self.topic_names(), what=f"deletion of topic {name}")
 
     # --- data
 
@@ -333,7 +333,7 @@ def fetch_values(
     isolation: int = 0,
     **fields: Any,
 ) -> dict[str, Any]:
-    """Fields of a Fetch request; sessions by ``session_id``, ``session_epoch`` and ``forgotten_topics_data``."""
+    """Return the fields of a Fetch request. Pass fetch session fields, such as ``session_id``, in ``fields``."""
     values: dict[str, Any] = {
         "max_wait_ms": max_wait_ms,
         "min_bytes": min_bytes,

@@ -32,16 +32,16 @@ class ScheduledTopicHarness:
     """A broker with one single-partition topic. Times are given in milliseconds from now."""
 
     def __init__(self, directory: Path, *, config: LogConfig = SCHEDULED, fs: FileSystem | None = None) -> None:
-        self.pools = Executors()
-        self.host = PartitionHost(directory, pools=self.pools, fs=fs)
+        self.executors = Executors()
+        self.host = PartitionHost(directory, executors=self.executors, fs=fs)
         self._fs = fs
         self.directory = directory
         manager = self.host.manager
         verifier = ScriptedVerifier(manager)
         self._produce = ProduceApi(
-            manager, self.host.image, LeaderHints(self.host.image), self.pools, verifier, frozenset()
+            manager, self.host.image, LeaderHints(self.host.image), self.executors, verifier, frozenset()
         )
-        self._offsets = ListOffsetsApi(manager, self.pools)
+        self._offsets = ListOffsetsApi(manager, self.executors)
         self._deletions = DeleteRecordsApi(manager, self._skip_checkpoint)
         self.host.configs[TOPIC] = config
         self.partition: Partition
@@ -138,4 +138,4 @@ class ScheduledTopicHarness:
         if self.host.disk is not None:
             await self.host.disk.close()
         self.host.logs.close(clean=clean)
-        self.pools.close()
+        self.executors.close()

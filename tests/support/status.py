@@ -68,7 +68,7 @@ class FakeGroupCoordinator:
 
 
 def fake_move(host: PartitionHost, **fields: Any) -> Any:
-    """Return a move of t-0 between the first two directories, a quarter done."""
+    """Return a fake log directory move of t-0 between the first two directories that is 25% complete."""
     source, destination = host.logs.dirs[:2]
     defaults = {
         "tp": TopicPartition("t", 0),
@@ -99,7 +99,7 @@ class StatusHarness:
     """Components that a test modifies before requesting a page."""
 
     def __init__(self, *directories: Path) -> None:
-        self.host = PartitionHost(*directories, pools=Executors())
+        self.host = PartitionHost(*directories, executors=Executors())
         self.groups = FakeGroupCoordinator()
         self.transactions = SimpleNamespace(
             TOPIC="__transaction_state", count_partitions=lambda: self.transaction_partitions
@@ -120,12 +120,12 @@ class StatusHarness:
         self.context = MonitoredComponents(
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
-            connections=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),
+            socket_server=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),
             partitions=self.host.manager,
             delivery_scheduler=self.host.delivery_scheduler,
             fetch_sessions=unused,
             recovery=self.recovery,
-            disk_io=self.host.disk,
+            durability=self.host.disk,
             cleaner=self.cleaner,
             log_dir_moves=cast(
                 Any, SimpleNamespace(active_moves=lambda: self.moves, now_ns=lambda: 0, completed_count=2)

@@ -14,7 +14,7 @@ from confluent_kafka import Consumer, KafkaError, Message, Producer
 from tests.support.broker import BrokerProcess
 from tests.support.raw_client import eventually
 
-PAUSE_S = 0.002
+PRODUCE_INTERVAL_S = 0.002
 VALUE_BYTES = 500
 
 
@@ -46,7 +46,7 @@ class BackgroundTraffic:
     def start(self) -> None:
         for thread in self._threads:
             thread.start()
-        eventually(lambda: self.errors or self.read, what="the consumer reads")
+        eventually(lambda: self.errors or self.read, what="first consumed record")
 
     @property
     def count(self) -> int:
@@ -96,7 +96,7 @@ class BackgroundTraffic:
                 on_delivery=on_delivery,
             )
             number += 1
-            producer.poll(PAUSE_S)
+            producer.poll(PRODUCE_INTERVAL_S)
         if producer.flush(60):
             self.errors.append("produce: flush timed out")
         self._producer_done.set()

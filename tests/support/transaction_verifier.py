@@ -67,9 +67,9 @@ class ScriptedVerifier(TransactionVerifier):
             lambda transactional_id: transactional_id in self.completing_ids,
             lambda: self.verification_config,
             lambda: 0.0,
-            self._pause,
+            self._record_backoff,
         )
 
-    async def _pause(self, duration_s: float) -> None:
+    async def _record_backoff(self, duration_s: float) -> None:
         self.backoffs_s.append(duration_s)
         self.on_backoff()

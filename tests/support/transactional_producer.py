@@ -251,7 +251,7 @@ def wait_for_markers(client: RawClient, topic: str, partition: int = 0) -> int:
         end = client.end_offset(topic, partition)
         return end if client.list_offset(topic, -1, partition, isolation=1).offset == end else None
 
-    return eventually(end_offset_if_stable, what=f"transactions of {topic}-{partition} decided")
+    return eventually(end_offset_if_stable, what=f"transaction markers in {topic}-{partition}")
 
 
 def write_marker(
@@ -265,7 +265,7 @@ def write_marker(
     coordinator_epoch: int = 0,
     transaction_version: int | None = None,
 ) -> int:
-    """Write a marker as `kafka-transactions abort` does, v2 with a transaction version, else v1."""
+    """Send WriteTxnMarkers and return the error code. Uses v2 if `transaction_version` is given, otherwise v1."""
     marker: dict[str, Any] = {
         "producer_id": producer_id,
         "producer_epoch": epoch,

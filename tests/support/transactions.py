@@ -98,14 +98,14 @@ def read_committed(client: RawClient, topic: str, offset: int = 0, *, partition:
 
 
 def _without_aborted(fetched: list[Batch], aborted: list[tuple[int, int]]) -> list[Record]:
-    pending, now_aborting, records = sorted(aborted), set(), []
+    pending, aborted_producer_ids, records = sorted(aborted), set(), []
     for batch in fetched:
         while pending and pending[0][0] <= batch.last_offset:
-            now_aborting.add(pending.pop(0)[1])
+            aborted_producer_ids.add(pending.pop(0)[1])
         if batch.attributes & batches.CONTROL:
             if is_abort(batch):
-                now_aborting.discard(batch.producer_id)
-        elif not (batch.attributes & batches.TRANSACTIONAL and batch.producer_id in now_aborting):
+                aborted_producer_ids.discard(batch.producer_id)
+        elif not (batch.attributes & batches.TRANSACTIONAL and batch.producer_id in aborted_producer_ids):
             records += batch.records()
     return records
 

@@ -22,7 +22,7 @@ from kio.schema.index import api_key_map
 
 API_KEYS: Mapping[str, int] = {name: key for key, name in api_key_map.items()}
 
-_INTEGERS = {
+_FIXED_WIDTH_FORMATS = {
     "bool": ">?",
     "int8": ">b",
     "int16": ">h",
@@ -113,13 +113,13 @@ class Reader:
     def take(self, size: int) -> bytes:
         end = self.position + size
         if size < 0 or end > len(self.data):
-            raise WireError(f"{size} bytes wanted at {self.position} of {len(self.data)}")
+            raise WireError(f"cannot read {size} bytes at position {self.position} of {len(self.data)}")
         piece = self.data[self.position : end]
         self.position = end
         return piece
 
-    def number(self, layout: str) -> Any:
-        return struct.unpack(layout, self.take(struct.calcsize(layout)))[0]
+    def number(self, struct_format: str) -> Any:
+        return struct.unpack(struct_format, self.take(struct.calcsize(struct_format)))[0]
 
     def uvarint(self) -> int:
         value = shift = 0
@@ -130,36 +130,36 @@ class Reader:
                 return value
             shift += 7
 
-    def length(self, layout: str, flexible: bool) -> int:
+    def length(self, struct_format: str, flexible: bool) -> int:
         """Read a length or count; -1 means null."""
-        return self.uvarint() - 1 if flexible else self.number(layout)
+        return self.uvarint() - 1 if flexible else self.number(struct_format)
 
     def finish(self) -> None:
         if self.position != len(self.data):
             raise WireError(f"{len(self.data) - self.position} bytes left over: {self.data[self.position :][:40]!r}")
 
 
-def _write_length(value: int, layout: str, flexible: bool) -> bytes:
-    return uvarint(value + 1) if flexible else struct.pack(layout, value)
+def _write_length(value: int, struct_format: str, flexible: bool) -> bytes:
+    return uvarint(value + 1) if flexible else struct.pack(struct_format, value)
 
 
 def _write_primitive(field: Field, value: Any, flexible: bool) -> bytes:
     kind = field.kafka_type
-    if kind in _INTEGERS:
-        return struct.pack(_INTEGERS[kind], value)
+    if kind in _FIXED_WIDTH_FORMATS:
+        return struct.pack(_FIXED_WIDTH_FORMATS[kind], value)
     if kind == "uuid":
         return bytes(value)
-    layout = ">h" if kind == "string" else ">i"
+    struct_format = ">h" if kind == "string" else ">i"
     if value is None:
-        return _write_length(-1, layout, flexible)
+        return _write_length(-1, struct_format, flexible)
     raw = value.encode() if isinstance(value, str) else bytes(value)
-    return _write_length(len(raw), layout, flexible) + raw
+    return _write_length(len(raw), struct_format, flexible) + raw
 
 
 def _read_primitive(field: Field, reader: Reader, flexible: bool) -> Any:
     kind = field.kafka_type
-    if kind in _INTEGERS:
-        return reader.number(_INTEGERS[kind])
+    if kind in _FIXED_WIDTH_FORMATS:
+        return reader.number(_FIXED_WIDTH_FORMATS[kind])
     if kind == "uuid":
         return reader.take(16)
     size = reader.length(">h" if kind == "string" else ">i", flexible)

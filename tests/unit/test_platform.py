@@ -78,7 +78,7 @@ def test_pages_are_assumed_uncached_and_hints_are_skipped(macos, file):
 
 
 def test_direct_io_and_preallocation_are_unsupported(macos, file):
-    assert macos.direct_block_bytes(file.fileno()) is None
+    assert macos.get_direct_io_alignment(file.fileno()) is None
     with pytest.raises(OSError, match=os.strerror(errno.ENOSYS)):
         macos.reserve_blocks(file.fileno(), 4096)
 

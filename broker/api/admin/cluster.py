@@ -46,14 +46,20 @@ FIRST_VERSION_WITH_UPGRADE_TYPES = 1
 
 
 class ClusterAdminApi:
-    """Handles DescribeQuorum, UpdateFeatures and UnregisterBroker."""
+    """Handles DescribeQuorum, UpdateFeatures and UnregisterBroker.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        now_ms: Wall clock in milliseconds since the epoch, used for the voter's timestamps.
+        listeners: The bound controller listeners. If empty, DescribeQuorum reports the controller's own voter endpoint.
+    """
 
     def __init__(
         self, controller: Controller, now_ms: Callable[[], int], listeners: Sequence[ListenerConfig] = ()
     ) -> None:
         self._controller = controller
         self._now_ms = now_ms
-        self._listeners = listeners  # controller listeners
+        self._controller_listeners = listeners
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -87,7 +93,7 @@ class ClusterAdminApi:
         )
         endpoints = [
             Listener(name=entry.name, host=entry.advertised_host, port=entry.advertised_port)
-            for entry in self._listeners
+            for entry in self._controller_listeners
         ] or [Listener(name=local_voter.listener_name, host=local_voter.host, port=local_voter.port)]
         return DescribeQuorumResponse(
             error_message=None,

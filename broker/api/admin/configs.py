@@ -17,7 +17,7 @@ AlterConfigs (key 33), versions 0 to 2, and IncrementalAlterConfigs (key 44), ve
 - AlterConfigs replaces all overrides of a resource, so omitted keys revert to their inherited values.
 - A change is durable, in effect and visible in DescribeConfigs before the response is sent.
 - Log levels are local to this process. They are not persisted and revert on restart.
-- An unknown operation is always an invalid request, whereas Kafka fails on topic resources.
+- An unknown operation type gets INVALID_REQUEST for every resource type. Kafka does not do this for topics.
 
 See Kafka's ConfigHelper, ConfigAdminManager and RuntimeLoggerManager.
 """
@@ -84,7 +84,13 @@ logger = logging.getLogger(__name__)
 
 
 class DescribeConfigsApi:
-    """Handles DescribeConfigs and ListConfigResources."""
+    """Handles DescribeConfigs and ListConfigResources.
+
+    Args:
+        image: Returns the current metadata image.
+        resolver: Returns a config resolver that includes the dynamic broker configs of the given image.
+        node_id: This broker's id. Requests for another broker's configs are rejected.
+    """
 
     def __init__(
         self, image: Callable[[], MetadataImage], resolver: Callable[[MetadataImage], ConfigResolver], node_id: int
@@ -227,7 +233,12 @@ def _build_config_result(
 
 
 class AlterConfigsApi:
-    """Handles AlterConfigs and IncrementalAlterConfigs."""
+    """Handles AlterConfigs and IncrementalAlterConfigs.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        node_id: This broker's id. Log level changes for another node are rejected.
+    """
 
     def __init__(self, controller: Controller, node_id: int) -> None:
         self._controller = controller

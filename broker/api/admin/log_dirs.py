@@ -55,7 +55,10 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 
 MOVE_BATCH_SIZE = 64
-"""Moves started concurrently. A batch shares its directory fsyncs, and other tasks run between batches."""
+"""Number of log directory moves to start concurrently.
+
+The moves in a batch share their directory fsyncs, and other tasks can run between batches.
+"""
 
 AlterLogDir = Callable[[TopicPartition, str], Awaitable[None]]
 """Starts, redirects or cancels a partition's move to a log directory. Raises if the move is rejected."""
@@ -66,7 +69,11 @@ ITEMS_PER_YIELD = 300
 
 
 class AlterLogDirsApi:
-    """Handles AlterReplicaLogDirs."""
+    """Handles AlterReplicaLogDirs.
+
+    Args:
+        alter: Starts, redirects or cancels the move of one partition to the log directory at the given path.
+    """
 
     def __init__(self, alter: AlterLogDir) -> None:
         self._alter = alter
@@ -122,7 +129,12 @@ class _ReplicaLog(NamedTuple):
 
 
 class DescribeLogDirsApi:
-    """Handles DescribeLogDirs."""
+    """Handles DescribeLogDirs.
+
+    Args:
+        logs: Provides the log directories and the logs in them.
+        run_io: Runs a blocking call in the I/O executor of the given log directory.
+    """
 
     def __init__(self, logs: LogManager, run_io: RunIo) -> None:
         self._logs = logs
@@ -149,7 +161,10 @@ class DescribeLogDirsApi:
         return DescribeLogDirsResponse(results=results)
 
     async def _filter_existing(self, topics: Iterable[DescribableLogDirTopic]) -> Iterable[TopicPartition]:
-        """Return the distinct requested partitions that have a local log, without storing the others."""
+        """Return the distinct requested partitions that have a local log.
+
+        Unknown partitions are dropped immediately, so the size of the result does not grow with the request.
+        """
         logs, item_count = self._logs, 0
         existing: dict[TopicPartition, None] = {}
         for topic in topics:

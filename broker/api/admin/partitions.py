@@ -16,9 +16,9 @@ DeleteRecords (key 21), versions 0 to 2 (v2 is flexible):
 - Offset -1 deletes up to the high watermark. An offset at or below the log start offset is a successful no-op.
 - The response is sent once the new log start offset is durable. Concurrent requests share one checkpoint write.
 - Segments entirely below the log start offset are removed by the next retention run.
-- With scheduled delivery, deletion stops at the first record that is not yet due, and the response reports the offset
-  reached. If scanning for that record exceeds `timeout_ms`, the partition gets REQUEST_TIMED_OUT and nothing is
-  deleted. A retry reuses the result of the scan.
+- On a topic with delivery.mode=scheduled, records are hidden from consumers until their timestamp, and deletion stops
+  at the first record that is still hidden. The response reports the offset reached. If scanning for that record exceeds
+  `timeout_ms`, the partition gets REQUEST_TIMED_OUT and nothing is deleted. A retry reuses the result of the scan.
 - Each partition succeeds or fails independently.
 
 See KIP-107, KIP-455, KIP-460, KIP-860 and Kafka's ControllerApis, QuorumController,
@@ -128,7 +128,7 @@ class DeleteRecordsApi:
             raise InvalidTopic(f"Cannot delete records of internal topic {topic}.")
         await partition.wait_for_delivery_watermark(deadline)
         partition = self._partitions.get(topic, requested.partition_index)
-        while partition.durability.is_replacing_log:  # otherwise the future log could still contain the deleted records
+        while partition.durability.is_replacing_log:  # wait, or the future log could keep the deleted records
             await partition.durability.wait_for_append_capacity()
             partition = self._partitions.get(topic, requested.partition_index)
         partition.delete_records(requested.offset)
@@ -136,7 +136,11 @@ class DeleteRecordsApi:
 
 
 class ElectLeadersApi:
-    """Handles ElectLeaders."""
+    """Handles ElectLeaders.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+    """
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
@@ -163,11 +167,11 @@ class ElectLeadersApi:
             response = ElectLeadersResponse(error_code=to_error_code(exc, context))
         else:
             response = ElectLeadersResponse()
-        rows = iter(results)
+        result_iter = iter(results)
         response.replica_election_results = [
             ReplicaElectionResult(
                 topic=topic.topic,
-                partition_result=[_build_election_result(next(rows), context) for _ in topic.partitions],
+                partition_result=[_build_election_result(next(result_iter), context) for _ in topic.partitions],
             )
             for topic in requested
         ]
@@ -203,7 +207,12 @@ def _build_election_result(result: ElectionResult, context: RequestContext) -> P
 
 
 class ReassignmentsApi:
-    """Handles AlterPartitionReassignments and ListPartitionReassignments."""
+    """Handles AlterPartitionReassignments and ListPartitionReassignments.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller

@@ -47,7 +47,12 @@ from odradek.protocol.messages.describe_client_quotas import (
 
 
 class ClientQuotasApi:
-    """Handles DescribeClientQuotas and AlterClientQuotas."""
+    """Handles DescribeClientQuotas and AlterClientQuotas.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller
@@ -122,10 +127,10 @@ def _build_response_entry(result: QuotaResult, context: RequestContext) -> Respo
 async def _find_unresolvable_hosts(entities: Iterable[QuotaEntity]) -> set[str]:
     """Return the IP entity names that are neither IP addresses nor resolvable host names."""
     names = {name for entity in entities for entity_type, name in entity if entity_type == IP and name}
-    return {name for name in names if not _is_address(name) and not await _is_resolvable(name)}
+    return {name for name in names if not _is_ip_address(name) and not await _is_resolvable(name)}
 
 
-def _is_address(name: str) -> bool:
+def _is_ip_address(name: str) -> bool:
     try:
         ipaddress.ip_address(name)
     except ValueError:

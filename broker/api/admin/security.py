@@ -66,7 +66,12 @@ from odradek.protocol.messages.describe_user_scram_credentials import (
 
 
 class ScramCredentialsApi:
-    """Handles DescribeUserScramCredentials and AlterUserScramCredentials."""
+    """Handles DescribeUserScramCredentials and AlterUserScramCredentials.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller
@@ -142,7 +147,14 @@ def _build_alter_credentials_result(
 
 
 class AclsApi:
-    """Handles DescribeAcls, CreateAcls and DeleteAcls."""
+    """Handles DescribeAcls, CreateAcls and DeleteAcls.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        image: Returns the current metadata image.
+        new_id: Generates the 16-byte UUID of a new ACL.
+        has_authorizer: Whether authorizer.class.name is set. If False, every request gets SECURITY_DISABLED.
+    """
 
     def __init__(
         self,

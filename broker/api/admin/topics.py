@@ -43,19 +43,24 @@ from odradek.protocol.messages.create_topics import (
 from odradek.protocol.messages.delete_topics import DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse
 
 FIRST_DELETE_VERSION_WITH_IDS = 6
-FIRST_DELETE_VERSION_WITH_DISABLED = 3
+FIRST_VERSION_WITH_DELETION_DISABLED_ERROR = 3
 
 FIRST_STRICT_CREATE_VERSION = 6
 FIRST_STRICT_DELETE_VERSION = 5
 FIRST_STRICT_CREATE_PARTITIONS_VERSION = 3
-"""The FIRST_STRICT versions are the first to support THROTTLING_QUOTA_EXCEEDED."""
+"""From the FIRST_STRICT_* versions on, a request over the mutation quota gets THROTTLING_QUOTA_EXCEEDED."""
 
 DescribeTopic = Callable[[Mapping[str, str]], Iterable[ConfigEntry]]
 """Returns a topic's full effective config, given its overrides."""
 
 
 class TopicsApi:
-    """Handles CreateTopics, DeleteTopics and CreatePartitions."""
+    """Handles CreateTopics, DeleteTopics and CreatePartitions.
+
+    Args:
+        controller: Validates metadata changes and commits them to the metadata log.
+        describe_topic: Returns a topic's effective config, given its overrides. CreateTopics responses include it.
+    """
 
     def __init__(self, controller: Controller, describe_topic: DescribeTopic) -> None:
         self._controller = controller
@@ -94,7 +99,10 @@ class TopicsApi:
             )
         except MetadataError as exc:
             code, message = _to_code_and_message(exc, context)
-            if isinstance(exc, TopicDeletionDisabled) and context.api_version < FIRST_DELETE_VERSION_WITH_DISABLED:
+            if (
+                isinstance(exc, TopicDeletionDisabled)
+                and context.api_version < FIRST_VERSION_WITH_DELETION_DISABLED_ERROR
+            ):
                 code = ErrorCode.INVALID_REQUEST
             return DeleteTopicsResponse(
                 responses=[

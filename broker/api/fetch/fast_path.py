@@ -4,6 +4,10 @@ It handles steady-state consumer traffic: incremental or sessionless requests wh
 diverging epochs, new sessions and clients with quotas fall back to the general path in `FetchApi`, which processes the
 request from the start. A delayed fetch can also fall back when it is woken. Both paths return the same response for the
 same log state.
+
+A region is a byte range of a log segment that is sent without being parsed. It keeps the file open until it is
+released. On a topic with delivery.mode=scheduled, a batch is hidden from consumers until its timestamp has passed, at
+which point it is "due".
 """
 
 from __future__ import annotations
@@ -29,12 +33,7 @@ from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.errors import ErrorCode, ProtocolError
-from odradek.protocol.fast.fetch import (
-    FastFetchRequest,
-    FastFetchResult,
-    decode_fetch_request,
-    encode_fetch_response,
-)
+from odradek.protocol.fast.fetch import FastFetchRequest, FastFetchResult, decode_fetch_request, encode_fetch_response
 from odradek.protocol.headers import decode_request_header
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse
 from odradek.storage.delivery.watermark import ScanBudget
@@ -62,8 +61,8 @@ def parse_fast_fetch(frame: memoryview) -> ParsedFetch | None:
     if api_key != ApiKey.FETCH or not MIN_FETCH_VERSION <= version <= MAX_FETCH_VERSION:
         return None
     body = data[position:]
-    fetch_frame = decode_fetch_request(body, 0, version)
-    return (version, correlation_id, client_id or "", fetch_frame, body) if fetch_frame is not None else None
+    fetch_request = decode_fetch_request(body, 0, version)
+    return (version, correlation_id, client_id or "", fetch_request, body) if fetch_request is not None else None
 
 
 class FetchFastPath:
@@ -94,25 +93,26 @@ class FetchFastPath:
         """Serve a Fetch on the fast path.
 
         Returns:
-            Response buffers, a DelayedFetch, or FALLBACK. Side effects before FALLBACK are idempotent.
+            Response buffers, a DelayedFetch, or FALLBACK to request the general path. The session may already have been
+            updated in that case, but the general path can safely repeat the update.
         """
-        fetch_frame = request[3]
+        fetch_request = request[3]
         if context.meter is not None:
             return FALLBACK
         session: FetchSession | None = None
-        if fetch_frame.session_epoch > 0:
-            session = self._sessions.find(fetch_frame.session_id, fetch_frame.session_epoch, context.api_version)
-            if session is None or (fetch_frame.forgotten and _requests_forgotten_partition(fetch_frame)):
+        if fetch_request.session_epoch > 0:
+            session = self._sessions.find(fetch_request.session_id, fetch_request.session_epoch, context.api_version)
+            if session is None or (fetch_request.forgotten and _requests_forgotten_partition(fetch_request)):
                 return FALLBACK
-            session.update(fetch_frame.topics, fetch_frame.forgotten)
+            session.update(fetch_request.topics, fetch_request.forgotten)
             requested = session.partitions
-        elif fetch_frame.session_epoch == FINAL_EPOCH and fetch_frame.session_id == NO_SESSION_ID:
-            requested = build_cached_partitions(fetch_frame.topics)
+        elif fetch_request.session_epoch == FINAL_EPOCH and fetch_request.session_id == NO_SESSION_ID:
+            requested = build_cached_partitions(fetch_request.topics)
         else:
             return FALLBACK
         if not requested:
             return FALLBACK
-        reader = _FastFetchReader(fetch_frame, requested.values(), min(fetch_frame.max_bytes, self._max_bytes))
+        reader = _FastFetchReader(fetch_request, requested.values(), min(fetch_request.max_bytes, self._max_bytes))
         try:
             for index, cached_partition in enumerate(reader.requested):
                 reader.partitions.append(self.get_partition(cached_partition))
@@ -122,13 +122,13 @@ class FetchFastPath:
             return FALLBACK
         if session is not None:
             self._sessions.advance(session)
-        if reader.bytes_read >= reader.min_bytes or fetch_frame.max_wait_ms <= 0 or self._is_stopping:
+        if reader.bytes_read >= reader.min_bytes or fetch_request.max_wait_ms <= 0 or self._is_stopping:
             return reader.build_response(session, context)
         fetch_context = FetchContext(
             ErrorCode.NONE, requested, session, False, session.epoch if session is not None else 0
         )
         delayed_fetch = DelayedFetch(self, self._purgatory, reader, fetch_context, context, request[4])
-        self._purgatory.add(delayed_fetch, fetch_frame.max_wait_ms)
+        self._purgatory.add(delayed_fetch, fetch_request.max_wait_ms)
         return delayed_fetch
 
     def get_partition(self, requested: CachedPartition) -> Partition:
@@ -148,10 +148,12 @@ class FetchFastPath:
         return partition
 
 
-def _requests_forgotten_partition(fetch_frame: FastFetchRequest) -> bool:
+def _requests_forgotten_partition(fetch_request: FastFetchRequest) -> bool:
     """Return True if a request both forgets and fetches a partition, which real clients never do."""
-    requested_keys = {(topic, row[0]) for topic, rows in fetch_frame.topics for row in rows}
-    return not requested_keys.isdisjoint(fetch_frame.forgotten)
+    requested_keys = {
+        (topic, params[0]) for topic, partition_params in fetch_request.topics for params in partition_params
+    }
+    return not requested_keys.isdisjoint(fetch_request.forgotten)
 
 
 class _FastFetchReader:
@@ -159,7 +161,6 @@ class _FastFetchReader:
 
     __slots__ = (
         "aborted",
-        "budget",
         "bytes_read",
         "is_read_committed",
         "max_bytes",
@@ -167,18 +168,19 @@ class _FastFetchReader:
         "partitions",
         "regions",
         "requested",
+        "scan_budget",
     )
 
-    def __init__(self, fetch_frame: FastFetchRequest, requested: Iterable[CachedPartition], max_bytes: int) -> None:
+    def __init__(self, fetch_request: FastFetchRequest, requested: Iterable[CachedPartition], max_bytes: int) -> None:
         self.requested = list(requested)
         self.partitions: list[Partition] = []
         self.regions: list[Region | None] = [None] * len(self.requested)
         self.aborted: dict[int, list[tuple[int, int]]] = {}  # only for partitions with aborted transactions
-        self.is_read_committed = fetch_frame.isolation_level == READ_COMMITTED
+        self.is_read_committed = fetch_request.isolation_level == READ_COMMITTED
         self.max_bytes = max_bytes
-        self.min_bytes = min(fetch_frame.min_bytes, max_bytes)
+        self.min_bytes = min(fetch_request.min_bytes, max_bytes)
         self.bytes_read = 0
-        self.budget: ScanBudget | None = None  # limits scans for due batches; created on first use
+        self.scan_budget: ScanBudget | None = None  # bounds the search for due batches; created on first use
 
     def read(self, index: int) -> None:
         """Read or reread a partition. Any exception means that the request must use the general path."""
@@ -197,10 +199,10 @@ class _FastFetchReader:
         offsets = log.offsets
         max_offset = offsets.last_stable_offset if self.is_read_committed else offsets.high_watermark
         if log.delivery is not None:
-            budget = self.budget
-            if budget is None:
-                budget = self.budget = ScanBudget()
-            max_offset = partition.visible_end_offset(max_offset, budget)
+            scan_budget = self.scan_budget
+            if scan_budget is None:
+                scan_budget = self.scan_budget = ScanBudget()
+            max_offset = partition.visible_end_offset(max_offset, scan_budget)
         bytes_read = self.bytes_read
         read_result = log.read(
             requested.fetch_offset,
@@ -252,7 +254,7 @@ class _FastFetchReader:
                 (topic, partition_index, high_watermark, offsets.last_stable_offset, log_start_offset, aborted, region)
             )
         if session is not None and len(keys_with_records) < len(session.partitions):
-            session.move_to_end(keys_with_records)  # skipped if all returned data, as the order would not change
+            session.move_to_end(keys_with_records)  # unnecessary if every partition returned data
         session_id = session.id if session is not None else NO_SESSION_ID
         return encode_fetch_response(context.api_version, context.correlation_id, session_id, results)
 
@@ -322,10 +324,10 @@ class DelayedFetch(DelayedOperation):
 
     def expire(self) -> None:
         """Complete with the available data, including appends in this loop iteration and newly due batches."""
-        budget = self._reader.budget
-        if budget is not None:
+        scan_budget = self._reader.scan_budget
+        if scan_budget is not None:
             for partition in self._reader.partitions:
-                partition.release_due_records(budget)  # adds to `changed` if any batch is due
+                partition.release_due_records(scan_budget)  # adds the partition to self.changed if a batch is due
         if self.changed:
             self.try_complete(self.changed)
             if self.deadline_tick < 0:

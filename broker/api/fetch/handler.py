@@ -4,8 +4,9 @@
   adds diverging epochs. v13 adds topic ids and v16 node endpoints. The replica fields of v17 and v18 are ignored.
 - Records are sent as file regions and are never read here. Only whole batches are returned, whereas Kafka may truncate
   the last one.
-- With scheduled delivery, a read stops before the first batch that is not yet due. The reported high watermark and last
-  stable offset are unaffected. A delayed fetch completes once enough data is due.
+- On a topic with delivery.mode=scheduled, a batch is hidden until it is due, that is, until its timestamp has passed. A
+  read stops at the first hidden batch (the delivery watermark). The reported high watermark and last stable offset are
+  unaffected. A delayed fetch completes once enough data is due.
 - The first partition with data returns at least one batch regardless of size limits, so that a consumer cannot get
   stuck on a large batch (KIP-74).
 - If the response would exceed the client's quota, it is replaced by an empty response with a throttle time (KIP-219).
@@ -59,8 +60,8 @@ from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.segment.region import Region
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
-FIRST_VERSION_WITH_LEADERS: Final = 12
-FIRST_VERSION_WITH_ENDPOINTS: Final = 16
+FIRST_VERSION_WITH_CURRENT_LEADER: Final = 12
+FIRST_VERSION_WITH_NODE_ENDPOINTS: Final = 16
 NO_TOPIC_ID: Final = bytes(16)
 
 
@@ -71,7 +72,7 @@ class FetchApi:
         partitions: The partitions hosted by this broker.
         image: Returns the current metadata image.
         sessions: The fetch session cache.
-        leaders: Supplies leader hints for error responses.
+        leader_hints: Supplies leader hints for error responses.
         max_bytes: Broker limit on the response size (fetch.max.bytes).
     """
 
@@ -80,14 +81,14 @@ class FetchApi:
         partitions: PartitionManager,
         image: Callable[[], MetadataImage],
         sessions: FetchSessionCache,
-        leaders: LeaderHints,
+        leader_hints: LeaderHints,
         max_bytes: int,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._partitions = partitions
         self._image = image
         self._sessions = sessions
-        self._leaders = leaders
+        self._leader_hints = leader_hints
         self._max_bytes = max_bytes
         self._purgatory = Purgatory(self._loop)
         self._is_stopping = False
@@ -147,7 +148,7 @@ class FetchApi:
                 reader.reread(waiter.take_changes())
                 if reader.is_satisfied():
                     return
-            reader.advance_delivery_watermarks()  # in case the delivery scheduler is late
+            reader.advance_delivery_watermarks()  # a batch may be due although its timer has not fired yet
             reader.reread(waiter.take_changes())
         finally:
             waiter.close()
@@ -198,22 +199,22 @@ class FetchApi:
         if session is not None and update_state:
             session.move_to_end(keys_with_records)
         response = FetchResponse(session_id=session.id if session is not None else 0, responses=topics)
-        if reader.leader_ids and context.api_version >= FIRST_VERSION_WITH_ENDPOINTS:
-            response.node_endpoints = self._leaders.build_node_endpoints(reader.leader_ids, NodeEndpoint, context)
+        if reader.leader_ids and context.api_version >= FIRST_VERSION_WITH_NODE_ENDPOINTS:
+            response.node_endpoints = self._leader_hints.build_node_endpoints(reader.leader_ids, NodeEndpoint, context)
         return response
 
     # --- per-partition helpers ---
 
     def get_partition(self, requested: CachedPartition) -> Partition:
         """Resolve a requested partition by topic name or id, or raise the matching partition error."""
-        name, index = requested.key
-        if isinstance(name, str):
-            return self._partitions.find((name, index)) or self._partitions.get(name, index)
-        topic = self._image().topics_by_id.get(name)
+        name_or_id, index = requested.key
+        if isinstance(name_or_id, str):
+            return self._partitions.find((name_or_id, index)) or self._partitions.get(name_or_id, index)
+        topic = self._image().topics_by_id.get(name_or_id)
         if topic is None:
             raise UnknownTopicId
         partition = self._partitions.get(topic.name, index)
-        if partition.topic_id != name:
+        if partition.topic_id != name_or_id:
             raise InconsistentTopicIdRequested
         return partition
 
@@ -237,8 +238,8 @@ class FetchApi:
             preferred_read_replica=-1,
             records=b"",
         )
-        if partition is not None and context.api_version >= FIRST_VERSION_WITH_LEADERS:
-            leader = self._leaders.get_current_leader(partition.tp.topic, partition.tp.partition, failure)
+        if partition is not None and context.api_version >= FIRST_VERSION_WITH_CURRENT_LEADER:
+            leader = self._leader_hints.get_current_leader(partition.tp.topic, partition.tp.partition, failure)
             if leader is not None:
                 data.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
         return data
@@ -274,7 +275,6 @@ class _FetchReader:
 
     __slots__ = (
         "_api",
-        "_budget",
         "_bytes_read",
         "_context",
         "_isolation_level",
@@ -283,6 +283,7 @@ class _FetchReader:
         "_must_respond_now",
         "_regions",
         "_requested",
+        "_scan_budget",
         "leader_ids",
         "partitions",
         "results",
@@ -299,7 +300,7 @@ class _FetchReader:
         if context.meter is not None:
             max_bytes = min(max_bytes, context.meter.fetch_limit_bytes())
         self._api = api
-        self._budget = ScanBudget()  # limits scans for due batches
+        self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._context = context
         self._requested = requested
         self._isolation_level = request.isolation_level
@@ -329,10 +330,10 @@ class _FetchReader:
                 self.results[key] = self._read(key, self._requested[key])
 
     def advance_delivery_watermarks(self) -> None:
-        """Make due batches visible. Partitions that have any wake their waiters."""
+        """Make the batches that have become due visible, and wake the fetches that wait on their partitions."""
         for partition in self.partitions.values():
             if partition is not None:
-                partition.release_due_records(self._budget)
+                partition.release_due_records(self._scan_budget)
 
     def _read(self, key: FetchPartitionKey, requested: CachedPartition) -> PartitionData:
         partition: Partition | None = None
@@ -370,7 +371,7 @@ class _FetchReader:
                 data.diverging_epoch = EpochEndOffset(epoch=epoch, end_offset=end_offset)
                 self._must_respond_now = True
                 return data
-        max_offset = partition.visible_end_offset(partition.fetch_upper_bound(self._isolation_level), self._budget)
+        max_offset = partition.visible_end_offset(partition.fetch_upper_bound(self._isolation_level), self._scan_budget)
         read_result = log.read(
             requested.fetch_offset,
             max_bytes=max(0, min(requested.max_bytes, self._max_bytes - self._bytes_read)),

@@ -5,10 +5,11 @@
   EARLIEST_LOCAL is the log start offset and the two tiered lookups find nothing.
 - Timestamp and MAX_TIMESTAMP lookups return only offsets below the limit for the isolation level. If nothing matches,
   the result is offset -1 with no error.
-- With scheduled delivery, LATEST is the delivery watermark, but timestamp lookups can return later offsets. Finding the
-  watermark may require a log scan. If that times out, only that partition gets REQUEST_TIMED_OUT.
-- Only each segment's largest timestamp is held in memory. Lookups that need more search the files in the log
-  directory's I/O executor, one partition at a time.
+- On a topic with delivery.mode=scheduled, records are hidden until their timestamp. LATEST then returns the first
+  hidden offset (the delivery watermark), but timestamp lookups can return later offsets. Finding the watermark may
+  require a log scan. If that times out, only that partition gets REQUEST_TIMED_OUT.
+- Only each segment's largest timestamp is held in memory. If that is not enough to answer a lookup, the segment files
+  are searched in the log directory's I/O executor, one partition at a time.
 
 See KIP-320, KIP-734, KIP-1005, KIP-1023, KafkaApis.handleListOffsetRequest and UnifiedLog.fetchOffsetByTimestamp.
 """
@@ -66,20 +67,29 @@ DEFAULT_TIMEOUT_MS = 30_000
 CONSUMER_REPLICA_ID = -1
 """Requests with any other replica id (followers and debugging tools) can see up to the log end offset."""
 
-MAX_ATTEMPTS = 4
-"""Attempts for a search whose log is concurrently cleaned, truncated or moved. One cleaner swap can cost two."""
+MAX_SEARCH_ATTEMPTS = 4
+"""Limit on the attempts of one timestamp search.
+
+A search is repeated if the log is compacted, truncated or moved to another log directory while it runs. One segment
+replacement by the log cleaner can invalidate two attempts.
+"""
 
 OffsetLookupResult = tuple[int, int, int]
-"""timestamp, offset, leader epoch"""
+"""(timestamp, offset, leader epoch)"""
 NOT_FOUND: OffsetLookupResult = (-1, -1, -1)
 
 
 class ListOffsetsApi:
-    """Handles ListOffsets and OffsetForLeaderEpoch."""
+    """Handles ListOffsets and OffsetForLeaderEpoch.
 
-    def __init__(self, partitions: PartitionManager, pools: Executors) -> None:
+    Args:
+        partitions: The partitions hosted by this broker.
+        executors: Runs timestamp searches, which read segment files, off the event loop.
+    """
+
+    def __init__(self, partitions: PartitionManager, executors: Executors) -> None:
         self._partitions = partitions
-        self._pools = pools
+        self._executors = executors
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -130,7 +140,7 @@ class ListOffsetsApi:
         """
         if entry.timestamp == LATEST:
             await self._partitions.get(topic, entry.partition_index).wait_for_delivery_watermark(deadline)
-        for _ in range(MAX_ATTEMPTS):
+        for _ in range(MAX_SEARCH_ATTEMPTS):
             partition = self._partitions.get(topic, entry.partition_index)
             partition.ensure_leader(entry.current_leader_epoch)
             lookup = _lookup_or_plan_search(partition, entry.timestamp, request)
@@ -138,7 +148,7 @@ class ListOffsetsApi:
                 return lookup
             log, outcome = partition.log, None
             try:
-                outcome = await self._pools.run_io(os.path.dirname(log.path), lookup.run)
+                outcome = await self._executors.run_io(os.path.dirname(log.path), lookup.run)
             except LogClosed:
                 continue  # a segment file was renamed during the search
             except StorageError:

@@ -44,16 +44,16 @@ class CachedPartition:
         "max_bytes",
     )
 
-    def __init__(self, key: FetchPartitionKey, row: FastFetchPartition) -> None:
+    def __init__(self, key: FetchPartitionKey, params: FastFetchPartition) -> None:
         self.key = key
-        self.index, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = row
+        self.index, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
         self.high_watermark = -1
         self.log_start_offset = -1
         self.had_error = False
 
-    def update_request_params(self, row: FastFetchPartition) -> None:
+    def update_request_params(self, params: FastFetchPartition) -> None:
         """Update the fetch parameters from an incremental request."""
-        _, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = row
+        _, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
 
     def must_respond(self, data: PartitionData, update_cache: bool) -> bool:
         """Return True if an incremental response must include this partition.
@@ -100,14 +100,14 @@ class FetchSession:
         partitions = self.partitions
         for key in forgotten:
             partitions.pop(key, None)
-        for topic, rows in topics:
-            for row in rows:
-                key = (topic, row[0])
+        for topic, partition_params in topics:
+            for params in partition_params:
+                key = (topic, params[0])
                 cached = partitions.get(key)
                 if cached is None:
-                    partitions[key] = CachedPartition(key, row)
+                    partitions[key] = CachedPartition(key, params)
                 else:
-                    cached.update_request_params(row)
+                    cached.update_request_params(params)
 
     def increment_epoch(self) -> None:
         """Increment the expected epoch, wrapping around to 1."""
@@ -137,7 +137,11 @@ class FetchContext(NamedTuple):
 
 
 def random_session_id(rng: Rng) -> int:
-    """Return an unpredictable non-negative 31-bit session id drawn from `rng`."""
+    """Return an unpredictable non-negative 31-bit session id.
+
+    Args:
+        rng: Source of random bytes.
+    """
     return int.from_bytes(rng.random_bytes(4), "big") & 0x7FFFFFFF
 
 
@@ -233,7 +237,11 @@ class FetchSessionCache:
 
 def build_cached_partitions(topics: RequestedTopics) -> dict[FetchPartitionKey, CachedPartition]:
     """Index the requested partitions in request order. For duplicates, the last entry wins."""
-    return {(topic, row[0]): CachedPartition((topic, row[0]), row) for topic, rows in topics for row in rows}
+    return {
+        (topic, params[0]): CachedPartition((topic, params[0]), params)
+        for topic, partition_params in topics
+        for params in partition_params
+    }
 
 
 def extract_requested_topics(request: FetchRequest, uses_topic_ids: bool) -> RequestedTopics:

@@ -27,14 +27,18 @@ from odradek.protocol.messages.describe_groups import (
 )
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
 
-FIRST_DESCRIBE_WITH_NOT_FOUND = 6
+FIRST_DESCRIBE_VERSION_WITH_GROUP_ID_NOT_FOUND = 6
 
 GROUP_AUTHORIZED_OPERATIONS = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11
-"""Read, delete, describe, describe configs and alter configs. All group operations are authorized."""
+"""Bit mask of READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS. All group operations are authorized."""
 
 
 class GroupAdminApi:
-    """Handles ListGroups, DescribeGroups and DeleteGroups."""
+    """Handles ListGroups, DescribeGroups and DeleteGroups.
+
+    Args:
+        coordinator: The group coordinator.
+    """
 
     def __init__(self, coordinator: GroupCoordinator) -> None:
         self._coordinator = coordinator
@@ -81,7 +85,7 @@ class GroupAdminApi:
             if not isinstance(group, ClassicGroup):
                 raise GroupIdNotFound(group_id, f"Group {group_id} is not a classic group.")
         except GroupIdNotFound as missing:
-            is_error = version >= FIRST_DESCRIBE_WITH_NOT_FOUND
+            is_error = version >= FIRST_DESCRIBE_VERSION_WITH_GROUP_ID_NOT_FOUND
             return DescribedGroup(
                 error_code=lookup_error_code(missing) if is_error else ErrorCode.NONE,
                 error_message=str(missing) if is_error else None,

@@ -32,16 +32,20 @@ from odradek.protocol.messages.join_group import JoinGroupRequest, JoinGroupResp
 from odradek.protocol.messages.leave_group import LeaveGroupRequest, LeaveGroupResponse, MemberResponse
 from odradek.protocol.messages.sync_group import SyncGroupRequest, SyncGroupResponse
 
-FIRST_JOIN_WITH_REBALANCE_TIMEOUT = 1
-FIRST_JOIN_WITH_REQUIRED_ID = 4
-FIRST_JOIN_WITH_NULL_PROTOCOL = 7
-FIRST_JOIN_WITH_SKIPPED_ASSIGNMENT = 9
-FIRST_SYNC_WITH_PROTOCOL = 5
-FIRST_LEAVE_WITH_MEMBERS = 3
+FIRST_JOIN_VERSION_WITH_REBALANCE_TIMEOUT = 1
+FIRST_JOIN_VERSION_WITH_MEMBER_ID_REQUIRED = 4
+FIRST_JOIN_VERSION_WITH_NULL_PROTOCOL = 7
+FIRST_JOIN_VERSION_WITH_SKIP_ASSIGNMENT = 9
+FIRST_SYNC_VERSION_WITH_PROTOCOL = 5
+FIRST_BATCHED_LEAVE_VERSION = 3
 
 
 class ClassicGroupApi:
-    """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
+    """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
+
+    Args:
+        coordinator: The group coordinator.
+    """
 
     def __init__(self, coordinator: GroupCoordinator) -> None:
         self._coordinator = coordinator
@@ -65,7 +69,10 @@ class ClassicGroupApi:
 
     async def sync_group(self, request: SyncGroupRequest, context: RequestContext) -> SyncGroupResponse:
         """Return a member's assignment."""
-        if context.api_version >= FIRST_SYNC_WITH_PROTOCOL and None in (request.protocol_type, request.protocol_name):
+        if context.api_version >= FIRST_SYNC_VERSION_WITH_PROTOCOL and None in (
+            request.protocol_type,
+            request.protocol_name,
+        ):
             return SyncGroupResponse(error_code=ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         sync = SyncRequest(
             group_id=request.group_id,
@@ -98,8 +105,8 @@ class ClassicGroupApi:
         return HeartbeatResponse(error_code=code)
 
     async def leave_group(self, request: LeaveGroupRequest, context: RequestContext) -> LeaveGroupResponse:
-        """Remove members."""
-        is_batched = context.api_version >= FIRST_LEAVE_WITH_MEMBERS
+        """Remove one or more members from a group."""
+        is_batched = context.api_version >= FIRST_BATCHED_LEAVE_VERSION
         if is_batched:
             leaving = [LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members]
         else:
@@ -122,7 +129,7 @@ class ClassicGroupApi:
 
 def _to_join_request(request: JoinGroupRequest, context: RequestContext) -> JoinRequest:
     version = context.api_version
-    has_rebalance_timeout = version >= FIRST_JOIN_WITH_REBALANCE_TIMEOUT
+    has_rebalance_timeout = version >= FIRST_JOIN_VERSION_WITH_REBALANCE_TIMEOUT
     return JoinRequest(
         group_id=request.group_id,
         member_id=request.member_id,
@@ -134,8 +141,8 @@ def _to_join_request(request: JoinGroupRequest, context: RequestContext) -> Join
         protocol_type=request.protocol_type,
         protocols=_deduplicate_protocols(request),
         reason=request.reason or "not provided",
-        requires_known_member_id=version >= FIRST_JOIN_WITH_REQUIRED_ID,
-        supports_skipping_assignment=version >= FIRST_JOIN_WITH_SKIPPED_ASSIGNMENT,
+        requires_known_member_id=version >= FIRST_JOIN_VERSION_WITH_MEMBER_ID_REQUIRED,
+        supports_skipping_assignment=version >= FIRST_JOIN_VERSION_WITH_SKIP_ASSIGNMENT,
     )
 
 
@@ -146,7 +153,7 @@ def _deduplicate_protocols(request: JoinGroupRequest) -> Protocols:
 
 def _build_join_response(result: JoinResult, version: int) -> JoinGroupResponse:
     protocol_name = result.protocol_name
-    if protocol_name is None and version < FIRST_JOIN_WITH_NULL_PROTOCOL:
+    if protocol_name is None and version < FIRST_JOIN_VERSION_WITH_NULL_PROTOCOL:
         protocol_name = ""
     return JoinGroupResponse(
         error_code=result.error,

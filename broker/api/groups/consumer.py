@@ -48,7 +48,7 @@ from odradek.protocol.messages.consumer_group_heartbeat import (
     ResponseTopicPartitions,
 )
 
-FIRST_HEARTBEAT_WITH_MEMBER_IDS = 1
+FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID = 1
 
 CLASSIC_MEMBER, CONSUMER_MEMBER = 0, 1
 
@@ -56,14 +56,20 @@ _UNSET_TIMEOUT_MS = -1
 
 
 class ConsumerGroupApi:
-    """Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
+    """Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe.
+
+    Args:
+        coordinator: The group coordinator.
+        config: Provides the enabled rebalance protocols and the server-side assignors.
+        image: Returns the current metadata image.
+    """
 
     def __init__(
         self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, image: Callable[[], MetadataImage]
     ) -> None:
         self._coordinator = coordinator
         self._assignors = config.consumer.assignors
-        self._is_enabled = "consumer" in config.rebalance_protocols
+        self._is_protocol_enabled = "consumer" in config.rebalance_protocols
         self._image = image
 
     def routes(self) -> tuple[Route, ...]:
@@ -79,7 +85,7 @@ class ConsumerGroupApi:
         self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
     ) -> ConsumerGroupHeartbeatResponse:
         """Process a member's heartbeat and return its epoch and any new assignment."""
-        if not self._is_enabled or not self._is_feature_enabled():
+        if not self._is_protocol_enabled or not self._is_feature_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
         heartbeat_request = _to_heartbeat_request(request, context)
@@ -87,7 +93,7 @@ class ConsumerGroupApi:
             validate_heartbeat(
                 heartbeat_request,
                 self._assignors,
-                requires_member_id=context.api_version >= FIRST_HEARTBEAT_WITH_MEMBER_IDS,
+                requires_member_id=context.api_version >= FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID,
             )
             result = await self._coordinator.consumer_group_heartbeat(heartbeat_request)
         except CoordinatorError as exc:
@@ -165,13 +171,13 @@ class ConsumerGroupApi:
             member_type=CONSUMER_MEMBER if member.classic is None else CLASSIC_MEMBER,
         )
 
-    def _describe_assignment(self, target: MemberAssignment) -> Assignment:
+    def _describe_assignment(self, assignment: MemberAssignment) -> Assignment:
         """Add topic names to an assignment, omitting deleted topics."""
         topics = self._image().topics_by_id
         return Assignment(
             topic_partitions=[
                 TopicPartitions(topic_id=topic_id, topic_name=topics[topic_id].name, partitions=sorted(partitions))
-                for topic_id, partitions in sorted(target.items())
+                for topic_id, partitions in sorted(assignment.items())
                 if topic_id in topics
             ]
         )

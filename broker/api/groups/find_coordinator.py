@@ -1,7 +1,7 @@
 """Handler for FindCoordinator (key 10), versions 0 to 6.
 
 v1 adds key types and an error message, and v3 is flexible. v4 adds batching with per-key errors. v6 adds share keys,
-which only brokers may request.
+which this broker rejects with INVALID_REQUEST.
 
 This broker is the only node, so it is always the coordinator. Unlike Kafka, it creates the coordinator's internal topic
 before responding, so the first request gets COORDINATOR_NOT_AVAILABLE only if creation fails.
@@ -20,8 +20,8 @@ from odradek.protocol.messages.find_coordinator import Coordinator, FindCoordina
 
 FIRST_BATCHED_VERSION = 4
 
-GROUP_KEY = 0
-TRANSACTION_KEY = 1
+GROUP_KEY_TYPE = 0
+TRANSACTION_KEY_TYPE = 1
 
 
 class CoordinatorLookup(Protocol):
@@ -35,10 +35,16 @@ class CoordinatorLookup(Protocol):
 
 
 class FindCoordinatorApi:
-    """Handles FindCoordinator for groups and transactional ids."""
+    """Handles FindCoordinator for groups and transactional ids.
+
+    Args:
+        groups: The group coordinator.
+        transactions: The transaction coordinator.
+        node_id: This broker's id, which is returned as the coordinator of every key.
+    """
 
     def __init__(self, groups: CoordinatorLookup, transactions: CoordinatorLookup, node_id: int) -> None:
-        self._coordinators = {GROUP_KEY: groups, TRANSACTION_KEY: transactions}
+        self._coordinators = {GROUP_KEY_TYPE: groups, TRANSACTION_KEY_TYPE: transactions}
         self._node_id = node_id
 
     def routes(self) -> tuple[Route, ...]:
@@ -52,7 +58,7 @@ class FindCoordinatorApi:
         error = await self._ensure_coordinator_available(request.key_type)
         message = error.text
         if error is ErrorCode.INVALID_REQUEST:
-            supported_types = f"{GROUP_KEY} (a group) and {TRANSACTION_KEY} (a transactional id)"
+            supported_types = f"{GROUP_KEY_TYPE} (a group) and {TRANSACTION_KEY_TYPE} (a transactional id)"
             message = f"Key type {request.key_type} is not supported. Supported types are {supported_types}."
         if context.api_version >= FIRST_BATCHED_VERSION:
             coordinators = [

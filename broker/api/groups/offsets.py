@@ -85,20 +85,20 @@ from odradek.protocol.messages.txn_offset_commit import (
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.types import TopicPartition
 
-FIRST_COMMIT_WITH_UNKNOWN_GROUPS = 9
-FIRST_COMMIT_WITH_MEMBER_EPOCHS = 9
-FIRST_COMMIT_WITH_TOPIC_IDS = 10
-FIRST_FETCH_WITH_TOP_LEVEL_ERROR = 2
-FIRST_FETCH_WITH_BATCHING = 8
-FIRST_FETCH_WITH_TOPIC_IDS = 10
+FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND = 9
+FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS = 9
+FIRST_COMMIT_VERSION_WITH_TOPIC_IDS = 10
+FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR = 2
+FIRST_BATCHED_FETCH_VERSION = 8
+FIRST_FETCH_VERSION_WITH_TOPIC_IDS = 10
 
 _new_tuple = tuple.__new__
 
 RequestedTopic = OffsetFetchRequestTopic | OffsetFetchRequestTopics
 
-FIRST_TXN_COMMIT_WITH_LOAD_IN_PROGRESS = 2
-FIRST_TXN_COMMIT_WITH_ABORTABLE = 4
-FIRST_TXN_COMMIT_WITH_IMPLICIT_ADD = 5
+FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS = 2
+FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR = 4
+FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION = 5
 
 
 class _GroupFetchResult(NamedTuple):
@@ -117,7 +117,12 @@ class _Requester(NamedTuple):
 
 
 class GroupOffsetsApi:
-    """Handles OffsetCommit and OffsetFetch."""
+    """Handles OffsetCommit and OffsetFetch.
+
+    Args:
+        coordinator: The group coordinator.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
@@ -135,7 +140,7 @@ class GroupOffsetsApi:
     async def offset_commit(self, request: OffsetCommitRequest, context: RequestContext) -> OffsetCommitResponse:
         """Store a group's offsets."""
         entries: list[OffsetCommitEntry] = []
-        # Parallel to `entries`. The coordinator supplies their error codes.
+        # One response for each item of `entries`, in the same order. The error codes are set after the commit.
         pending_responses: list[OffsetCommitResponsePartition] = []
         topics = [
             self._prepare_topic_commit(topic, context.api_version, entries, pending_responses)
@@ -155,16 +160,16 @@ class GroupOffsetsApi:
         pending_responses: list[OffsetCommitResponsePartition],
     ) -> OffsetCommitResponseTopic:
         image = self._image()
-        by_id = version >= FIRST_COMMIT_WITH_TOPIC_IDS
+        by_id = version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
         topic = image.topics_by_id.get(requested.topic_id) if by_id else image.topics_by_name.get(requested.name)
         not_found_code = ErrorCode.UNKNOWN_TOPIC_ID if by_id and topic is None else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        count = 0 if topic is None else len(topic.partitions)
+        partition_count = 0 if topic is None else len(topic.partitions)
         partition_responses: list[OffsetCommitResponsePartition] = []
         for partition in requested.partitions:
             partition_index = partition.partition_index
             partition_response = OffsetCommitResponsePartition(partition_index=partition_index)
             partition_responses.append(partition_response)
-            if topic is None or not 0 <= partition_index < count:
+            if topic is None or not 0 <= partition_index < partition_count:
                 partition_response.error_code = not_found_code
                 continue
             pending_responses.append(partition_response)
@@ -183,12 +188,12 @@ class GroupOffsetsApi:
             group_instance_id=request.group_instance_id,
             retention_time_ms=request.retention_time_ms,
             entries=entries,
-            supports_member_epochs=version >= FIRST_COMMIT_WITH_MEMBER_EPOCHS,
+            supports_member_epochs=version >= FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS,
         )
         try:
             return await self._coordinator.commit_offsets(commit)
         except GroupIdNotFound:
-            supports_not_found = version >= FIRST_COMMIT_WITH_UNKNOWN_GROUPS
+            supports_not_found = version >= FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND
             code = ErrorCode.GROUP_ID_NOT_FOUND if supports_not_found else ErrorCode.ILLEGAL_GENERATION
         except CoordinatorError as exc:
             code = lookup_error_code(exc)
@@ -199,7 +204,7 @@ class GroupOffsetsApi:
     async def offset_fetch(self, request: OffsetFetchRequest, context: RequestContext) -> OffsetFetchResponse:
         """Return the committed offsets of the requested groups."""
         version = context.api_version
-        if version < FIRST_FETCH_WITH_BATCHING:
+        if version < FIRST_BATCHED_FETCH_VERSION:
             fetched = await self._fetch_by_name(_Requester(request.group_id), request.topics, request.require_stable)
             return _build_single_group_response(request, fetched, version)
         groups = []
@@ -217,7 +222,7 @@ class GroupOffsetsApi:
         self, requested: OffsetFetchRequestGroup, require_stable: bool, version: int
     ) -> OffsetFetchResponseGroup:
         requester = _Requester(requested.group_id, requested.member_id, requested.member_epoch)
-        if version >= FIRST_FETCH_WITH_TOPIC_IDS:
+        if version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
             fetched = await self._fetch_by_id(requester, requested.topics, require_stable)
         else:
             fetched = await self._fetch_by_name(requester, requested.topics, require_stable)
@@ -343,7 +348,7 @@ def _build_single_group_response(
     request: OffsetFetchRequest, fetched: _GroupFetchResult, version: int
 ) -> OffsetFetchResponse:
     """Build a pre-v8 response. v1 has no top-level error, so a group error is set on each partition."""
-    if fetched.error is not ErrorCode.NONE and version < FIRST_FETCH_WITH_TOP_LEVEL_ERROR:
+    if fetched.error is not ErrorCode.NONE and version < FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR:
         return OffsetFetchResponse(
             topics=[
                 OffsetFetchResponseTopic(
@@ -383,7 +388,12 @@ def _build_single_group_response(
 
 
 class TxnOffsetCommitApi:
-    """Handles TxnOffsetCommit."""
+    """Handles TxnOffsetCommit.
+
+    Args:
+        coordinator: The group coordinator.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
@@ -398,7 +408,7 @@ class TxnOffsetCommitApi:
     ) -> TxnOffsetCommitResponse:
         """Store a group's offsets in a transaction."""
         entries: list[OffsetCommitEntry] = []
-        # Parallel to `entries`. The coordinator supplies their error codes.
+        # One response for each item of `entries`, in the same order. The error codes are set after the commit.
         pending_responses: list[TxnOffsetCommitResponsePartition] = []
         topics = [self._prepare_topic_commit(topic, entries, pending_responses) for topic in request.topics]
         if entries:
@@ -444,23 +454,28 @@ class TxnOffsetCommitApi:
             return await self._coordinator.commit_transactional_offsets(commit, producer)
         except CoordinatorError as exc:
             code = lookup_error_code(exc)
-        if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_WITH_LOAD_IN_PROGRESS:
+        if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS:
             code = ErrorCode.COORDINATOR_NOT_AVAILABLE
         return [code] * len(entries)
 
 
 def _get_supported_operation(version: int) -> TransactionSupportedOperation:
-    if version >= FIRST_TXN_COMMIT_WITH_IMPLICIT_ADD:
+    if version >= FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION:
         return TransactionSupportedOperation.ADD_PARTITION
     return (
         TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
-        if version == FIRST_TXN_COMMIT_WITH_ABORTABLE
+        if version == FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR
         else TransactionSupportedOperation.DEFAULT_ERROR
     )
 
 
 class OffsetDeleteApi:
-    """Handles OffsetDelete."""
+    """Handles OffsetDelete.
+
+    Args:
+        coordinator: The group coordinator.
+        image: Returns the current metadata image.
+    """
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator

@@ -4,10 +4,14 @@
   flexible. v10 adds leader hints, v11 and v12 change the transaction protocol, and v13 adds topic ids.
 - With acks=0 there is no response. An error closes the connection so that the producer refreshes its metadata.
 - If an append triggers a flush (flush.messages, odradek.log.flush.on.append), the response waits for it.
-- With scheduled delivery, batches that are due too far in the future or violate the required order are rejected with
-  INVALID_TIMESTAMP.
+- On a topic with delivery.mode=scheduled, a batch's timestamp is the time at which consumers may see it. A batch that
+  violates delivery.max.delay.ms or delivery.schedule.monotonic is rejected with INVALID_TIMESTAMP.
 - A transaction's first batch on a partition waits for verification by the transaction coordinator (KIP-890).
 - Each partition succeeds or fails independently.
+
+The fast path serves a request without message objects or a coroutine, provided that every batch can be appended without
+waiting. All other requests take the general path, `ProduceApi.produce`. "Inline" means directly on the event loop
+thread, without awaiting an executor or the disk.
 
 See KafkaApis.handleProduceRequest.
 """
@@ -62,7 +66,7 @@ from odradek.storage.log.append import AppendResult
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.types import TopicPartition
 
-FIRST_VERSION_WITH_LEADERS: Final = 10
+FIRST_VERSION_WITH_CURRENT_LEADER: Final = 10
 VALID_ACKS: Final = (-1, 0, 1)
 INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 """The only client id that may write to internal topics, as in Kafka."""
@@ -106,8 +110,8 @@ class ProduceApi:
     Args:
         partitions: The partitions hosted by this broker.
         image: Returns the current metadata image.
-        leaders: Supplies leader hints for error responses.
-        pools: Executors for validating batches that are too expensive for the event loop.
+        leader_hints: Supplies leader hints for error responses.
+        executors: Runs the batch validations that are too expensive for the event loop.
         verifier: Verifies partitions with the transaction coordinator.
         internal_topics: Topics that ordinary clients may not write to.
     """
@@ -116,15 +120,15 @@ class ProduceApi:
         self,
         partitions: PartitionManager,
         image: Callable[[], MetadataImage],
-        leaders: LeaderHints,
-        pools: Executors,
+        leader_hints: LeaderHints,
+        executors: Executors,
         verifier: TransactionVerifier,
         internal_topics: frozenset[str],
     ) -> None:
         self._partitions = partitions
         self._image = image
-        self._leaders = leaders
-        self._pools = pools
+        self._leader_hints = leader_hints
+        self._executors = executors
         self._verifier = verifier
         self._internal_topics = internal_topics
         self._decompressor = BoundedDecompressor()
@@ -149,7 +153,7 @@ class ProduceApi:
         failed = records_copied = False
         topics: list[TopicProduceResponse] = []
         pending_acks: list[_PendingAck] = []
-        budget = DecompressionBudget(self._decompressor)
+        decompression_budget = DecompressionBudget(self._decompressor)
         verifications = _NO_VERIFICATIONS
         if request.transactional_id is not None and request_error is None:
             try:
@@ -173,7 +177,7 @@ class ProduceApi:
                 partition = self._partitions.find((name, data.index)) if name is not None else None
                 validated: ValidationOutcome | None = None
                 if request_error is None and partition is not None:
-                    can_validate_inline, decompressed = budget.try_decompress(data.records, partition)
+                    can_validate_inline, decompressed = decompression_budget.try_decompress(data.records, partition)
                     if decompressed is not None:
                         assert isinstance(data.records, memoryview), "only in-memory records can be decompressed"
                         validated = _try_validate(partition.plan_validation(data.records, version, decompressed))
@@ -208,7 +212,7 @@ class ProduceApi:
     def produce_fast_path(self, request: FastProduceRequest, context: RequestContext) -> Any:
         """Serve a request synchronously, or return FALLBACK without appending anything."""
         version, correlation_id, _, acks, topics = request
-        appends = self._plan_fast_appends(topics, version)
+        appends = self._prepare_fast_path_appends(topics, version)
         if not appends or acks not in VALID_ACKS:
             return FALLBACK
         results: list[AppendResult] = []
@@ -234,12 +238,12 @@ class ProduceApi:
             return self._build_response(_group_by_topic(topics, partition_responses), acks, bool(failures), context)
         return encode_produce_response(version, correlation_id, topics, results) if acks else None
 
-    def _plan_fast_appends(
+    def _prepare_fast_path_appends(
         self, topics: list[FastProduceTopic], version: int
     ) -> list[tuple[Partition, memoryview, bytes | None]]:
         """Return (partition, batch, decompressed records) tuples, or [] if any batch needs the general path."""
         appends: list[tuple[Partition, memoryview, bytes | None]] = []
-        budget: DecompressionBudget | None = None
+        decompression_budget: DecompressionBudget | None = None
         for name, topic_id, _, batches in topics:
             if version >= TOPIC_IDS_SINCE:
                 topic = self._image().topics_by_id.get(topic_id)
@@ -255,8 +259,8 @@ class ProduceApi:
                     return []
                 decompressed = None
                 if attributes & CODEC_MASK or partition.may_compress:
-                    budget = budget or DecompressionBudget(self._decompressor)
-                    can_validate_inline, decompressed = budget.try_decompress(records, partition)
+                    decompression_budget = decompression_budget or DecompressionBudget(self._decompressor)
+                    can_validate_inline, decompressed = decompression_budget.try_decompress(records, partition)
                     if not can_validate_inline:
                         return []
                 appends.append((partition, records, decompressed))
@@ -271,14 +275,14 @@ class ProduceApi:
             context.should_close = failed
             return None
         response = ProduceResponse(responses=topics)
-        if failed and context.api_version >= FIRST_VERSION_WITH_LEADERS:
-            leaders = {
+        if failed and context.api_version >= FIRST_VERSION_WITH_CURRENT_LEADER:
+            leader_ids = {
                 partition_response.current_leader.leader_id
                 for topic_response in topics
                 for partition_response in topic_response.partition_responses
                 if partition_response.current_leader.leader_id >= 0
             }
-            response.node_endpoints = self._leaders.build_node_endpoints(leaders, NodeEndpoint, context)
+            response.node_endpoints = self._leader_hints.build_node_endpoints(leader_ids, NodeEndpoint, context)
         return response
 
     def _validate_request(self, request: ProduceRequest) -> _RequestError | None:
@@ -296,7 +300,7 @@ class ProduceApi:
     async def _validate_in_executor(self, partition: Partition, records: Any, version: int) -> ValidationOutcome:
         """Decompress and validate a batch in the CPU executor. Errors are returned for `_append` to raise."""
         try:
-            return await self._pools.run_cpu(partition.plan_validation(records, version))
+            return await self._executors.run_cpu(partition.plan_validation(records, version))
         except Exception as failure:
             return failure
 
@@ -370,7 +374,7 @@ class ProduceApi:
                 BatchIndexAndErrorMessage(batch_index=error.batch_index, batch_index_error_message=error.message)
                 for error in failure.record_errors
             ]
-        leader = self._leaders.get_current_leader(topic, index, failure)
+        leader = self._leader_hints.get_current_leader(topic, index, failure)
         if leader is not None:
             partition_response.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
         return partition_response

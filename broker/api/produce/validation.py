@@ -1,4 +1,4 @@
-"""Pre-append steps for Produce: transaction verification and budgeted decompression.
+"""Pre-append steps for Produce: transaction verification and time-limited decompression on the event loop.
 
 See KIP-890 and Kafka's ReplicaManager.handleProduceAppend.
 """
@@ -24,8 +24,8 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.compression import BoundedDecompressor, CompressionType
 from odradek.storage.types import TopicPartition
 
-FIRST_VERSION_WITH_ABORTABLE = 11
-FIRST_VERSION_WITH_IMPLICIT_ADD = 12
+FIRST_VERSION_WITH_ABORTABLE_ERROR = 11
+FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION = 12
 
 ATTRIBUTES_LOW_BYTE_OFFSET = 22
 
@@ -45,10 +45,13 @@ _RECORD_COUNT_OFFSET = 57
 _RECORD_COUNT = Struct(">i")
 
 DECOMPRESSION_BUDGET_NS = 5_000_000
-"""Per-request budget, equal to Python's default thread switch interval."""
+"""Estimated event loop time that one request may spend decompressing. Equals Python's thread switch interval."""
 _MAX_DECOMPRESSED_BYTES = 512 * 1024
 _NS_PER_RECORD = 200
-"""Estimated cost per record. Uniform records take a quarter of this, highly varied ones five times as long."""
+"""Estimated time to validate one record.
+
+Batches of similar records take about a quarter of this per record, and highly varied ones five times as long.
+"""
 _NS_PER_BYTE = {
     int(CompressionType.GZIP): 13,
     int(CompressionType.SNAPPY): 2,
@@ -74,11 +77,11 @@ class MultipleProducersError(Exception):
 
 def get_supported_operation(version: int) -> TransactionSupportedOperation:
     """Return the transaction protocol behaviour that a Produce version supports."""
-    if version >= FIRST_VERSION_WITH_IMPLICIT_ADD:
+    if version >= FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION:
         return TransactionSupportedOperation.ADD_PARTITION
     return (
         TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
-        if version == FIRST_VERSION_WITH_ABORTABLE
+        if version == FIRST_VERSION_WITH_ABORTABLE_ERROR
         else TransactionSupportedOperation.DEFAULT_ERROR
     )
 

@@ -38,24 +38,33 @@ MAX_COMPRESSION_RATIO = 20
 
 
 class TelemetryApi:
-    """Handles GetTelemetrySubscriptions and PushTelemetry."""
+    """Handles GetTelemetrySubscriptions and PushTelemetry.
+
+    Args:
+        image: Returns the current metadata image, which holds the subscription configs.
+        subscriptions: Matches clients to subscriptions and tracks their state.
+        store: Receives the decoded metrics.
+        executors: Decompresses and decodes payloads off the event loop.
+        now_ms: Clock in milliseconds, used to enforce push intervals.
+        max_bytes: Limit on the payload size as sent (telemetry.max.bytes).
+    """
 
     def __init__(
         self,
         image: Callable[[], MetadataImage],
         subscriptions: ClientMetricsManager,
         store: ClientMetricsStore,
-        pools: Executors,
+        executors: Executors,
         now_ms: Callable[[], float],
         max_bytes: int,
     ) -> None:
         self._image = image
         self._subscriptions = subscriptions
         self._store = store
-        self._pools = pools
+        self._executors = executors
         self._now_ms = now_ms
         self._max_bytes = max_bytes
-        # Images share unchanged mappings, so comparing `_last_configs` by identity detects changes.
+        # A new image reuses the configs mapping if no config changed, so an `is` comparison detects changes.
         self._last_configs: object = None
         self._subscription_configs: dict[str, Mapping[str, str]] = {}
 
@@ -111,7 +120,7 @@ class TelemetryApi:
                 min(self._max_bytes * MAX_COMPRESSION_RATIO, MAX_PAYLOAD_BYTES),
             )
             try:
-                points = await self._pools.run_cpu(decode_payload)
+                points = await self._executors.run_cpu(decode_payload)
             except (RecordsError, MalformedMetricsError):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)

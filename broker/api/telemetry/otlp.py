@@ -15,18 +15,24 @@ if TYPE_CHECKING:
     from opentelemetry.proto.common.v1.common_pb2 import AnyValue
 
 MAX_PAYLOAD_BYTES = 1024 * 1024
-"""Limit after decompression."""
+"""Limit on the size of a payload after decompression."""
 MAX_EMBEDDED_FIELDS = 100_000
-"""The parser holds the GIL and allocates about 100 bytes per embedded message, even for an empty one."""
+"""Limit on the length-delimited protobuf fields in a payload.
+
+The parser holds the GIL and allocates about 100 bytes per embedded message, even for an empty one.
+"""
 MAX_POINTS = 2_000
-"""Well above the number that a client sends."""
+"""Limit on the data points in one payload. Standard clients send far fewer."""
 MAX_ATTRIBUTES_PER_POINT = 32
 
 _NON_TAG_BYTES = bytes(byte for byte in range(256) if byte & 7 != 2)
-"""Bytes that cannot begin a length-delimited field. Counting the others bounds those fields without parsing."""
+"""Byte values that cannot be the first byte of a length-delimited field's tag (wire type 2).
+
+The number of other bytes in a payload is an upper bound on its number of such fields, and needs no parsing.
+"""
 
 _decode_lock = threading.Lock()
-"""Keeps the parser's peak memory independent of the number of executor threads."""
+"""Allows one decode at a time, so that peak memory does not grow with the number of executor threads."""
 
 
 class MalformedMetricsError(ValueError):
@@ -49,10 +55,10 @@ def decode_data_points(payload: bytes | bytearray | memoryview) -> list[DataPoin
         MalformedMetricsError: The payload is invalid or exceeds a limit.
     """
     if len(payload) > MAX_PAYLOAD_BYTES:
-        raise MalformedMetricsError(f"more than {MAX_PAYLOAD_BYTES} bytes")
+        raise MalformedMetricsError(f"payload is larger than {MAX_PAYLOAD_BYTES} bytes")
     payload = bytes(payload)
     if len(payload.translate(None, _NON_TAG_BYTES)) > MAX_EMBEDDED_FIELDS:
-        raise MalformedMetricsError("too many embedded fields")
+        raise MalformedMetricsError("payload has too many embedded fields")
     with _decode_lock:
         return _decode(payload)
 
@@ -66,7 +72,7 @@ def _decode(payload: bytes) -> list[DataPoint]:
     except (DecodeError, UnicodeDecodeError) as error:
         raise MalformedMetricsError(str(error)) from error
     if payload and not resources:
-        raise MalformedMetricsError("only unknown fields")
+        raise MalformedMetricsError("payload contains only unknown fields")
     points: list[DataPoint] = []
     for metric in (metric for resource in resources for scope in resource.scope_metrics for metric in scope.metrics):
         kind, name = metric.WhichOneof("data"), metric.name
@@ -76,7 +82,7 @@ def _decode(payload: bytes) -> list[DataPoint]:
         for point in getattr(metric, kind).data_points:
             if value_field := point.WhichOneof("value"):
                 if len(points) == MAX_POINTS or len(point.attributes) > MAX_ATTRIBUTES_PER_POINT:
-                    raise MalformedMetricsError("too many data points or attributes")
+                    raise MalformedMetricsError("payload has too many data points or attributes")
                 attributes = sorted((entry.key, _format_value(entry.value)) for entry in point.attributes)
                 points.append(DataPoint(name, tuple(attributes), float(getattr(point, value_field)), is_delta))
     return points

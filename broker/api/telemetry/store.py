@@ -15,7 +15,7 @@ from odradek.broker.api.telemetry.otlp import DataPoint
 MAX_CLIENTS = 200
 MAX_SERIES_PER_CLIENT = 500
 MAX_SERIES = 2_000
-"""Rendering a series during a scrape takes about 20 µs on the event loop."""
+"""Limit across all clients. Each series costs about 20 µs of event loop time per metrics scrape."""
 MAX_LABEL_CHARACTERS = 200
 
 _SeriesKey = tuple[str, str]
@@ -76,7 +76,11 @@ class ClientMetricsStore:
             client.series[key] = point.value if previous is None or not point.is_delta else previous + point.value
 
     def remove(self, instance_id: str) -> None:
-        """Remove all series of a client instance."""
+        """Remove all series of a client instance.
+
+        Args:
+            instance_id: The client instance id in string form. An unknown id is ignored.
+        """
         client = self._clients.pop(instance_id, None)
         if client is not None:
             self.series_count -= len(client.series)

@@ -65,7 +65,7 @@ class TelemetryRequestError(Exception):
 
 
 class ClientMetricsInstance:
-    """A client instance and its effective subscription, computed for one subscription version."""
+    """A client instance and its effective subscription, which merges all subscriptions that match it."""
 
     __slots__ = (
         "client",
@@ -77,14 +77,14 @@ class ClientMetricsInstance:
         "last_seen_ms",
         "metrics",
         "subscription_id",
+        "subscriptions_version",
         "terminating",
-        "version",
     )
 
     def __init__(self, instance_id: bytes, client: ClientInstanceMetadata) -> None:
         self.instance_id = instance_id
         self.client = client
-        self.version = -1
+        self.subscriptions_version = -1
         self.metrics: tuple[str, ...] = ()
         self.interval_ms = _DEFAULT_INTERVAL_MS
         self.subscription_id = 0
@@ -101,7 +101,7 @@ class ClientMetricsInstance:
         """The instance id in its string form."""
         return format_uuid(self.instance_id)
 
-    def subscribe(self, subscriptions: Iterable[ClientMetricsSubscription], version: int) -> None:
+    def subscribe(self, subscriptions: Iterable[ClientMetricsSubscription], subscriptions_version: int) -> None:
         """Recompute the effective subscription and allow the client to fetch it immediately."""
         metric_names: dict[str, None] = {}
         self.interval_ms = _DEFAULT_INTERVAL_MS
@@ -112,7 +112,7 @@ class ClientMetricsInstance:
         self.metrics = (ALL_METRICS,) if ALL_METRICS in metric_names else tuple(metric_names)
         hash_input = f"{sorted(self.metrics)}{self.interval_ms}".encode() + self.instance_id
         self.subscription_id = int.from_bytes(zlib.crc32(hash_input).to_bytes(4, "big"), "big", signed=True)
-        self.version = version
+        self.subscriptions_version = subscriptions_version
         self._reset_request_state()
 
     def _matches(self, subscription: ClientMetricsSubscription) -> bool:
@@ -174,7 +174,13 @@ class ClientMetricsInstance:
 
 
 class ClientMetricsManager:
-    """Holds all subscriptions and client instances."""
+    """Holds all subscriptions and client instances.
+
+    Args:
+        now_ms: Clock in milliseconds, used to expire idle instances.
+        random_bytes: Returns the given number of random bytes. Used to generate instance ids.
+        on_removed: Called with the id, in string form, of each instance that expires or is evicted.
+    """
 
     def __init__(
         self,
@@ -187,7 +193,7 @@ class ClientMetricsManager:
         self._on_removed = on_removed
         self._subscriptions: tuple[ClientMetricsSubscription, ...] = ()
         # Incremented on every change. Instances with an older version are matched again.
-        self._version = 0
+        self._subscriptions_version = 0
         # By instance id, least recently active first.
         self._instances: OrderedDict[bytes, ClientMetricsInstance] = OrderedDict()
 
@@ -199,7 +205,7 @@ class ClientMetricsManager:
         self._subscriptions = tuple(
             subscription for subscription in map(parse_subscription, configs) if subscription is not None
         )
-        self._version += 1
+        self._subscriptions_version += 1
 
     def get_or_create_instance(self, instance_id: bytes, client: ClientInstanceMetadata) -> ClientMetricsInstance:
         """Return a client's instance and mark it as active. The zero id creates an instance with a new id."""
@@ -212,8 +218,8 @@ class ClientMetricsManager:
             if len(self._instances) == MAX_INSTANCES:
                 self._remove(next(iter(self._instances)))
             instance = self._instances[instance_id] = ClientMetricsInstance(instance_id, client)
-        if instance.version != self._version:
-            instance.subscribe(self._subscriptions, self._version)
+        if instance.subscriptions_version != self._subscriptions_version:
+            instance.subscribe(self._subscriptions, self._subscriptions_version)
         instance.last_seen_ms = now_ms
         self._instances.move_to_end(instance_id)
         return instance

@@ -63,7 +63,11 @@ MARKERS_PER_YIELD = 64
 
 
 class TransactionAdminApi:
-    """Handles DescribeTransactions and ListTransactions."""
+    """Handles DescribeTransactions and ListTransactions.
+
+    Args:
+        coordinator: The transaction coordinator.
+    """
 
     def __init__(self, coordinator: TransactionCoordinator) -> None:
         self._coordinator = coordinator
@@ -128,7 +132,12 @@ class TransactionAdminApi:
 
 
 class PartitionTransactionsApi:
-    """Handles DescribeProducers and WriteTxnMarkers."""
+    """Handles DescribeProducers and WriteTxnMarkers.
+
+    Args:
+        partitions: The partitions hosted by this broker.
+        markers: Appends commit and abort markers to partitions.
+    """
 
     def __init__(self, partitions: PartitionManager, markers: MarkerWriter) -> None:
         self._partitions = partitions

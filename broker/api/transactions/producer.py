@@ -58,7 +58,13 @@ FIRST_INIT_VERSION_WITH_PRODUCER_FENCED = 4
 
 
 class TransactionsApi:
-    """Handles AddPartitionsToTxn, AddOffsetsToTxn and EndTxn."""
+    """Handles AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
+
+    Args:
+        coordinator: The transaction coordinator.
+        groups: The group coordinator, which maps a group id to its __consumer_offsets partition.
+        image: Returns the current metadata image.
+    """
 
     def __init__(
         self, coordinator: TransactionCoordinator, groups: GroupCoordinator, image: Callable[[], MetadataImage]
@@ -162,7 +168,16 @@ class TransactionsApi:
 
 
 def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_with_fenced: int) -> ErrorCode:
-    """Map a coordinator error to a code that the request version supports."""
+    """Map a coordinator error to a code that the request version supports.
+
+    Args:
+        exc: The error raised by the coordinator.
+        version: The request's API version.
+        first_version_with_fenced: First version of this API that supports PRODUCER_FENCED.
+
+    Returns:
+        The error code. Earlier versions get INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED.
+    """
     code = lookup_error_code(exc)
     if code is ErrorCode.PRODUCER_FENCED and version < first_version_with_fenced:
         return ErrorCode.INVALID_PRODUCER_EPOCH
@@ -189,7 +204,12 @@ def _build_topic_results(codes: dict[TopicPartition, ErrorCode]) -> list[AddPart
 
 
 class InitProducerIdApi:
-    """Handles InitProducerId."""
+    """Handles InitProducerId.
+
+    Args:
+        producer_ids: Allocates ids for producers that have no transactional id.
+        coordinator: The transaction coordinator, which initializes all other producers.
+    """
 
     def __init__(self, producer_ids: ProducerIdManager, coordinator: TransactionCoordinator) -> None:
         self._producer_ids = producer_ids

@@ -80,7 +80,11 @@ class CleanerProcess:
     """A cleaner child process, connected through a socket pair.
 
     Pipes are unsafe with uvloop: it closes a pipe's descriptor twice, and the second close may hit a file that another
-    thread has just opened. It detaches sockets before closing them.
+    thread has just opened. Sockets are safe, because uvloop closes their descriptors only once.
+
+    Args:
+        process: The running child process. Use `start` to spawn one and connect to it.
+        run_in_executor: Runs the blocking wait for the process's exit in another thread.
     """
 
     def __init__(self, process: subprocess.Popen[bytes], run_in_executor: RunInExecutor) -> None:
@@ -98,6 +102,9 @@ class CleanerProcess:
         Args:
             run_in_executor: Runs the spawn in a thread that outlives the child.
             command: Command line; the broker's PID is appended.
+
+        Returns:
+            The connected process, ready for `clean`.
 
         Raises:
             OSError: The process could not be started.
@@ -135,7 +142,7 @@ class CleanerProcess:
             CleanerProcessDied: The process exited during the task.
             CleaningFailed: The task failed.
         """
-        assert self._response is None, "one task at a time"
+        assert self._response is None, "the process is already running a task"
         if self._is_closed:
             raise CleanerProcessDied(await self._reap_and_describe_exit())
         assert self._transport is not None
@@ -193,7 +200,10 @@ class CleanerProcess:
 
 
 def _spawn(command: Sequence[str], child_socket: socket.socket) -> subprocess.Popen[bytes]:
-    """Spawn the child, then close `child_socket`; only this thread knows when that is safe."""
+    """Spawn the child, then close the broker's copy of `child_socket`.
+
+    The socket is closed in this thread because a cancelled caller cannot know whether the spawn still needs it.
+    """
     # The child must import the same code as the broker, whether installed or run from source.
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     with child_socket:

@@ -36,7 +36,7 @@ class ProgressReport(NamedTuple):
 
 
 class CleanSuccess(NamedTuple):
-    """The task succeeded; its output is on disk for the broker to install."""
+    """The task succeeded and wrote the `.cleaned` files with which the broker replaces the source segments."""
 
     result: Any
 

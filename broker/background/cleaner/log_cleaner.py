@@ -1,7 +1,8 @@
 """The log cleaner: selects logs for compaction, dirtiest first, and cleans them in child processes.
 
-A pass is planned on the event loop and run in a child process that only reads segments and writes `.cleaned` files. The
-output is installed on the event loop after verifying that the source segments are unchanged.
+A cleaning pass is one compaction of one log. Its inputs are collected on the event loop and sent to a child process,
+which only reads segments and writes `.cleaned` files, one group of adjacent segments at a time. The broker then
+installs each group: it verifies that the source segments are unchanged and replaces them with the cleaned ones.
 
 At most one pass runs per log, and `log.cleaner.threads` in total. The logs are scanned after every pass. When none
 needs cleaning, the child processes exit and the next scan follows after `log.cleaner.backoff.ms`.
@@ -65,7 +66,7 @@ class LogCleaner:
     Args:
         logs: Log manager that stores the cleaner checkpoints.
         partitions: Hosted partitions.
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
         clock: Time source.
         rng: Source of retry jitter.
         config: Returns the current cleaner config.
@@ -78,7 +79,7 @@ class LogCleaner:
         *,
         logs: LogManager,
         partitions: PartitionManager,
-        pools: Executors,
+        executors: Executors,
         clock: Clock,
         rng: Rng,
         config: Callable[[], CleanerConfig],
@@ -87,7 +88,7 @@ class LogCleaner:
     ) -> None:
         self._logs = logs
         self._partitions = partitions
-        self._pools = pools
+        self._executors = executors
         self._clock = clock
         self._config = config
         self._start_child = start_child
@@ -140,7 +141,11 @@ class LogCleaner:
         return logs
 
     def is_cleaning(self, tp: TopicPartition) -> bool:
-        """Return whether a pass is in progress for the partition."""
+        """Return whether a pass is in progress for the partition.
+
+        Args:
+            tp: The partition, which need not be hosted or compacted.
+        """
         return tp in self._passes
 
     def abort(self, tp: TopicPartition, reason: str) -> None:
@@ -155,7 +160,7 @@ class LogCleaner:
         Pauses are counted: each call needs a matching call to `resume`.
         """
         self._paused[tp] += 1
-        self.abort(tp, "the log is paused")
+        self.abort(tp, "cleaning of the log is paused")
         cleaning_pass = self._passes.get(tp)
         if cleaning_pass is not None:
             await cleaning_pass.done.wait()
@@ -218,7 +223,7 @@ class LogCleaner:
         try:
             await self.scan()
             self.is_failing = False
-        except Exception as failure:  # job boundary
+        except Exception as failure:  # One failed scan must not stop the cleaner.
             self.is_failing = True
             logger.error("log cleaner scan failed reason=%s", failure, exc_info=exc_info_if_unexpected(failure))
 
@@ -234,7 +239,7 @@ class LogCleaner:
     def _now_ms(self) -> int:
         return self._clock.monotonic_ns() // 1_000_000
 
-    # --- plan ---
+    # --- selecting logs ---
 
     async def scan(self) -> None:
         """Start passes on the dirtiest cleanable logs, up to log.cleaner.threads."""
@@ -260,7 +265,7 @@ class LogCleaner:
         now_ms = self._clock.now_ms()
         max_ratio, max_delay_ms = 0.0, 0
         candidates = []
-        has_reset = False
+        has_reset_checkpoint = False
         for number, partition in enumerate(tuple(self._partitions), 1):
             if not number % LOGS_PER_YIELD:
                 await asyncio.sleep(0)
@@ -272,13 +277,13 @@ class LogCleaner:
                 continue
             if dirty_range.needs_checkpoint_reset:
                 self._logs.set_cleaner_checkpoint(log.tp, dirty_range.first_dirty_offset)
-                has_reset = True
+                has_reset_checkpoint = True
             max_ratio = max(max_ratio, dirty_range.ratio)
             if is_cleanable(dirty_range, log.config):
                 max_delay_ms = max(max_delay_ms, dirty_range.compaction_delay_ms)
                 candidates.append(LogToClean(log, dirty_range))
         stats.max_dirty_ratio, stats.max_compaction_delay_ms = max_ratio, max_delay_ms
-        if has_reset:
+        if has_reset_checkpoint:
             await self.write_checkpoints()
         candidates.sort(key=lambda candidate: candidate.dirty_range.ratio, reverse=True)
         return candidates
@@ -314,7 +319,7 @@ class LogCleaner:
     def _rate_per_pass(self) -> float:
         return self._config().io_max_bytes_per_second / max(len(self._passes), 1)
 
-    # --- run ---
+    # --- running a pass ---
 
     async def _run_pass(self, cleaning_pass: CleaningPass) -> None:
         """Run a pass and handle its failure. This task is never cancelled; `close` waits for it."""
@@ -324,7 +329,7 @@ class LogCleaner:
             is_done = await self._clean(cleaning_pass)
         except (CleanerProcessDied, CleaningFailed, StorageFailure, OSError) as failure:
             await self._handle_failure(cleaning_pass, failure)
-        except Exception:  # job boundary
+        except Exception:  # An unexpected error fails only this pass, which is retried later.
             logger.exception("cleaning failed topic=%s partition=%d", *cleaning_pass.tp)
             await self._handle_failure(cleaning_pass, CleanerProcessDied("internal broker error"))
         finally:
@@ -395,7 +400,7 @@ class LogCleaner:
                     f"install {cleaning_pass.tp}", self._install_pending_groups(cleaning_pass)
                 )
 
-    # --- apply ---
+    # --- installing cleaned segments ---
 
     async def _install_pending_groups(self, cleaning_pass: CleaningPass) -> None:
         """Install finished groups in order while the child cleans the next ones.
@@ -411,7 +416,7 @@ class LogCleaner:
                     cleaning_pass.abort(LOG_CHANGED_REASON)
         except StorageFailure as failure:
             cleaning_pass.failure = failure
-            cleaning_pass.abort("the output cannot be installed")
+            cleaning_pass.abort("the source segments could not be replaced")
 
     async def _install(self, cleaning_pass: CleaningPass, group: CleanedGroup) -> bool:
         """Replace a group's source segments; return False if they are no longer in the log.
@@ -419,7 +424,7 @@ class LogCleaner:
         An abort waits for this method, so no SegmentSwap step is skipped.
         """
         log = cleaning_pass.log
-        run_in_executor = partial(self._pools.run_io, os.path.dirname(log.path))
+        run_in_executor = partial(self._executors.run_io, os.path.dirname(log.path))
         swap = log.cleaning.begin_swap(group, cleaning_pass.task.truncation_count)
         if swap is None:
             return False
@@ -452,7 +457,7 @@ class LogCleaner:
     async def _write_checkpoints(self) -> None:
         """Write the checkpoint files that have changed."""
         try:
-            await self._pools.run_io(CHECKPOINT_POOL, self._logs.checkpoint_cleaner_offsets)
+            await self._executors.run_io(CHECKPOINT_POOL, self._logs.checkpoint_cleaner_offsets)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
 
@@ -487,7 +492,8 @@ class LogCleaner:
 
     def _mark_uncleanable(self, log: PartitionLog, reason: str, details: str) -> None:
         logger.error(
-            "uncleanable until a restart or a change of its cleanup policy topic=%s partition=%d reason=%s%s",
+            "partition is uncleanable until the broker restarts or cleanup.policy changes topic=%s partition=%d "
+            "reason=%s%s",
             *log.tp,
             reason,
             f"\n{details}" if details else "",
@@ -511,7 +517,7 @@ class LogCleaner:
         if log.is_closed:
             return
         try:
-            await self._pools.run_io(os.path.dirname(log.path), log.cleaning.remove_cleaned)
+            await self._executors.run_io(os.path.dirname(log.path), log.cleaning.remove_cleaned)
         except StorageFailure as failure:
             if not log.is_closed:
                 self._partitions.handle_storage_failure(failure)

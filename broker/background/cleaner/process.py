@@ -1,7 +1,7 @@
 """Entry point of the cleaner child process, which keeps compaction off the broker's event loop and heap.
 
-The process only reads source segments and writes `.cleaned` files; the broker decides whether to install them. Keep the
-imports of this module minimal, because it is started on demand.
+The process only reads source segments and writes `.cleaned` files; the broker decides whether they replace the source
+segments. Keep the imports of this module minimal, because it is started on demand.
 
 Three independent mechanisms ensure that it exits with the broker: Linux kills it when the spawning thread exits,
 the receiver thread exits on EOF, and every progress report checks the parent PID. It runs at low priority, is the OOM
@@ -39,9 +39,12 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import DISK_FAILURE_ERRNOS, UncleanableLog
 
 NICENESS = 10
-"""About a tenth of the broker's CPU weight: little impact on requests, but no starvation under load."""
+"""Gives the cleaner about a tenth of the broker's CPU weight, so that it neither slows requests nor starves."""
 TIME_SLICE_NS = 100_000
-"""Bounds how long the broker waits for a core that this process occupies. The default is about 3 ms (Linux >= 6.12)."""
+"""Scheduler time slice of this process. A shorter one lets the broker preempt it sooner.
+
+Setting it requires Linux 6.12 or later. The kernel's default is about 3 ms.
+"""
 OOM_SCORE = 500
 REPORT_INTERVAL_NS = 500_000_000
 MAX_SLEEP_SECONDS = 0.5
@@ -49,7 +52,7 @@ MAX_SLEEP_SECONDS = 0.5
 RECEIVE_BYTES = 65_536
 
 CleanerJob = Callable[[Any, Callable[[Any], None]], Any]
-"""(task, report) → result."""
+"""A function that takes a cleaning task and a progress callback, and returns the task's result."""
 
 
 class CleanerThrottler:
@@ -115,8 +118,9 @@ def run_task(job: Callable[[], Any]) -> CleanSuccess | CleanFailure:
     """Run a task and convert its result or exception into a response."""
     try:
         return CleanSuccess(job())
-    except Exception as failure:  # job boundary: the broker handles the failure
-        details = "" if isinstance(failure, UncleanableLog) else traceback.format_exc()  # expected: no traceback
+    except Exception as failure:  # Every error is sent to the broker, which decides how to handle it.
+        # UncleanableLog is an expected error, so it needs no traceback.
+        details = "" if isinstance(failure, UncleanableLog) else traceback.format_exc()
         return CleanFailure(classify_failure(failure), f"{type(failure).__name__}: {failure}", details)
 
 
@@ -171,7 +175,7 @@ def _write(output_fd: int, data: bytes) -> None:
 
 
 def configure_process(parent_pid: int) -> None:
-    """Tie the process's lifetime to its parent and lower its CPU and OOM priority."""
+    """Make the process exit with its parent, lower its CPU priority and raise its OOM score."""
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.SIG_IGN)
     _platform.set_parent_death_signal(signal.SIGKILL)

@@ -1,4 +1,8 @@
-"""Log cleaner state: passes in progress, statistics and failed logs."""
+"""Log cleaner state: passes in progress, statistics and failed logs.
+
+A cleaning pass is one compaction of one log. A child process rewrites groups of adjacent segments, and the broker
+installs each group by replacing its source segments with the cleaned ones. A scan is the search for logs to clean.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,8 @@ MEBIBYTE = 1 << 20
 class CleaningPassSummary(NamedTuple):
     """Statistics of a completed pass, for the gauges that Kafka reports on a cleaner thread's last run."""
 
-    read_bytes: int = 0  # offset map and copy phases
-    copy_read_bytes: int = 0  # copy phase only; written_bytes of these were retained
+    read_bytes: int = 0  # read to build the offset map and to copy the segments
+    copy_read_bytes: int = 0  # read to copy the segments; the ratio of written_bytes to this is the fraction retained
     written_bytes: int = 0
     seconds: float = 0.0
     map_utilization: float = 0.0
@@ -177,7 +181,7 @@ class CleaningPass:
         self._last_logged_ns = now_ns
 
     def abort(self, reason: str) -> None:
-        """Kill the child. Its uninstalled output is removed before `done` is set."""
+        """Kill the child process. The remaining `.cleaned` files are removed before `done` is set."""
         if not self.abort_reason:
             self.abort_reason = reason
             if self.child is not None:
@@ -188,7 +192,7 @@ class CleaningPass:
         """The reason why the log should no longer be cleaned, or an empty string."""
         if self.log.is_closed:
             return "the log is closed"
-        return "" if self.log.config.is_compact else "the policy is no longer compact"
+        return "" if self.log.config.is_compact else "cleanup.policy no longer includes compact"
 
     @property
     def has_log_changed(self) -> bool:
@@ -231,7 +235,8 @@ class CleaningPass:
         rate = progress.bytes_read * 1e9 / max(now_ns - self.started_ns, 1)
         remaining_bytes = self.remaining_bytes
         logger.info(
-            "cleaning progress topic=%s partition=%d read_bytes=%d of=%d written_bytes=%d mib_per_s=%.1f left_s=%s",
+            "cleaning progress topic=%s partition=%d read_bytes=%d total_bytes=%d written_bytes=%d mib_per_s=%.1f "
+            "eta_s=%s",
             *self.tp,
             progress.bytes_read,
             progress.bytes_to_read,
@@ -246,7 +251,7 @@ class CleaningPass:
         read_bytes = stats.map_bytes_read + stats.bytes_read
         logger.info(
             "cleaning done topic=%s partition=%d end_offset=%d read_bytes=%d written_bytes=%d removed_records=%d "
-            "keyless_records=%d keys=%d seconds=%.3f mib_per_s=%.1f",
+            "keyless_records=%d keys=%d took_s=%.3f mib_per_s=%.1f",
             *self.tp,
             end_offset,
             read_bytes,

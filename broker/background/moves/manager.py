@@ -1,7 +1,8 @@
 """Starts, cancels, redirects and resumes log directory moves while the partitions stay online.
 
-A move copies the log into a future log, which then replaces it (see `swap`). The log cleaner is paused for the
-partition throughout. See KIP-113 and Kafka's ReplicaManager.alterReplicaLogDirs.
+A move copies a partition's log into a future log in the destination directory, one chunk per step. Its last step, the
+swap, replaces the current log with the future log (see the `swap` module). The log cleaner is paused for the partition
+throughout. See KIP-113 and Kafka's ReplicaManager.alterReplicaLogDirs.
 """
 
 from __future__ import annotations
@@ -60,9 +61,9 @@ class _CreateRequest(NamedTuple):
 class FutureLogCreator:
     """Creates future logs. Concurrent requests for a directory share one thread and one directory fsync."""
 
-    def __init__(self, logs: LogManager, pools: Executors) -> None:
+    def __init__(self, logs: LogManager, executors: Executors) -> None:
         self._logs = logs
-        self._pools = pools
+        self._executors = executors
         self._batchers: dict[LogDir, BatchingJob[_CreateRequest, FutureLog]] = {}
 
     async def create(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
@@ -73,7 +74,7 @@ class FutureLogCreator:
         return await batcher(_CreateRequest(tp, config))
 
     async def _run(self, log_dir: LogDir, requests: Sequence[_CreateRequest]) -> Sequence[FutureLog | Exception]:
-        return await self._pools.run_io(log_dir.path, partial(self._create_all, log_dir, requests))
+        return await self._executors.run_io(log_dir.path, partial(self._create_all, log_dir, requests))
 
     def _create_all(self, log_dir: LogDir, requests: Sequence[_CreateRequest]) -> list[FutureLog | Exception]:
         results: list[FutureLog | Exception] = []
@@ -96,9 +97,9 @@ class AlterLogDirsManager:
         logs: Log manager that owns the current and future logs.
         partitions: Hosted partitions.
         cleaner: Paused for a partition while it moves.
-        durability: Drained before a log is replaced.
+        durability: Used to wait for a log's in-flight writes and flushes before the log is replaced.
         checkpoints: Checkpoints the offsets of future and moved logs.
-        pools: Executors for disk I/O.
+        executors: Executors for disk I/O.
         monotonic_ns: Monotonic clock.
         config: Worker count, rate limit, chunk size and retry backoff.
         assign: Commits directory assignments to the metadata log.
@@ -112,7 +113,7 @@ class AlterLogDirsManager:
         cleaner: LogCleaner,
         durability: DurabilityManager,
         checkpoints: CheckpointScheduler,
-        pools: Executors,
+        executors: Executors,
         monotonic_ns: Callable[[], int],
         config: AlterLogDirsConfig,
         assign: AssignDirectories,
@@ -121,15 +122,15 @@ class AlterLogDirsManager:
         self._partitions = partitions
         self._cleaner = cleaner
         self._checkpoints = checkpoints
-        self._creator = FutureLogCreator(logs, pools)
-        self._step_runner = CopyStepRunner(pools)
+        self._creator = FutureLogCreator(logs, executors)
+        self._step_runner = CopyStepRunner(executors)
         self._swapper = FutureLogSwapper(
             logs=logs,
             partitions=partitions,
             cleaner=cleaner,
             durability=durability,
             checkpoints=checkpoints,
-            dir_syncer=LogDirSyncer(pools),
+            dir_syncer=LogDirSyncer(executors),
             step_runner=self._step_runner,
             assign=assign,
             monotonic_ns=monotonic_ns,
@@ -159,7 +160,11 @@ class AlterLogDirsManager:
         return sum(bool(move.last_error) for move in self._moves.values())
 
     def reconfigure(self, config: AlterLogDirsConfig) -> None:
-        """Apply a new config, including to moves in progress."""
+        """Apply a new config, including to moves in progress.
+
+        Args:
+            config: The new rate limit, chunk size and retry backoff. The number of workers does not change.
+        """
         self._config = config
         self.throttle.set_limit(config.max_bytes_per_second, self.now_ns())
         for worker in self._workers:
@@ -194,13 +199,13 @@ class AlterLogDirsManager:
             path: Destination from `log.dirs`. The current directory cancels a move in progress.
 
         Raises:
-            FutureNameTooLong: The future log's directory name would be too long.
+            FutureLogNameTooLong: The future log's directory name would be too long.
             LogDirNotFound: `path` is not in `log.dirs`.
             LogDirOffline: The destination, or a directory that may hold a future log, is offline.
             LogDirCordoned: The destination is cordoned.
             PartitionOffline: The partition's log directory is offline.
             UnknownPartition: The partition does not exist.
-            NoReplicaHere: The partition has no replica on this broker.
+            ReplicaNotAvailable: The partition has no replica on this broker.
             StorageFailure: The future log could not be created.
         """
         async with self._partition_locks.setdefault(tp, asyncio.Lock()):
@@ -244,8 +249,8 @@ class AlterLogDirsManager:
     async def _cancel_conflicting_move(self, tp: TopicPartition, log_dir: LogDir) -> None:
         """Cancel any move to a directory other than `log_dir`. A swap in progress completes first.
 
-        Waits until a stopped move has fully finished, because it shares its cleaner pause and its `_moves` entry with
-        the partition's next move.
+        Waits until a stopped move has fully finished, because its cleanup resumes the log cleaner and removes the
+        partition's `_moves` entry, which must happen before the next move starts.
         """
         move = self._moves.get(tp)
         if move is not None and (move.is_obsolete or move.destination is not log_dir):
@@ -290,7 +295,11 @@ class AlterLogDirsManager:
         self._worker_for(move).add(move)
 
     def _unavailable_error(self, partition: Partition, log_dir: LogDir) -> PartitionError:
-        """Build the error for a recreated partition or offline destination; raise if the partition lookup fails."""
+        """Return the error for a move whose partition was recreated or whose destination went offline.
+
+        Raises:
+            PartitionError: The partition is no longer hosted or is offline.
+        """
         if self._partitions.get(*partition.tp) is not partition:
             return UnknownPartition(f"{partition.tp} was deleted and recreated")
         return LogDirOffline(f"log directory {log_dir.path} is offline")
@@ -372,8 +381,8 @@ class AlterLogDirsManager:
             self._schedule_retry(move, failure)
         except (StorageError, PartitionError, MetadataError) as failure:
             self._schedule_retry(move, failure)
-        except Exception as failure:  # job boundary
-            logger.exception("move step failed topic=%s partition=%d", *move.tp)
+        except Exception as failure:  # An unexpected error must not stop the worker, which also drives other moves.
+            logger.exception("log directory move step failed topic=%s partition=%d", *move.tp)
             self._schedule_retry(move, failure)
         finally:
             move.is_busy = False
@@ -381,7 +390,7 @@ class AlterLogDirsManager:
             copied = move.copier.copied_bytes - previous_copied_bytes
             self.copied_bytes += copied
             self.throttle.record(copied, now_ns)
-            move.record_progress(now_ns)
+            move.sample_rate_and_maybe_log(now_ns)
             if move.future_log.log.recovery_point != previous_recovery_point:
                 self._checkpoints.on_future_log_flushed()  # data above the checkpoint is copied again after a crash
         if move.is_done or move.is_stopped:

@@ -1,4 +1,9 @@
-"""State, progress and copy steps of a single log directory move."""
+"""State, progress and copy steps of a single log directory move.
+
+A move (AlterReplicaLogDirs, KIP-113) copies a partition's log into a future log in the destination directory. Each copy
+step appends a bounded amount of data in an executor thread. Finally, the swap replaces the current log with the future
+log.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +26,19 @@ RATE_WINDOW_NS = 10_000_000_000
 RATE_SAMPLES = 10
 MEBIBYTE = 1 << 20
 
-PAUSE_SECONDS = 0.0001
-"""Long enough for the event loop thread to acquire the GIL."""
+GIL_YIELD_SECONDS = 0.0001
+"""Sleep of the copying thread between chunks; long enough for the event loop thread to acquire the GIL."""
 
 
 class LogDirMove:
-    """An in-progress move of one partition to another log directory. Accessed only on the event loop."""
+    """An in-progress move of one partition to another log directory. Accessed only on the event loop.
+
+    Args:
+        partition: The partition to move.
+        source: The directory that holds its current log.
+        future_log: The copy in the destination directory. It already has data if the move is being resumed.
+        now_ns: Monotonic time at which the move starts.
+    """
 
     def __init__(self, partition: Partition, source: LogDir, future_log: FutureLog, now_ns: int) -> None:
         self.partition = partition
@@ -93,16 +105,24 @@ class LogDirMove:
         return self.copier.lag
 
     def rate(self, now_ns: int) -> float:
-        """Return the recent copy rate in bytes per second, as of monotonic time `now_ns`."""
+        """Return the recent copy rate in bytes per second.
+
+        Args:
+            now_ns: Current monotonic time.
+        """
         sample_ns, sample_bytes = self._samples[0]
         return (self.copier.copied_bytes - sample_bytes) * 1e9 / max(now_ns - sample_ns, 1)
 
     def remaining_seconds(self, now_ns: int) -> float | None:
-        """Estimate the remaining time at the current rate; return None if the move is stalled."""
+        """Estimate the remaining time at the current rate; return None if the move is stalled.
+
+        Args:
+            now_ns: Current monotonic time.
+        """
         rate = self.rate(now_ns)
         return self.remaining_bytes / rate if rate else None
 
-    def record_progress(self, now_ns: int) -> None:
+    def sample_rate_and_maybe_log(self, now_ns: int) -> None:
         """Sample the copy rate and log progress at most every ten seconds."""
         if now_ns - self._samples[-1][0] >= RATE_WINDOW_NS // RATE_SAMPLES:
             self._samples.append((now_ns, self.copier.copied_bytes))
@@ -115,7 +135,7 @@ class LogDirMove:
     def log_started(self) -> None:
         """Log the source, destination and size of the move."""
         logger.info(
-            "move started topic=%s partition=%d from=%s to=%s bytes=%d copied_before=%d",
+            "move started topic=%s partition=%d from=%s to=%s total_bytes=%d already_copied_bytes=%d",
             *self.tp,
             self.source.path,
             self.destination.path,
@@ -126,7 +146,8 @@ class LogDirMove:
     def _log_progress(self, now_ns: int) -> None:
         remaining_seconds = self.remaining_seconds(now_ns)
         logger.info(
-            "moving topic=%s partition=%d to=%s done_bytes=%d of=%d lag=%d mib_per_s=%.1f left_s=%s",
+            "move progress topic=%s partition=%d to=%s completed_bytes=%d total_bytes=%d lag=%d mib_per_s=%.1f "
+            "eta_s=%s",
             *self.tp,
             self.destination.path,
             self.completed_bytes,
@@ -140,8 +161,8 @@ class LogDirMove:
         """Log the totals of a completed move."""
         seconds = (now_ns - self.started_ns) / 1e9
         logger.info(
-            "move done topic=%s partition=%d from=%s to=%s copied_bytes=%d seconds=%.3f mib_per_s=%.1f "
-            "end_offset=%d appends_held_ms=%.1f",
+            "move done topic=%s partition=%d from=%s to=%s copied_bytes=%d took_s=%.3f mib_per_s=%.1f "
+            "end_offset=%d appends_paused_ms=%.1f",
             *self.tp,
             self.source.path,
             self.destination.path,
@@ -171,8 +192,8 @@ class CopyStepRunner:
     chunks, so the event loop waits for at most one chunk instead of a full GIL switch interval.
     """
 
-    def __init__(self, pools: Executors) -> None:
-        self._pools = pools
+    def __init__(self, executors: Executors) -> None:
+        self._executors = executors
 
     async def run(self, move: LogDirMove, max_bytes: int, *, should_flush: bool = False) -> None:
         """Copy up to `max_bytes`, but at least one batch, and optionally flush the future log.
@@ -184,7 +205,7 @@ class CopyStepRunner:
         future_log = move.future_log
         future_log.begin_step()
         try:
-            await self._pools.run_io(f"{move.destination.path} moves", partial(_run_step, future_log, step))
+            await self._executors.run_io(f"{move.destination.path} moves", partial(_run_step, future_log, step))
         except BaseException:
             move.copier.on_step_failed(step)
             raise
@@ -196,5 +217,5 @@ class CopyStepRunner:
 
 def _run_step(future_log: FutureLog, step: CopyStep) -> None:
     while step.run_chunk():
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(GIL_YIELD_SECONDS)
     future_log.unlink_deleted_segments()

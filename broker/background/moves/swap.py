@@ -1,9 +1,14 @@
-"""Replaces a partition's current log with its future log (ADR 9).
+"""Replaces a partition's current log with its future log at the end of a log directory move.
 
-1. Flush the future log while appends continue, repeating until little remains. This keeps the pause short.
-2. Pause appends, complete those waiting for the disk, then copy and flush the rest. Both logs are now complete.
-3. Assign the partition to the destination in the metadata, so that startup can promote a lone future log.
-4. Drain the current log's background I/O, which the rename would break.
+This replacement is called the swap (see docs/design/adr/0009-log-directory-swap-order.md). Its steps are:
+
+1. Flush the future log while appends continue, repeating until little remains to be copied. This keeps the pause in
+   step 2 short.
+2. Pause appends, wait for those that still await a write or flush, then copy and flush the remaining data. Both logs
+   are now complete.
+3. Assign the partition to the destination in the metadata, so that a startup that finds only the future log knows that
+   it is complete and can promote it to the current log.
+4. Wait for the current log's background I/O, which would fail if its directory were renamed.
 5. Durably rename the current log to `-delete`, because startup rejects two logs with the same name.
 6. Rename the future log to the partition's name, serve it and resume appends.
 7. Within a second, make that rename durable and write both directories' checkpoint files.
@@ -36,14 +41,14 @@ AssignDirectories = Callable[[Mapping[TopicPartition, bytes]], Awaitable[None]]
 
 MAX_CATCH_UP_FLUSHES = 3
 CATCH_UP_THRESHOLD_BYTES = 128 * 1024
-"""Copying and syncing this much takes hardly longer than an empty fsync."""
+"""Appends may be paused once this little remains; copying and syncing it takes about as long as any fsync."""
 
 
 class LogDirSyncer:
     """Fsyncs log directories in their executors. Requests that arrive during an fsync share the next one."""
 
-    def __init__(self, pools: Executors) -> None:
-        self._pools = pools
+    def __init__(self, executors: Executors) -> None:
+        self._executors = executors
         self._syncs: dict[LogDir, CoalescingJob] = {}
 
     async def sync(self, log_dir: LogDir) -> None:
@@ -54,7 +59,7 @@ class LogDirSyncer:
         """
         sync = self._syncs.get(log_dir)
         if sync is None:
-            sync = self._syncs[log_dir] = CoalescingJob(partial(self._pools.run_io, log_dir.path, log_dir.sync))
+            sync = self._syncs[log_dir] = CoalescingJob(partial(self._executors.run_io, log_dir.path, log_dir.sync))
         await sync()
 
 

@@ -2,7 +2,8 @@
 
 Partitions are hashed to `num.replica.alter.log.dirs.threads` workers. A worker stays with one partition while it can,
 then picks the first ready one in topic and partition order, so moves finish sequentially instead of all progressing
-slowly. Swaps run concurrently with the worker. A failed move is retried after replica.fetch.backoff.ms.
+slowly. The final replacement of the current log with the future log runs in its own task and does not block the worker.
+A failed move is retried after replica.fetch.backoff.ms.
 """
 
 from __future__ import annotations
@@ -34,8 +35,9 @@ class MoveThrottle:
     """A token bucket that limits the combined copy rate of all moves.
 
     Bytes are charged after they are copied, and no chunk starts while the bucket is in deficit. One chunk may therefore
-    overshoot, and a limit of 0 admits exactly one chunk. Chunks are sized to CHUNK_SECONDS to keep the rate smooth. Up
-    to MAX_BURST_SECONDS of credit compensates for late wakeups. Times are monotonic nanoseconds.
+    overshoot, and a limit of 0 admits exactly one chunk. A chunk holds as many bytes as the limit allows in
+    CHUNK_SECONDS, which keeps the rate smooth. Up to MAX_BURST_SECONDS of credit compensates for late wakeups. Times
+    are monotonic nanoseconds.
     """
 
     def __init__(self, limit: int = LONG_MAX) -> None:
@@ -87,7 +89,7 @@ def worker_index(tp: TopicPartition, worker_count: int) -> int:
 
 
 class MoveWorker:
-    """Drives its moves by calling `advance`, which runs one step and finishes a completed move."""
+    """Drives its moves by calling `advance`, which copies one chunk or starts replacing the current log."""
 
     def __init__(
         self, throttle: MoveThrottle, monotonic_ns: Callable[[], int], advance: Callable[[LogDirMove], Awaitable[None]]
@@ -124,7 +126,7 @@ class MoveWorker:
         self._wake.set()
 
     def close(self) -> None:
-        """Make `run` return after the current step."""
+        """Make `run` return once the current call to `advance` has finished."""
         self._is_closing = True
         self._wake.set()
 
@@ -161,7 +163,7 @@ class MoveWorker:
             return (self._delayed[0][0] - now_ns) / 1e9 if self._delayed else math.inf
         if move.copier.is_caught_up:
             return 0.0
-        move.record_progress(now_ns)
+        move.sample_rate_and_maybe_log(now_ns)
         return min(self._throttle.wait_seconds(now_ns), MAX_WAIT_SECONDS)
 
 

@@ -1,7 +1,7 @@
 """The consumer protocol embedded in classic members' metadata and assignments.
 
 Each payload is an int16 version followed by a subscription or an assignment. Classic groups need only the subscribed
-topics, which come first in every version. Groups with members of both protocols need the full payload.
+topics, which come first in every version. Groups with both classic and KIP-848 members need the full payload.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Group coordinator service: the entry point that routes each group request to its shard.
 
-Until the offsets topic exists, requests are handled as if there were no groups. Only a join or an offset commit creates
-the topic.
+A shard holds the groups and offsets of one partition of `__consumer_offsets`. Until that topic exists, requests are
+handled as if there were no groups. Only a join or an offset commit creates the topic.
 
 Mirrors Kafka's GroupCoordinatorService.
 """
@@ -67,7 +67,11 @@ NO_EPOCH = -1
 
 
 def random_member_uuid(rng: Rng) -> str:
-    """Return a random UUID for use in a member id."""
+    """Return a random UUID for use in a member id.
+
+    Args:
+        rng: Source of the random bytes. Tests pass a seeded generator to get reproducible ids.
+    """
     return str(uuid.UUID(bytes=rng.random_bytes(16), version=4))
 
 
@@ -155,8 +159,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         super().publish(delta, image)
         if delta.deleted_topics:
             self.on_topics_deleted(topic.name for topic in delta.deleted_topics)
-        if delta.created_topics or self._context.new_topics_version < 0:
-            self._context.new_topics_version = image.end_offset - 1
+        if delta.created_topics or self._context.last_topic_creation_offset < 0:
+            self._context.last_topic_creation_offset = image.end_offset - 1
         self._notify_topic_changes(delta)
 
     def _notify_topic_changes(self, delta: MetadataDelta) -> None:
@@ -171,6 +175,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     def partition_for(self, group_id: str) -> int:
         """Return the `__consumer_offsets` partition for a group.
+
+        Args:
+            group_id: The group id to hash. The group does not have to exist.
 
         Raises:
             GroupIdNotFound: The offsets topic does not exist.
@@ -258,7 +265,11 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         command: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
         error_response: Callable[[ErrorCode], R],
     ) -> R:
-        """Run a command that responds through a callback, and respond in its place if it fails."""
+        """Run a JoinGroup or SyncGroup command and wait until it calls its response callback.
+
+        If the command's write fails, or the command is rejected after being queued, return the response that
+        `error_response` builds from the error code.
+        """
         response_future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         try:
             write_future = self._runtime.schedule(
@@ -362,7 +373,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """Handle OffsetCommit, returning once the records are committed.
 
         Args:
-            request: The offsets and the identity of the committer.
+            request: The offsets and the sender's member id and generation.
 
         Returns:
             One error code per entry, in request order.
@@ -385,7 +396,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         validated.
 
         Args:
-            request: The offsets and the identity of the committer.
+            request: The offsets and the sender's member id and generation.
             producer: The transactional producer.
 
         Returns:
@@ -505,6 +516,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     def get_group(self, group_id: str) -> AnyGroup:
         """Return a group, which the caller must not modify.
 
+        Args:
+            group_id: Id of a classic or consumer group.
+
         Raises:
             GroupIdNotFound: The group does not exist.
         """
@@ -516,6 +530,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     def committed_offsets(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
         """Return a group's committed offsets by topic and partition, which the caller must not modify.
 
+        Args:
+            group_id: The group to read. The result is empty for an unknown group.
+
         Raises:
             GroupIdNotFound: The offsets topic does not exist.
         """
@@ -523,6 +540,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     def groups(self) -> Iterator[AnyGroup]:
         """Iterate over all groups.
+
+        Returns:
+            An iterator over the live classic and consumer group objects. The caller must consume it before yielding to
+            the event loop, because requests add and remove groups.
 
         Raises:
             CoordinatorLoadInProgress: At least one partition is still loading.

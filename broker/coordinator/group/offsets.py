@@ -1,8 +1,8 @@
-"""Committed offsets of one shard, including pending transactional commits and expiration.
+"""Storage and expiration of the committed offsets in one shard (partition of `__consumer_offsets`).
 
-Offsets are indexed by group, topic and partition. Transactional commits are held by producer id until the marker
-arrives. On commit, a pending offset replaces the existing one only if its record is later in the log. State changes
-only during replay.
+Offsets are indexed by group, topic and partition. Transactional commits are pending: they are kept separately, keyed by
+producer id, until the transaction marker arrives. When the transaction commits, a pending offset replaces the existing
+one only if its record is later in the log. State changes only during replay.
 
 Mirrors Kafka's OffsetMetadataManager.
 """
@@ -76,7 +76,11 @@ class OffsetMetadataManager:
         return list(self._by_group)
 
     def get_group_offsets(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
-        """Return a group's committed offsets by topic and partition; empty for an unknown group."""
+        """Return a group's committed offsets by topic and partition; empty for an unknown group.
+
+        Args:
+            group_id: The group to read. Its pending transactional commits are not included.
+        """
         return self._by_group.get(group_id, _EMPTY_TOPICS)
 
     def is_pending(self, key: OffsetKey) -> bool:
@@ -226,7 +230,9 @@ def may_expire_offsets(group: ClassicGroup | ConsumerGroup) -> bool:
     if group.protocol_type is None or group.is_empty:
         return True
     return (
-        group.uses_consumer_protocol and group.subscribed_topics is not None and group.state is ClassicGroupState.STABLE
+        group.has_consumer_protocol_type
+        and group.subscribed_topics is not None
+        and group.state is ClassicGroupState.STABLE
     )
 
 
@@ -235,10 +241,10 @@ def is_offset_expired(
 ) -> bool:
     """Return whether a committed offset has exceeded its retention (KIP-211).
 
-    For an empty classic group, retention starts when the group became empty. It starts at the commit for simple groups,
-    for unsubscribed topics of a stable group, and for KIP-848 groups, which do not record when they became empty. An
-    explicit expiration (OffsetCommit v2 to v4) takes precedence. All times are wall-clock times, so that they survive
-    restarts.
+    For an empty classic group, retention starts when the group became empty. Retention starts at the commit timestamp
+    for simple groups (those that only store offsets), for unsubscribed topics of a stable group, and for KIP-848
+    groups, which do not record when they became empty. An explicit expiration (OffsetCommit v2 to v4) takes precedence.
+    All times are wall-clock times, so that they survive restarts.
 
     Mirrors Kafka's ClassicGroup.offsetExpirationCondition and OffsetExpirationConditionImpl.
     """

@@ -36,7 +36,7 @@ NO_RECORD_OFFSET = -1
 
 _new_tuple = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
 
-_OFFSET_HEAD = Struct(">hqi")
+_OFFSET_VALUE_PREFIX = Struct(">hqi")
 _OFFSET_WITHOUT_METADATA = Struct(">hqibq")
 _LONG = Struct(">q")
 _INT = Struct(">i")
@@ -54,7 +54,10 @@ class OffsetKey(NamedTuple):
 
 
 class CommittedOffset(NamedTuple):
-    """A committed offset. `record_offset` is its offset in `__consumer_offsets`, or -1 if unwritten."""
+    """A committed offset and its metadata.
+
+    `record_offset` is the offset of the commit record in `__consumer_offsets`, or -1 until that record is written.
+    """
 
     offset: int
     leader_epoch: int
@@ -94,7 +97,7 @@ def _encode_offset_value(committed: CommittedOffset) -> bytes:
     if not metadata:
         return _OFFSET_WITHOUT_METADATA.pack(OFFSET_VALUE_VERSION, offset, leader_epoch, 1, commit_timestamp_ms) + tags
     text = metadata.encode()
-    head = _OFFSET_HEAD.pack(OFFSET_VALUE_VERSION, offset, leader_epoch)
+    head = _OFFSET_VALUE_PREFIX.pack(OFFSET_VALUE_VERSION, offset, leader_epoch)
     return b"".join((head, encode_uvarint(len(text) + 1), text, _LONG.pack(commit_timestamp_ms), tags))
 
 
@@ -116,7 +119,11 @@ def group_tombstone(group_id: str) -> CoordinatorRecord:
 
 
 def record_type(key: bytes) -> int:
-    """Return a key's int16 type prefix, raising ProtocolError if the key is too short."""
+    """Return the int16 prefix of a record: the type of a key, or the version of a value.
+
+    Raises:
+        ProtocolError: The data is shorter than the prefix.
+    """
     if len(key) < VERSION_SIZE:
         raise ProtocolError(f"record key of {len(key)} bytes is too short to contain a type")
     return int.from_bytes(key[:VERSION_SIZE], "big", signed=True)

@@ -1,8 +1,8 @@
 """The group coordinator's state machine for one partition of `__consumer_offsets`.
 
 Group metadata, offset commits and consumer group records are persistent. Pending requests and session timers exist only
-in memory and are reset by a load. A group exists while it has a record, an offset or a member. It has one type at a
-time, so its id is in exactly one of the two group maps.
+in memory and start afresh when the partition is loaded. A group exists while it has a record, an offset or a member. It
+has one type at a time, so its id is in exactly one of the two group maps.
 
 Mirrors Kafka's GroupCoordinatorShard.
 """
@@ -95,14 +95,25 @@ class CommitRequest(NamedTuple):
     retention_time_ms: int
     entries: Sequence[OffsetCommitEntry]
     supports_member_epochs: bool = True
-    """True since v9, which consumer protocol members must use."""
+    """True for OffsetCommit v9 and later, which KIP-848 members must use."""
 
 
 AnyGroup = ClassicGroup | ConsumerGroup
 
 
 class GroupCoordinatorShard:
-    """The groups and offsets stored in one partition of `__consumer_offsets`."""
+    """The groups and offsets stored in one partition of `__consumer_offsets`.
+
+    Args:
+        config: Static group coordinator config.
+        timers: Creates the session and rebalance timers.
+        now_ms: Returns the time in epoch milliseconds.
+        new_uuid: Generates the unique part of member ids.
+        submit: Schedules a state change on this shard, ordered after any write in progress. Used by timers and
+            background tasks.
+        context: Cluster metadata, caches and metrics that all shards share.
+        spawn: Starts a named background task.
+    """
 
     def __init__(
         self,
@@ -153,7 +164,12 @@ class GroupCoordinatorShard:
         return self.classic_groups.get(group_id) or self.consumer_groups.get(group_id)
 
     def all_groups(self) -> Iterator[AnyGroup]:
-        """Iterate over all classic and consumer groups."""
+        """Iterate over all classic and consumer groups.
+
+        Returns:
+            An iterator over the live group objects, classic groups first. The caller must consume it before yielding to
+            the event loop.
+        """
         yield from self.classic_groups.values()
         yield from self.consumer_groups.values()
 
@@ -196,12 +212,12 @@ class GroupCoordinatorShard:
         self.offsets.replay_end_transaction(producer_id, is_commit=is_commit)
 
     def on_loaded(self) -> None:
-        """Start session timers for all loaded members, so that those that have left time out."""
+        """Start session timers for all loaded members, so that members that never reconnect are removed."""
         for group in list(self.classic_groups.values()):
             for member in group.members.values():
                 member.refresh_session()
             if len(group.members) > self._config.max_size:
-                self._rebalancer.prepare_rebalance(group, "loaded group is over group.max.size")
+                self._rebalancer.prepare_rebalance(group, "loaded group exceeds group.max.size")
         self.consumer_manager.membership.on_loaded()
 
     def on_unloaded(self) -> None:
@@ -211,7 +227,7 @@ class GroupCoordinatorShard:
         self.consumer_manager.timers.cancel_all()
 
     def _maybe_create_simple_group(self, group_id: str) -> None:
-        """Replace a deleted consumer group with a simple group if it still has offsets."""
+        """Keep the offsets of a deleted consumer group, if any, in a classic group without members."""
         if self.offsets.has_offsets(group_id):
             self.classic_groups[group_id] = self._rebalancer.new_group(group_id)
 
@@ -239,8 +255,8 @@ class GroupCoordinatorShard:
         group.state_timestamp_ms = None if timestamp_ms == NO_TIMESTAMP else timestamp_ms
         for stored in value.members:
             request = _to_join_request(group_id, value, stored)
-            session = self._rebalancer.create_session_timer(group_id, stored.member_id)
-            member = ClassicGroupMember(stored.member_id, request, session)
+            session_timer = self._rebalancer.create_session_timer(group_id, stored.member_id)
+            member = ClassicGroupMember(stored.member_id, request, session_timer)
             member.assignment = stored.assignment
             group.add(member, None)
         if value.members:
@@ -255,14 +271,14 @@ class GroupCoordinatorShard:
         group = self.consumer_groups.get(request.group_id)
         if group is None:
             return self.classic_manager.join(request, respond)
-        return self.consumer_manager.classic_members.join(group, request, respond)
+        return self.consumer_manager.classic_member_handler.join(group, request, respond)
 
     def sync(self, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:
         """Dispatch SyncGroup by group type."""
         group = self.consumer_groups.get(request.group_id)
         if group is None:
             return self.classic_manager.sync(request, respond)
-        return self.consumer_manager.classic_members.sync(group, request, respond)
+        return self.consumer_manager.classic_member_handler.sync(group, request, respond)
 
     def heartbeat(
         self, group_id: str, member_id: str, group_instance_id: str | None, generation_id: int
@@ -271,14 +287,16 @@ class GroupCoordinatorShard:
         group = self.consumer_groups.get(group_id)
         if group is None:
             return self.classic_manager.heartbeat(group_id, member_id, group_instance_id, generation_id)
-        return self.consumer_manager.classic_members.heartbeat(group, member_id, group_instance_id, generation_id)
+        return self.consumer_manager.classic_member_handler.heartbeat(
+            group, member_id, group_instance_id, generation_id
+        )
 
     def leave(self, group_id: str, leaving: Sequence[LeavingMember]) -> CoordinatorResult[list[LeaveResult]]:
         """Dispatch LeaveGroup by group type."""
         group = self.consumer_groups.get(group_id)
         if group is None:
             return self.classic_manager.leave(group_id, leaving)
-        return self.consumer_manager.classic_members.leave(group, leaving)
+        return self.consumer_manager.classic_member_handler.leave(group, leaving)
 
     # -- offsets ----------------------------------------------------------------------------------------------------
 
@@ -413,9 +431,9 @@ class GroupCoordinatorShard:
                 len(partitions) for partitions in self.offsets.get_group_offsets(group_id).values()
             ) - len(expired)
             if not remaining_count:
-                records.extend(_tombstones(group))
+                records.extend(_group_metadata_tombstones(group))
         if records:
-            logger.info("offsets expired records=%d", len(records))
+            logger.info("deleting expired offsets and groups tombstones=%d", len(records))
         return CoordinatorResult(None, records, is_atomic=False)
 
     # -- groups -----------------------------------------------------------------------------------------------------
@@ -437,7 +455,7 @@ class GroupCoordinatorShard:
             offsets = list(self.offsets.tombstones_for_group(group_id))
             self._stats.deletions += len(offsets)
             records.extend(offsets)
-            records.extend(_tombstones(group))
+            records.extend(_group_metadata_tombstones(group))
         return CoordinatorResult(codes, records, is_atomic=False)
 
     def delete_empty_consumer_group(self, group_id: str) -> CoordinatorResult[None]:
@@ -448,7 +466,7 @@ class GroupCoordinatorShard:
         return CoordinatorResult(None, list(group_tombstones(group)))
 
 
-def _tombstones(group: AnyGroup) -> Iterator[CoordinatorRecord]:
+def _group_metadata_tombstones(group: AnyGroup) -> Iterator[CoordinatorRecord]:
     if isinstance(group, ConsumerGroup):
         return group_tombstones(group)
     return iter((group_tombstone(group.group_id),))

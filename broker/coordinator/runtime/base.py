@@ -1,7 +1,8 @@
 """Base class for coordinators, which serve the internal topic partitions that this broker leads.
 
-Keys map to partitions by hash, so the mapping depends on the partition count. The topic is created on first use. There
-is no coordinator state before that, and deleting the topic discards all state.
+The in-memory state of each partition is called a shard. Group ids and transactional ids map to partitions by hash, so
+the mapping depends on the partition count. The topic is created on first use. There is no coordinator state before
+that, and deleting the topic discards all state.
 """
 
 from __future__ import annotations

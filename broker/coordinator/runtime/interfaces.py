@@ -1,9 +1,10 @@
 """Interfaces between the coordinator runtime, its shards and the internal topic.
 
 A shard is the state machine for one partition of an internal topic. A command reads the shard and returns the records
-to write and the response. Only `replay` changes persistent state, and it runs after the append, so a failed write needs
-no rollback. A command may change in-memory state (pending requests, timers) immediately; `on_written` receives the
-status of its write.
+to write and the response. The runtime appends the records and then passes them to `replay`, which updates the shard, so
+a failed append needs no rollback. A command that sets `replay_records` to False updates the shard itself instead. A
+command may change in-memory state (pending requests, timers) immediately; `on_written` receives the status of its
+write.
 
 Mirrors Kafka's CoordinatorShard and CoordinatorResult.
 """
@@ -71,7 +72,7 @@ class CoordinatorResult(Generic[R]):
         response: Returned to the caller once the records are committed.
         records: Records to append.
         on_written: Called with the status of the write.
-        replay_records: False if the command updates the state itself, through `on_written`.
+        replay_records: False if the command updates the state itself, either directly or in `on_written`.
         is_atomic: False if the records may be split across batches, as in bulk deletions.
     """
 

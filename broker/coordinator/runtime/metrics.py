@@ -17,7 +17,7 @@ class CoordinatorRuntimeMetrics:
 
     def __init__(self) -> None:
         self.load_seconds = Histogram()
-        # Time that a command waits for a busy shard.
+        # Time that an operation waits behind earlier writes to the same internal topic partition.
         self.queue_seconds = Histogram()
         # Time to build, append and replay a batch.
         self.write_seconds = Histogram()

@@ -1,7 +1,7 @@
 """Compilation of client-supplied regular expressions.
 
 Matching many strings is slow, so callers do it in an executor. See Kafka's TopicRegexResolver and
-TransactionStateManager.listTransactionStates, and ADR 10.
+TransactionStateManager.listTransactionStates, and docs/design/adr/0010-re2-for-client-patterns.md.
 """
 
 from __future__ import annotations

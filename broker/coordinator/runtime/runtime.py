@@ -1,11 +1,15 @@
-"""Coordinator runtime: loads shards, serializes their commands and writes their records.
+"""Coordinator runtime: loads shards, runs their commands one at a time and writes their records.
 
-There is one shard per partition of the internal topic. An idle shard runs a command and appends its records
-synchronously, unless the log has to wait for disk I/O. Other operations on the shard queue meanwhile, so a command
-never sees the partial effects of another.
+A shard is the in-memory state for one partition of the internal topic. A command is a function that reads a shard and
+returns the records to write and a response. An operation is a scheduled command or transaction marker.
 
-Batchable commands, such as offset commits, share a record batch when they queue behind a write or follow another
-batchable command in the same event loop iteration. In the second case they linger until the iteration ends.
+If the shard is idle, a command runs and its records are appended synchronously. If the append has to wait for disk I/O,
+other operations are queued until the write completes, so a command never sees the partial effects of another.
+
+Batchable commands, such as offset commits, share a record batch when they are queued together. To form such batches,
+the first batchable write in an event loop iteration is appended immediately, and later ones linger: they are queued
+until the iteration ends. If lingering collects only one operation, it is disabled for the next LINGER_BACKOFF_WRITES
+batchable writes.
 
 Mirrors org.apache.kafka.coordinator.common.runtime.CoordinatorRuntime.
 """
@@ -54,10 +58,10 @@ RECORD_OVERHEAD_BYTES = 32
 """Upper bound on per-record overhead: varints, attributes and timestamp delta."""
 
 MAX_SHARED_BATCH_BYTES = 256 * 1024
-"""Size limit for a shared batch. A larger one saves nothing and delays the first response."""
+"""Size limit for a batch that combines several commands. Larger batches only delay the responses."""
 
 LINGER_BACKOFF_WRITES = 32
-"""Writes that skip lingering after a linger collected only one operation.
+"""Number of batchable writes for which lingering is disabled after it collected only one operation.
 
 A single pipelining client gains nothing from lingering: its next commit is handled only after the previous response.
 """
@@ -74,7 +78,10 @@ class CoordinatorState(Enum):
 
 
 class TransactionalWrite(NamedTuple):
-    """Producer of a transactional write, with the verification guard if it starts the transaction here."""
+    """The producer on whose behalf records are written in a transaction.
+
+    `verification` is required if this is the transaction's first write to the partition; otherwise it may be None.
+    """
 
     producer_id: int
     producer_epoch: int
@@ -185,14 +192,14 @@ class CoordinatorContext(Generic[S]):
         self.state = CoordinatorState.LOADING
         self.load_callbacks: deque[Callable[[], None]] = deque()
         self.queue: deque[CoordinatorOperation[S]] = deque()
-        # True while operations are queued or being written. New operations must queue.
+        # True while operations are queued or being written. New operations are then added to the queue.
         self.is_busy = False
         # True while the queue is being drained. A lingering shard can be busy without writing.
         self.is_writing = False
-        # True from a batchable write until the end of the event loop iteration. Further batchable writes accumulate
-        # meanwhile.
+        # True from a batchable write until the end of the event loop iteration. During that time, further batchable
+        # writes are queued so that they can share a batch.
         self.is_lingering = False
-        # Number of upcoming batchable writes that skip lingering, because it recently batched nothing.
+        # Number of upcoming batchable writes for which lingering is disabled. See LINGER_BACKOFF_WRITES.
         self.remaining_unbatched_writes = 0
 
     def fail_queued(self, error_factory: Callable[[], Exception]) -> None:
@@ -222,7 +229,7 @@ class CoordinatorLoader(Generic[S]):
         for context in contexts:
             try:
                 await self._load(context)
-            except Exception as error:  # Job boundary: fail this partition and continue with the others.
+            except Exception as error:  # Mark this partition as failed and continue loading the others.
                 logger.error(
                     "coordinator load failed coordinator=%s partition=%d reason=%s",
                     self._name, context.partition, error, exc_info=exc_info_if_unexpected(error),
@@ -278,11 +285,14 @@ def _replay_batch(shard: CoordinatorShard, batch: memoryview) -> int:
 class CoordinatorWriter(Generic[S]):
     """Drains the operation queues of a coordinator's shards.
 
-    Adjacent batchable commands share a batch. Each batch is processed in this order:
+    Adjacent batchable commands share a batch. Each write is processed in this order:
 
-    1. Append it and wait for the high watermark, so that an acknowledged change survives a crash.
-    2. Replay it. State changes only here, so a failed append has no effect.
-    3. Respond.
+    1. Append the batch and wait for the high watermark to pass it, so that only committed changes are acknowledged.
+    2. Replay its records into the shard, unless the command updates the shard itself (`replay_records` is False).
+    3. Call each command's `on_written` callback and return its response.
+
+    A batch whose append fails is not replayed. A large non-atomic write is split into several batches and repeats steps
+    1 and 2 for each, so its earlier batches remain in effect if a later one fails.
     """
 
     def __init__(
@@ -315,7 +325,7 @@ class CoordinatorWriter(Generic[S]):
                     await self._write_marker(context, operations[0])
                 elif operations := self._collect_batch(context):
                     await self._write_operations(context, operations)
-        except Exception:  # Job boundary: the state may be inconsistent, so fail the shard.
+        except Exception:  # The shard may no longer match the log, so it must stop serving requests.
             logger.exception("coordinator shard failed coordinator=%s partition=%d", self._name, context.partition)
             context.state = CoordinatorState.FAILED
             self._unload_failed_shard(context)
@@ -329,13 +339,17 @@ class CoordinatorWriter(Generic[S]):
     def _unload_failed_shard(self, context: CoordinatorContext[S]) -> None:
         try:
             context.shard.on_unloaded()
-        except Exception:  # Same inconsistent state. Pending requests still have their own timeouts.
+        except Exception:  # Unloading can also fail, because the shard state is inconsistent.
             logger.exception(
                 "failed to unload coordinator shard coordinator=%s partition=%d", self._name, context.partition
             )
 
     def _collect_batch(self, context: CoordinatorContext[S]) -> list[CoordinatorOperation[S]]:
-        """Run queued commands and return the first that has records, plus batchable ones after it."""
+        """Run queued commands and return the operations whose records form the next batch.
+
+        These are the first operation that produces records and, if it is batchable, the batchable operations that
+        follow it. Operations that produce no records are completed immediately.
+        """
         operations: list[CoordinatorOperation[S]] = []
         size_bytes = 0
         queue = context.queue
@@ -369,7 +383,7 @@ class CoordinatorWriter(Generic[S]):
         assert marker is not None
         try:
             await self._log.append_marker(context.partition, marker)
-        except Exception as error:  # Job boundary: the sender of the marker handles the error.
+        except Exception as error:  # The caller of end_transaction handles the error.
             operation.fail(error)
             return
         if context.state is CoordinatorState.ACTIVE:
@@ -395,7 +409,7 @@ class CoordinatorWriter(Generic[S]):
             try:
                 batch = self._build_batch(chunk, context.partition, transaction)
                 next_offset = await self._log.append(context.partition, batch, verification)
-            except Exception as error:  # Job boundary: the command fails but the shard stays active.
+            except Exception as error:  # The command fails, but the shard stays active.
                 cause = self._to_error_code(error)
                 code = map_append_error(cause)
                 logger.warning(
@@ -409,8 +423,8 @@ class CoordinatorWriter(Generic[S]):
                 break
             if first.replay_records:
                 replay = context.shard.replay
-                for index, record in enumerate(chunk, start=next_offset - len(chunk)):
-                    replay(record, offset=index, producer_id=producer_id)
+                for offset, record in enumerate(chunk, start=next_offset - len(chunk)):
+                    replay(record, offset=offset, producer_id=producer_id)
         self._stats.write_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
         for operation in operations:
             operation.complete(code)
@@ -605,7 +619,7 @@ class CoordinatorRuntime(Generic[S]):
                     result.on_written(ErrorCode.NONE)
                 return result.response
             operation.result = result
-        return self._run(context, operation)  # type: ignore[no-any-return]
+        return self._write_or_enqueue(context, operation)  # type: ignore[no-any-return]
 
     async def execute(
         self, partition: int, command: Callable[[S], CoordinatorResult[R]], *, is_batchable: bool = False
@@ -622,36 +636,63 @@ class CoordinatorRuntime(Generic[S]):
     async def execute_in_transaction(
         self, partition: int, command: Callable[[S], CoordinatorResult[R]], transaction: TransactionalWrite
     ) -> R:
-        """Run a command like `execute`, writing its records in a producer's transaction."""
-        result = self._run(self._get_active_context(partition), CoordinatorOperation(command, transaction=transaction))
+        """Run a command like `execute`, writing its records in a producer's transaction.
+
+        Args:
+            partition: Partition of the internal topic.
+            command: Computes records and a response from the shard. Its exceptions reach the caller.
+            transaction: The producer id, epoch and verification guard for the batch.
+
+        Returns:
+            The command's response, once its records are below the high watermark. The transaction is still open.
+
+        Raises:
+            CoordinatorLoadInProgress: The shard is still loading.
+            NotCoordinator: The partition has no active shard.
+            WriteFailed: The records could not be appended.
+        """
+        result = self._write_or_enqueue(
+            self._get_active_context(partition), CoordinatorOperation(command, transaction=transaction)
+        )
         return await result if isinstance(result, asyncio.Future) else result  # type: ignore[no-any-return]
 
     async def end_transaction(self, partition: int, marker: TransactionMarker) -> None:
         """Append a transaction marker and apply it to the shard. Append errors propagate unchanged.
 
+        Args:
+            partition: Partition of the internal topic.
+            marker: The commit or abort marker. It is written after the operations that are already queued.
+
         Raises:
             CoordinatorLoadInProgress: The shard is still loading.
             NotCoordinator: The partition has no active shard.
         """
-        result = self._run(self._get_active_context(partition), CoordinatorOperation(noop_command, marker=marker))
+        result = self._write_or_enqueue(
+            self._get_active_context(partition), CoordinatorOperation(noop_command, marker=marker)
+        )
         if isinstance(result, asyncio.Future):
             await result
 
     def submit(self, partition: int, command: Callable[[S], CoordinatorResult[None]]) -> None:
-        """Run a fire-and-forget command, such as a timeout or cleanup, and log any failure."""
+        """Run a fire-and-forget command, such as a timeout or cleanup, and log any failure.
+
+        Args:
+            partition: Partition of the internal topic. The command is dropped if the partition has no active shard.
+            command: Computes the records to write from the shard.
+        """
         context = self._contexts.get(partition)
         if context is None or context.state is not CoordinatorState.ACTIVE:
             return
         try:
             result = self.schedule(partition, command)
         except CoordinatorError as error:
-            self._warn(error)
+            self._log_command_failure(error)
             return
         except Exception:
             logger.exception("coordinator command failed coordinator=%s partition=%d", self._name, partition)
             return
         if isinstance(result, asyncio.Future):
-            result.add_done_callback(self._log_failure)
+            result.add_done_callback(self._log_if_failed)
 
     def submit_when_loaded(self, partition: int, command: Callable[[S], CoordinatorResult[None]]) -> None:
         """Like `submit`, but a loading shard runs the command before its first request instead of dropping it."""
@@ -661,17 +702,17 @@ class CoordinatorRuntime(Generic[S]):
         else:
             self.submit(partition, command)
 
-    def _log_failure(self, future: asyncio.Future[Any]) -> None:
+    def _log_if_failed(self, future: asyncio.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()
         if error is not None:
-            self._warn(error)
+            self._log_command_failure(error)
 
-    def _warn(self, error: BaseException) -> None:
+    def _log_command_failure(self, error: BaseException) -> None:
         logger.warning("coordinator command failed coordinator=%s error=%r", self._name, error)
 
     # -- running ----------------------------------------------------------------------------------------------------
 
-    def _run(self, context: CoordinatorContext[S], operation: CoordinatorOperation[S]) -> Any:
+    def _write_or_enqueue(self, context: CoordinatorContext[S], operation: CoordinatorOperation[S]) -> Any:
         """Write or queue an operation. Return its response if it completed, otherwise a future."""
         context.queue.append(operation)
         if context.is_busy:
@@ -700,7 +741,7 @@ class CoordinatorRuntime(Generic[S]):
         contexts, self._lingering = self._lingering, []
         for context in contexts:
             context.is_lingering = False
-            # Flush the operations that no other write has picked up.
+            # If a write is in progress, it drains the queue when it completes.
             if context.queue and not context.is_writing:
                 if len(context.queue) == 1:
                     context.remaining_unbatched_writes = LINGER_BACKOFF_WRITES

@@ -1,7 +1,8 @@
 """Transaction coordinator service: routes requests to shards and runs background work.
 
-In the background it writes the markers of prepared transactions, aborts timed-out transactions and expires idle
-transactional ids. No transactional ids exist until FindCoordinator creates the internal topic.
+A shard holds the transactional ids of one partition of `__transaction_state`. In the background, the coordinator writes
+the markers of prepared transactions, aborts timed-out transactions and expires idle transactional ids. No transactional
+ids exist until FindCoordinator creates the internal topic.
 
 Mirrors Kafka's TransactionCoordinator and TransactionStateManager.
 """
@@ -70,7 +71,10 @@ class TransactionFilter(NamedTuple):
     states: Sequence[str] = ()
     producer_ids: Sequence[int] = ()
     duration_ms: int = -1
-    """Match transactions older than this, or all if -1. An id without a transaction has start time -1."""
+    """Match transactions that started more than this many milliseconds ago; -1 disables the filter.
+
+    A transactional id in the Empty state has start time -1 and therefore matches, as in Kafka.
+    """
 
     def unknown_states(self) -> list[str]:
         """Return the entries of `states` that are not valid state names."""
@@ -270,7 +274,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return dict.fromkeys(partitions, ErrorCode.NONE)
 
     def is_ending(self, transactional_id: str) -> bool:
-        """Return whether the id's transaction is prepared but its markers are not all written."""
+        """Return whether a transaction is in the PrepareCommit or PrepareAbort state.
+
+        Args:
+            transactional_id: The id to check. The result is False if it is unknown or its partition is not loaded.
+        """
         try:
             transaction = self._runtime.get_shard(self._partition_for(transactional_id)).transactions.get(
                 transactional_id
@@ -404,6 +412,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     def describe(self, transactional_id: str) -> TransactionMetadata:
         """Return the metadata of a transactional id.
 
+        Args:
+            transactional_id: The id from a DescribeTransactions request; must not be empty.
+
         Raises:
             TransactionalIdNotFound: The id is unknown or has expired.
         """
@@ -444,7 +455,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 yield TransactionListing(transactional_id, transaction)
 
     def count_by_state(self) -> Counter[str]:
-        """Count the ids in each state, for metrics."""
+        """Count the transactional ids in each state, for metrics.
+
+        Returns:
+            Counts by state name, such as "Ongoing". Partitions that are still loading are not included.
+        """
         return Counter(listing.transaction.state.label for listing in self._iter_listings())
 
     @property

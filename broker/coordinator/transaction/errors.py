@@ -1,4 +1,4 @@
-"""Transaction coordinator exceptions, one class per protocol error."""
+"""Transaction coordinator exceptions. All except ProducerIdNeeded correspond to a Kafka error code."""
 
 from __future__ import annotations
 
@@ -34,4 +34,4 @@ class TransactionalIdNotFound(CoordinatorError):
 
 
 class ProducerIdNeeded(Exception):
-    """Internal signal that the command must be retried with a newly allocated producer id."""
+    """Internal signal that the state transition must be retried with a newly allocated producer id."""

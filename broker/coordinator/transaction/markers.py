@@ -125,10 +125,11 @@ class TransactionMarkerSender:
                     transaction_version=transaction.client_version,
                 )
                 return True
-            except Exception as error:  # Job boundary: the marker is retried.
+            except Exception as error:  # The transaction cannot complete without the marker, so retry.
                 code = self._to_error_code(error)
                 if code is ErrorCode.INVALID_PRODUCER_EPOCH:
-                    # The partition has already moved past this epoch, so the marker was written before a restart.
+                    # The partition rejects the marker's producer epoch as stale. This means that the marker was already
+                    # written before the coordinator restarted.
                     return True
                 unexpected = error if code is ErrorCode.UNKNOWN_SERVER_ERROR else None
                 logger.warning(

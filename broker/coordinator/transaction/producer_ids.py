@@ -26,7 +26,7 @@ class ProducerIdManager:
         self._next = 0
         self._end = 0
         # Not None while a block is being allocated. Concurrent callers wait on it.
-        self._refill: asyncio.Event | None = None
+        self._allocation_done: asyncio.Event | None = None
 
     async def generate_producer_id(self) -> int:
         """Return a producer id that has never been used.
@@ -35,8 +35,8 @@ class ProducerIdManager:
             CoordinatorNotAvailable: A new block is needed and the controller is closed.
         """
         while self._next >= self._end:
-            if self._refill is not None:
-                await self._refill.wait()
+            if self._allocation_done is not None:
+                await self._allocation_done.wait()
             else:
                 await self._fetch_block()
         producer_id = self._next
@@ -44,7 +44,7 @@ class ProducerIdManager:
         return producer_id
 
     async def _fetch_block(self) -> None:
-        refill = self._refill = asyncio.Event()
+        allocation_done = self._allocation_done = asyncio.Event()
         try:
             block = await self._allocate()
             self._next, self._end = block.first, block.first + block.size
@@ -52,5 +52,5 @@ class ProducerIdManager:
             raise CoordinatorNotAvailable from None
         finally:
             # Waiters check again and request a block themselves if this attempt failed.
-            self._refill = None
-            refill.set()
+            self._allocation_done = None
+            allocation_done.set()

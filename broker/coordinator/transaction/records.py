@@ -90,7 +90,11 @@ def parse_value(value: bytes) -> TransactionMetadata | None:
 
 
 def group_by_topic(partitions: frozenset[TopicPartition]) -> dict[str, list[int]]:
-    """Return partition ids by topic, with topics and partitions sorted."""
+    """Return partition ids by topic, with topics and partitions sorted.
+
+    Args:
+        partitions: The partitions of a transaction.
+    """
     grouped: dict[str, list[int]] = {}
     for topic, partition in sorted(partitions):
         grouped.setdefault(topic, []).append(partition)

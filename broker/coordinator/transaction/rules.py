@@ -173,7 +173,7 @@ def end_transaction(
 def _validate_end_v1(
     metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, is_pending: bool
 ) -> bool:
-    """Validate EndTxn without an epoch bump and return whether the state shows it to be a retry."""
+    """Validate EndTxn under transaction versions 0 and 1, and return whether the request is a retry."""
     _validate_producer(metadata, producer)
     if is_pending:
         raise ConcurrentTransactions
@@ -187,10 +187,10 @@ def _validate_end_v1(
 def _validate_end_v2(
     metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, is_pending: bool
 ) -> bool:
-    """Validate EndTxn with an epoch bump and return whether it is a retry.
+    """Validate EndTxn under transaction version 2, and return whether the request is a retry.
 
-    A retry carries the previous epoch. Outside a transaction, the current epoch ends an empty transaction, which can
-    only be aborted.
+    Every EndTxn bumps the epoch, so a retry carries the previous epoch. A request that has the current epoch while no
+    transaction is ongoing refers to an empty transaction, which can be aborted but not committed.
     """
     if is_pending:
         raise ConcurrentTransactions

@@ -1,8 +1,9 @@
 """The transaction coordinator's state machine for one partition of `__transaction_state`.
 
-Each command affects one transactional id. While its record is being written, other commands on that id fail with
-CONCURRENT_TRANSACTIONS, so commands on different ids can share a batch. State is updated after a successful write by
-`on_written` rather than `replay`, because the last producer epoch is not persisted.
+A command is a method that the coordinator runtime calls to get the records to write and a response. While the record
+for a transactional id is being written, other commands on that id fail with CONCURRENT_TRANSACTIONS, so commands on
+different ids can share a batch. State is updated after a successful write by `on_written` rather than `replay`, because
+the last producer epoch is not persisted.
 
 Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
 """
@@ -77,7 +78,9 @@ class TransactionShard:
             transaction = parse_value(record.value)
         if transactional_id is None or transaction is None:
             logger.warning(
-                "skipping record with unknown type or version partition=%d offset=%d", self.partition, offset
+                "skipping transaction state record with unknown type or version partition=%d offset=%d",
+                self.partition,
+                offset,
             )
         else:
             self.transactions[transactional_id] = transaction
@@ -124,7 +127,10 @@ class TransactionShard:
         )
 
     def _effective_version(self, client_version: int) -> int:
-        """Return the client's version, or 0 if it exceeds the cluster's and so could not be persisted."""
+        """Return the transaction protocol version to use for a request.
+
+        This is the client's version, or 0 if that is higher than the cluster's transaction.version.
+        """
         return client_version if self._transaction_version() >= client_version else 0
 
     # -- commands ---------------------------------------------------------------------------------------------------

@@ -1,4 +1,7 @@
-"""CreateAcls, DeleteAcls and DescribeAcls as pure functions of a metadata image.
+"""Controller logic for CreateAcls, DeleteAcls and DescribeAcls.
+
+A `plan_*` function validates a request and returns the metadata records for the controller to append. It changes no
+state.
 
 Creating an existing ACL succeeds without writing a record. Enum values are the wire protocol codes.
 

@@ -36,7 +36,7 @@ SECURITY_PROTOCOLS = {"PLAINTEXT": 0, "SSL": 1, "SASL_PLAINTEXT": 2, "SASL_SSL":
 
 
 def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -> ControllerResult[None]:
-    """Plan the removal of a broker that is left over in imported metadata.
+    """Generate the records that unregister another broker, left over in metadata imported from a Kafka cluster.
 
     Args:
         image: Metadata to validate against.
@@ -44,7 +44,7 @@ def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -
         node_id: This broker's id.
 
     Returns:
-        Records that remove its leaderships, ISR memberships and registration.
+        Records that remove the broker's leaderships, ISR memberships and registration.
 
     Raises:
         BrokerIdNotRegistered: The broker is unknown.

@@ -49,10 +49,11 @@ _NOT_A_LIST_MESSAGE = "Can't {operation} to key {key} because its type is not LI
 
 
 class DeliveryConfigValidator:
-    """Detects conflicts between scheduled delivery and inherited broker configs within one request.
+    """Rejects broker config changes that conflict with a topic's `delivery.mode=scheduled`.
 
-    Each entry is validated against the result of the earlier entries, so the later of two conflicting changes is
-    rejected.
+    Such a topic hides records until their timestamp, and must not inherit values such as `cleanup.policy=compact`. Each
+    resource in a request is validated against the result of the earlier ones, so the later of two conflicting changes
+    is rejected.
     """
 
     def __init__(self, image: MetadataImage, resolver: ConfigResolver) -> None:
@@ -91,7 +92,7 @@ class ConfigChange(NamedTuple):
     name: str
     value: str | None
     operation: int = AlterConfigOpType.SET
-    """The raw wire value, validated during planning."""
+    """The AlterConfigOpType code from the request. It is validated by `plan_alter_configs`."""
 
 
 class ResourceChange(NamedTuple):
@@ -113,7 +114,7 @@ class AlterConfigResult(NamedTuple):
 def plan_alter_configs(
     image: MetadataImage, entries: Sequence[ResourceChange], resolver: ConfigResolver, node_id: int
 ) -> ControllerResult[list[AlterConfigResult]]:
-    """Plan config changes, with one result per entry in request order.
+    """Validate config changes, and return their records and one result per entry in request order.
 
     Raises:
         PolicyViolation: The request needs too many records.
@@ -240,15 +241,17 @@ def _alter_broker_configs(
     entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
 ) -> dict[str, str]:
     is_default = not entry.resource[1]
-    usable = filter_valid_configs(current, is_default=is_default)
+    valid_configs = filter_valid_configs(current, is_default=is_default)
     # Stored configs that are no longer valid skip validation, and are preserved unless the request alters them.
     altered_keys = {change.name for change in entry.changes}
     preserved = (
         {}
         if entry.replaces_all
-        else {key: current[key] for key in current if key not in usable and key not in altered_keys}
+        else {key: current[key] for key in current if key not in valid_configs and key not in altered_keys}
     )
-    values = _apply_changes(entry, usable, find_broker_key, "Config value {verb} is not allowed for config key: {key}")
+    values = _apply_changes(
+        entry, valid_configs, find_broker_key, "Config value {verb} is not allowed for config key: {key}"
+    )
     try:
         return preserved | validate_broker_configs(values, resolver, is_default=is_default)
     except InvalidConfig as error:

@@ -1,8 +1,10 @@
-"""Altering and describing SCRAM credentials, as pure functions of a metadata image.
+"""Controller logic for AlterUserScramCredentials and DescribeUserScramCredentials.
 
-A user may appear only once per request, regardless of mechanism. Otherwise the user gets an error and is left
-unchanged. The client sends the salted password. The stored keys can verify a password but cannot be used to log in
-elsewhere.
+A `plan_*` function validates a request and returns the metadata records for the controller to append. It changes no
+state.
+
+A user that appears more than once in a request, even with different mechanisms, gets an error and is left unchanged.
+The client sends the salted password, but only the StoredKey and ServerKey derived from it are stored.
 
 Source: ScramControlManager, ScramImage, ScramFormatter; RFC 5802.
 """
@@ -31,7 +33,7 @@ from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
 
-HASHES = {1: "sha256", 2: "sha512"}
+HASH_ALGORITHMS = {1: "sha256", 2: "sha512"}
 """Hash algorithm by SCRAM mechanism code."""
 
 MIN_ITERATIONS, MAX_ITERATIONS = 4_096, 16_384
@@ -139,19 +141,19 @@ def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> l
 
 
 def _build_deletion_record(image: MetadataImage, user: str, mechanism: int) -> RemoveUserScramCredentialRecord:
-    _check_key(user, mechanism)
+    _check_user_and_mechanism(user, mechanism)
     if (user, mechanism) not in image.access.credentials:
         raise ResourceNotFound("Attempt to delete a user credential that does not exist")
     return RemoveUserScramCredentialRecord(name=user, mechanism=mechanism)
 
 
 def _build_upsertion_record(upsertion: Upsertion) -> UserScramCredentialRecord:
-    _check_key(upsertion.user, upsertion.mechanism)
+    _check_user_and_mechanism(upsertion.user, upsertion.mechanism)
     if upsertion.iterations < MIN_ITERATIONS:
         raise UnacceptableCredential("Too few iterations")
     if upsertion.iterations > MAX_ITERATIONS:
         raise UnacceptableCredential("Too many iterations")
-    hash_name = HASHES[upsertion.mechanism]
+    hash_name = HASH_ALGORITHMS[upsertion.mechanism]
     client_key = hmac.digest(upsertion.salted_password, b"Client Key", hash_name)
     credential = ScramCredential(
         salt=upsertion.salt,
@@ -162,8 +164,8 @@ def _build_upsertion_record(upsertion: Upsertion) -> UserScramCredentialRecord:
     return credential_record((upsertion.user, upsertion.mechanism), credential)
 
 
-def _check_key(user: str, mechanism: int) -> None:
+def _check_user_and_mechanism(user: str, mechanism: int) -> None:
     if not user:
         raise UnacceptableCredential("Username must not be empty")
-    if mechanism not in HASHES:
+    if mechanism not in HASH_ALGORITHMS:
         raise UnsupportedMechanism("Unknown SCRAM mechanism")

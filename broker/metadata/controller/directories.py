@@ -1,7 +1,10 @@
 """Log directory assignments, startup elections and leadership changes after a directory failure.
 
-If a replica's actual directory differs from the metadata, the actual one is recorded. A partition in an offline
-directory has no leader. Its last ISR member stays in the ISR and is re-elected when the directory comes back online.
+Each `plan_*` function returns the metadata records for the controller to append, and changes no state.
+
+If a replica is stored in a different directory than the metadata says, the metadata is corrected. A partition in an
+offline directory has no leader. Its last ISR member stays in the ISR and is re-elected when the directory is online
+again.
 
 Source: KIP-858, KIP-1066; ReplicationControlManager.handleDirectoriesOffline, handleBrokerUnfenced,
 handleAssignReplicasToDirs, handleDirectoriesCordoned.
@@ -87,9 +90,9 @@ def plan_assign_directories(
 def plan_cordon_directories(
     image: MetadataImage, broker_id: int, cordoned: Collection[bytes]
 ) -> ControllerResult[None]:
-    """Plan an update of the cordoned directories, if `metadata.version` supports it.
+    """Return a record that updates the broker's cordoned directories, if `metadata.version` supports them.
 
-    The first report is recorded even if it is empty.
+    A new registration has no cordoned directory list, so the first call produces a record even if `cordoned` is empty.
     """
     broker = image.brokers[broker_id]
     recorded = broker.cordoned_log_dirs
@@ -105,7 +108,7 @@ class _Replica(NamedTuple):
     """A partition and the broker's index in its replica list."""
 
     partition: PartitionDelta
-    position: int
+    replica_index: int
 
     @property
     def image(self) -> PartitionImage:
@@ -113,7 +116,7 @@ class _Replica(NamedTuple):
 
     @property
     def directory(self) -> bytes:
-        return self.image.directories[self.position]
+        return self.image.directories[self.replica_index]
 
 
 def _iter_replicas(
@@ -162,7 +165,7 @@ def _clear_leader(replica: _Replica, broker_id: int, directory: bytes | None = N
 
 def _replace_directory(replica: _Replica, directory: bytes) -> list[bytes]:
     directories = list(replica.image.directories)
-    directories[replica.position] = directory
+    directories[replica.replica_index] = directory
     return directories
 
 

@@ -46,6 +46,12 @@ class ElectionResult(NamedTuple):
 def parse_election_type(code: int) -> ElectionType:
     """Convert a wire protocol code to an election type.
 
+    Args:
+        code: The ElectionType field of an ElectLeaders request.
+
+    Returns:
+        PREFERRED for 0, and UNCLEAN for 1.
+
     Raises:
         InvalidRequest: The code is unknown.
     """
@@ -58,7 +64,7 @@ def parse_election_type(code: int) -> ElectionType:
 def plan_elections(
     image: MetadataImage, election_type: ElectionType, partitions: Sequence[TopicPartition]
 ) -> ControllerResult[list[ElectionResult]]:
-    """Plan an ElectLeaders request.
+    """Validate an ElectLeaders request and generate its metadata records.
 
     Args:
         image: Metadata to validate against.
@@ -66,7 +72,7 @@ def plan_elections(
         partitions: The partitions to elect leaders for.
 
     Returns:
-        The records, and one result per partition in request order.
+        The records, and one result per partition in request order. Errors are reported in the results, not raised.
     """
     records: list[object] = []
     results: list[ElectionResult] = []
@@ -84,7 +90,11 @@ def plan_elections(
 
 
 def all_partitions(image: MetadataImage) -> Iterable[TopicPartition]:
-    """Yield every partition in the image."""
+    """Yield every partition, for an ElectLeaders request whose partition list is null.
+
+    Args:
+        image: Metadata with the current topics.
+    """
     for topic in image.topics_by_name.values():
         for partition_id in range(len(topic.partitions)):
             yield TopicPartition(topic.name, partition_id)

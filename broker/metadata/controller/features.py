@@ -1,4 +1,4 @@
-"""Planning of UpdateFeatures requests.
+"""Validates UpdateFeatures requests and generates their metadata records.
 
 Source: FeatureControlManager; KIP-584, KIP-1022.
 """
@@ -30,7 +30,7 @@ class FeatureUpdate(NamedTuple):
     name: str
     level: int
     upgrade_type: int
-    """The raw wire value, validated during planning."""
+    """The UpgradeType code from the request. It is validated by `plan_update_features`."""
 
 
 _RECORD_FORMAT_CHANGE_LEVELS = (7, 8, 11, 13, 14, 15, 17, 23, 30)
@@ -40,7 +40,7 @@ _RECORD_FORMAT_CHANGE_LEVELS = (7, 8, 11, 13, 14, 15, 17, 23, 30)
 def plan_update_features(
     image: MetadataImage, updates: Sequence[FeatureUpdate], node_id: int
 ) -> ControllerResult[None]:
-    """Plan an atomic UpdateFeatures request.
+    """Validate an UpdateFeatures request and generate its records. Either all updates succeed or none does.
 
     Every registered broker must support the new level. `metadata.version` cannot be downgraded across a record format
     change, which would lose data. `kraft.version` is stored in control records and cannot be changed here.

@@ -119,9 +119,10 @@ def plan_create_partitions(
     cordoned_brokers: Container[int] = (),
     charge_quota: ChargeMutationQuota = unlimited_quota,
 ) -> ControllerResult[list[CreatePartitionsResult]]:
-    """Plan a CreatePartitions request, with one result per distinct topic in request order.
+    """Validate a CreatePartitions request, and return its records and one result per distinct topic.
 
-    Duplicate topics are rejected. `cordoned_brokers` receive replicas only through manual assignment.
+    Duplicate topics are rejected. `cordoned_brokers`, whose log directories are all cordoned (KIP-1066), receive
+    replicas only through manual assignment.
     """
     counts = Counter(topic.name for topic in topics)
     records: list[object] = []

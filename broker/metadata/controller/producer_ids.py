@@ -24,7 +24,7 @@ class ProducerIdBlock(NamedTuple):
 
 
 def plan_allocate_block(image: MetadataImage, broker_id: int) -> ControllerResult[ProducerIdBlock]:
-    """Plan the allocation of the next block to `broker_id`."""
+    """Return the next block of producer ids and the record that allocates it to `broker_id`."""
     first = max(0, image.next_producer_id)
     broker = image.brokers.get(broker_id)
     record = ProducerIdsRecord(

@@ -1,9 +1,12 @@
-"""The controller, which serializes metadata commands, commits them and publishes the results.
+"""The controller, which serializes metadata changes, commits them and publishes the results.
 
-A command is planned on the pending image. Its records are appended and replayed synchronously, so the next command sees
-them. One flush runs at a time, and commands that arrive meanwhile share the next one. After the flush, in log order,
-each command's image becomes visible, is published, and its caller is resumed. A command without records also waits for
-earlier commands, because it may have read uncommitted state.
+A command is one write operation, such as a CreateTopics request. A `plan_*` function validates it and generates its
+records from the pending image, which includes records that are appended but not yet flushed. The records are appended
+and replayed synchronously, so the next command sees them.
+
+One flush runs at a time, and commands that arrive during it share the next one. After a flush, the controller publishes
+each command's image in log order and resumes its caller. A command without records also waits for earlier commands,
+because it may have read uncommitted state.
 
 A failed append or flush is fatal. Nothing more is written, and all pending and future commands fail.
 
@@ -73,7 +76,7 @@ R = TypeVar("R")
 
 
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
-"""Replaying this many takes a fraction of a second; below it a snapshot is not worth its write."""
+"""The record count alone never triggers a snapshot below this value, because replaying so few records is fast."""
 
 BOOTSTRAP_TRANSACTION = "Bootstrap records"
 
@@ -167,7 +170,7 @@ class Controller:
 
         Args:
             publisher: Called with each committed delta and image.
-            prepare: Awaited before each later delta becomes visible.
+            prepare: Awaited before each delta is published, except the initial one.
         """
         assert not self._started, "subscribe before start"
         self._publishers.subscribe(publisher, prepare)
@@ -205,18 +208,18 @@ class Controller:
         self._log.begin_epoch()
         self._pending_image = replace(self._pending_image, kraft_version=self._log.kraft_version)
         if self._has_open_transaction:
-            self._apply([AbortTransactionRecord(reason="Controller failover")])
+            self._append_and_replay([AbortTransactionRecord(reason="Controller failover")])
         if METADATA_VERSION not in self._pending_image.features:
-            self._apply(
+            self._append_and_replay(
                 [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION), *bootstrap_records(), EndTransactionRecord()]
             )
-        self._apply([broker_record(new_broker_image(registration, self._log.end_offset))])
+        self._append_and_replay([broker_record(new_broker_image(registration, self._log.end_offset))])
         changes = [
             *plan_fencing(self._pending_image, self._node_id),
             *plan_startup_elections(self._pending_image, self._node_id, assignments),
         ]
         for first in range(0, len(changes), MAX_RECORDS_PER_COMMAND):
-            self._apply(changes[first : first + MAX_RECORDS_PER_COMMAND])
+            self._append_and_replay(changes[first : first + MAX_RECORDS_PER_COMMAND])
         await self._commit()
         self.image = self._pending_image
         self._started = True
@@ -244,7 +247,7 @@ class Controller:
             await asyncio.wait(running)
         self._fail(ControllerClosed("the controller is closed"))
         if isinstance(self._failure, StorageFailure):
-            self._log.fail()
+            self._log.close_without_flush()
             raise self._failure
         self._log.close()
 
@@ -415,7 +418,7 @@ class Controller:
         if self._failure is None:
             self._maybe_snapshot()
             if self._retention_task is None:
-                self._retention_task = self._tasks.spawn("clean", self._apply_retention())
+                self._retention_task = self._tasks.spawn("retention", self._apply_retention())
 
     async def _execute(self, plan: ControllerResult[R]) -> R:
         """Append and replay the records, then wait until they and all earlier records are durable."""
@@ -428,7 +431,7 @@ class Controller:
         """Append and replay records. Return a future for their commit, or None if nothing is pending."""
         if self._failure is not None:
             raise ControllerClosed(f"the controller stopped: {self._failure}") from self._failure
-        delta = self._apply(records) if records else None
+        delta = self._append_and_replay(records) if records else None
         if delta is None and not self._pending_commands:
             return None
         committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -437,7 +440,7 @@ class Controller:
             self._flush_task = self._tasks.spawn("flush", self._flush_pending())
         return committed
 
-    def _apply(self, records: Sequence[object]) -> MetadataDelta:
+    def _append_and_replay(self, records: Sequence[object]) -> MetadataDelta:
         """Append records as one batch and replay them on the pending image. A write error is fatal."""
         try:
             base_offset = self._log.append(records)
@@ -524,13 +527,13 @@ class Controller:
         ):
             snapshot_id = snapshots.pop(0).id
             logger.info("deleting metadata snapshot snapshot=%s reason=%s", snapshot_id.file_name, reason)
-            # Delete the snapshot first. One that ends before the log start is useless as a fallback for a corrupt newer
-            # one.
+            # Delete the snapshot before its segments. Otherwise a crash could leave a snapshot that ends before the log
+            # start offset, from which the image cannot be rebuilt.
             await self._run_in_executor(partial(log.delete_snapshot, snapshot_id))
             log.advance_log_start(snapshots[0].id)
-            while (removal := log.delete_old_segments()) is not None:
-                await self._run_in_executor(removal.rename)
-                log.on_segments_renamed(removal)
+            while (deletion := log.delete_old_segments()) is not None:
+                await self._run_in_executor(deletion.rename)
+                log.on_segments_renamed(deletion)
         self._retention_task = None
 
     def _fail(self, failure: BaseException) -> None:
@@ -541,7 +544,7 @@ class Controller:
             committed = self._pending_commands.popleft().committed
             if not committed.done():
                 committed.set_exception(ControllerClosed(f"the controller stopped: {self._failure}"))
-                committed.exception()  # mark as retrieved: a caller with several futures sees only one failure
+                committed.exception()  # stop asyncio from logging the exception if the caller never awaits it
 
     def _new_topic_id(self) -> bytes:
         return random_uuid(self._rng.random_bytes)

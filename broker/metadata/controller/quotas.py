@@ -76,7 +76,7 @@ class QuotaFilter(NamedTuple):
 def plan_alter_quotas(
     image: MetadataImage, alterations: Sequence[QuotaAlteration], unknown_hosts: Collection[str]
 ) -> ControllerResult[list[QuotaResult]]:
-    """Plan an AlterClientQuotas request.
+    """Validate an AlterClientQuotas request and generate its metadata records.
 
     Args:
         image: Metadata with the current quotas.

@@ -48,7 +48,7 @@ class OngoingReassignment(NamedTuple):
 def plan_reassignments(
     image: MetadataImage, targets: Sequence[Reassignment], *, allow_replication_factor_change: bool
 ) -> ControllerResult[list[MetadataError | None]]:
-    """Plan reassignments, with an error or None per target in request order."""
+    """Validate reassignments, and return their records and an error or None per target in request order."""
     records: list[object] = []
     results: list[MetadataError | None] = []
     for target in targets:

@@ -1,4 +1,4 @@
-"""Types and limits shared by all controller commands."""
+"""Types and limits shared by all controller commands. A command is one write operation, such as CreateTopics."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ ChargeMutationQuota = Callable[[int], bool]
 
 
 def unlimited_quota(partitions: int) -> bool:
-    """Accept any number of partition mutations."""
+    """Return True. This is the ChargeMutationQuota for callers that have no quota.
+
+    Args:
+        partitions: The number of created or deleted partitions, which is ignored.
+    """
     return True
 
 

@@ -143,7 +143,7 @@ def plan_create_topics(
     new_topic_id: Callable[[], bytes],
     charge_quota: ChargeMutationQuota = unlimited_quota,
 ) -> ControllerResult[list[CreateTopicResult]]:
-    """Plan a CreateTopics request, with one result per distinct name. Duplicates are rejected."""
+    """Validate a CreateTopics request, and return its records and one result per distinct name."""
     counts = Counter(topic.name for topic in topics)
     distinct = {topic.name: topic for topic in topics}
     exceeds_limit = _count_requested_partitions(distinct.values(), policy) > MAX_RECORDS_PER_COMMAND
@@ -175,7 +175,7 @@ def plan_create_topics(
 def plan_delete_topics(
     image: MetadataImage, topics: Sequence[TopicToDelete], charge_quota: ChargeMutationQuota = unlimited_quota
 ) -> ControllerResult[list[DeleteTopicResult]]:
-    """Plan a DeleteTopics request, with one result per distinct entry. Duplicates are rejected."""
+    """Validate a DeleteTopics request, and return its records and one result per distinct entry."""
     names = Counter(topic.name for topic in topics if topic.name is not None)
     ids = Counter(topic.topic_id for topic in topics if topic.topic_id != ZERO_UUID)
     records: list[object] = []

@@ -1,4 +1,11 @@
-"""Collectors for cluster metadata: controller metrics and kafka_exporter's broker and topic metrics."""
+"""Collectors for cluster metadata: controller metrics and kafka_exporter's broker and topic metrics.
+
+Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
+current value on every scrape.
+
+The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
+the scrape may pause so that the event loop can serve clients.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Collectors for the group and transaction coordinators, group state and consumer lag."""
+"""Collectors for the group and transaction coordinators, group state and consumer lag.
+
+Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
+current value on every scrape.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Collectors for log directories: disk space, recovery, retention, cleaning, moves and flushes."""
+"""Collectors for disk space, log recovery, retention, compaction, flushes and log directory moves.
+
+A move copies a replica to another log directory on this broker (AlterReplicaLogDirs).
+
+Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
+current value on every scrape.
+
+The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
+the scrape may pause so that the event loop can serve clients.
+"""
 
 from __future__ import annotations
 
@@ -40,57 +49,58 @@ def log_dir_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     yield MetricSource(
         custom.DELETED_BYTES, lambda: _deletion_reason_samples(components.log_manager.stats.deleted_bytes)
     )
-    yield from _disk_io_sources(components.disk_io)
+    yield from _durability_sources(components.durability)
     yield HistogramSource(
-        custom.SYNC_SECONDS,
+        custom.FSYNC_SECONDS,
         lambda: (((directory,), histogram) for directory, histogram in components.fsync_stats.by_dir.items()),
     )
     yield from _recovery_sources(components.recovery)
     yield from _dir_status_sources(components.log_manager, components.log_dir_monitor)
     yield from _cleaner_sources(components.cleaner)
-    yield from _move_sources(components.log_dir_moves)
+    yield from _log_dir_move_sources(components.log_dir_moves)
 
 
 def _recovery_sources(recovery: LogRecoveryManager) -> Iterator[MetricSource]:
     yield scalar_source(custom.RECOVERY_SECONDS, lambda: recovery.elapsed_seconds)
     yield MetricSource(
-        jmx.LOGS_TO_LOAD, lambda: _recovery_dir_samples(recovery, lambda progress: progress.remaining_log_count)
+        jmx.LOGS_TO_LOAD, lambda: _recovery_dir_samples(recovery, lambda loader: loader.remaining_log_count)
     )
     yield MetricSource(jmx.SEGMENTS_TO_RECOVER, lambda: _recovery_thread_samples(recovery))
     yield MetricSource(
-        custom.RECOVERY_BYTES, lambda: _recovery_dir_samples(recovery, lambda progress: progress.scanned_bytes)
+        custom.RECOVERY_BYTES, lambda: _recovery_dir_samples(recovery, lambda loader: loader.scanned_bytes)
     )
     yield MetricSource(
-        custom.RECOVERY_BYTES_EXPECTED, lambda: _recovery_dir_samples(recovery, lambda progress: progress.bytes_to_scan)
+        custom.RECOVERY_BYTES_EXPECTED, lambda: _recovery_dir_samples(recovery, lambda loader: loader.bytes_to_scan)
     )
     yield MetricSource(
         custom.RECOVERY_TRUNCATED_BYTES,
-        lambda: _recovery_dir_samples(recovery, lambda progress: progress.truncated_bytes),
+        lambda: _recovery_dir_samples(recovery, lambda loader: loader.truncated_bytes),
     )
 
 
-def _dir_status_sources(logs: LogManager, monitor: LogDirMonitor) -> Iterator[AnySource]:
-    yield scalar_source(jmx.OFFLINE_DIRS, lambda: sum(not log_dir.is_online for log_dir in logs.dirs))
+def _dir_status_sources(log_manager: LogManager, monitor: LogDirMonitor) -> Iterator[AnySource]:
+    yield scalar_source(jmx.OFFLINE_DIRS, lambda: sum(not log_dir.is_online for log_dir in log_manager.dirs))
     yield MetricSource(
-        jmx.DIR_OFFLINE, lambda: (((log_dir.path,), int(not log_dir.is_online)) for log_dir in logs.dirs)
+        jmx.DIR_OFFLINE, lambda: (((log_dir.path,), int(not log_dir.is_online)) for log_dir in log_manager.dirs)
     )
     yield MetricSource(
-        custom.DIR_CORDONED, lambda: (((log_dir.path,), int(log_dir.path in logs.cordoned)) for log_dir in logs.dirs)
+        custom.DIR_CORDONED,
+        lambda: (((log_dir.path,), int(log_dir.path in log_manager.cordoned)) for log_dir in log_manager.dirs),
     )
-    yield TableSource((custom.DIR_LOGS, custom.DIR_SIZE), lambda: _dir_usage_rows(logs))
+    yield TableSource((custom.DIR_LOGS, custom.DIR_SIZE), lambda: _dir_usage_rows(log_manager))
     yield MetricSource(custom.DIR_TOTAL, lambda: _disk_space_samples(monitor, lambda space: space.total_bytes))
     yield MetricSource(custom.DIR_USABLE, lambda: _disk_space_samples(monitor, lambda space: space.usable_bytes))
 
 
-def _dir_usage_rows(logs: LogManager) -> Iterable[TableRow | None]:
+def _dir_usage_rows(log_manager: LogManager) -> Iterable[TableRow | None]:
     counts: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
-    for index, (path, size_bytes) in enumerate(logs.log_sizes()):
+    for index, (path, size_bytes) in enumerate(log_manager.log_sizes()):
         counts[path] += 1
         sizes[path] += size_bytes
         if not index % ITEMS_PER_YIELD:
             yield None
-    for log_dir in logs.online_dirs():
+    for log_dir in log_manager.online_dirs():
         yield (log_dir.path,), (counts[log_dir.path], sizes[log_dir.path])
 
 
@@ -98,23 +108,30 @@ def _disk_space_samples(monitor: LogDirMonitor, extract: Callable[[DiskSpace], i
     return (((log_dir.path,), extract(space)) for log_dir, space in monitor.disk_space.items())
 
 
-def _move_sources(moves: AlterLogDirsManager) -> Iterator[MetricSource]:
-    yield scalar_source(jmx.MOVES_MAX_LAG, lambda: max((move.lag for move in moves.active_moves()), default=0))
-    yield scalar_source(jmx.MOVES_FAILING, lambda: moves.failing_count)
+def _log_dir_move_sources(moves: AlterLogDirsManager) -> Iterator[MetricSource]:
+    yield scalar_source(jmx.LOG_DIR_MOVES_MAX_LAG, lambda: max((move.lag for move in moves.active_moves()), default=0))
+    yield scalar_source(jmx.LOG_DIR_MOVES_FAILING, lambda: moves.failing_count)
     yield scalar_source(custom.MOVES_RUNNING, lambda: len(moves.active_moves()))
     yield scalar_source(custom.MOVES_COMPLETED, lambda: moves.completed_count)
     yield scalar_source(custom.MOVES_COPIED_BYTES, lambda: moves.copied_bytes)
     yield scalar_source(custom.MOVES_LIMIT, lambda: moves.throttle.limit)
-    yield MetricSource(custom.MOVE_DONE_BYTES, lambda: _move_samples(moves, lambda move, _: move.completed_bytes))
-    yield MetricSource(custom.MOVE_REMAINING_BYTES, lambda: _move_samples(moves, lambda move, _: move.remaining_bytes))
-    yield MetricSource(custom.MOVE_LAG, lambda: _move_samples(moves, lambda move, _: move.lag))
-    yield MetricSource(custom.MOVE_RATE, lambda: _move_samples(moves, lambda move, now_ns: move.rate(now_ns)))
     yield MetricSource(
-        custom.MOVE_REMAINING_SECONDS, lambda: _move_samples(moves, lambda move, now_ns: move.remaining_seconds(now_ns))
+        custom.MOVE_DONE_BYTES, lambda: _log_dir_move_samples(moves, lambda move, _: move.completed_bytes)
+    )
+    yield MetricSource(
+        custom.MOVE_REMAINING_BYTES, lambda: _log_dir_move_samples(moves, lambda move, _: move.remaining_bytes)
+    )
+    yield MetricSource(custom.MOVE_LAG, lambda: _log_dir_move_samples(moves, lambda move, _: move.lag))
+    yield MetricSource(custom.MOVE_RATE, lambda: _log_dir_move_samples(moves, lambda move, now_ns: move.rate(now_ns)))
+    yield MetricSource(
+        custom.MOVE_REMAINING_SECONDS,
+        lambda: _log_dir_move_samples(moves, lambda move, now_ns: move.remaining_seconds(now_ns)),
     )
 
 
-def _move_samples(moves: AlterLogDirsManager, extract: Callable[[LogDirMove, int], float | None]) -> Iterable[Sample]:
+def _log_dir_move_samples(
+    moves: AlterLogDirsManager, extract: Callable[[LogDirMove, int], float | None]
+) -> Iterable[Sample]:
     now_ns = moves.now_ns()
     for move in moves.active_moves():
         sample_value = extract(move, now_ns)
@@ -153,13 +170,19 @@ def _cleaner_sources(cleaner: LogCleaner) -> Iterator[AnySource]:
 
 def _cleaning_progress_rows(cleaner: LogCleaner) -> Iterable[TableRow]:
     return (
-        ((cleaning.tp.topic, str(cleaning.tp.partition)), (cleaning.read_bytes, cleaning.remaining_bytes))
-        for cleaning in cleaner.active_passes()
+        (
+            (cleaner_pass.tp.topic, str(cleaner_pass.tp.partition)),
+            (cleaner_pass.read_bytes, cleaner_pass.remaining_bytes),
+        )
+        for cleaner_pass in cleaner.active_passes()
     )
 
 
 def _uncleanable_samples(cleaner: LogCleaner, extract: Callable[[PartitionLog], int]) -> Iterable[Sample]:
-    return (((path,), sum(map(extract, logs))) for path, logs in cleaner.uncleanable_by_dir().items())
+    return (
+        ((path,), sum(map(extract, uncleanable_logs)))
+        for path, uncleanable_logs in cleaner.uncleanable_by_dir().items()
+    )
 
 
 def _deletion_reason_samples(counts: Mapping[str, int]) -> Iterable[Sample]:
@@ -167,21 +190,21 @@ def _deletion_reason_samples(counts: Mapping[str, int]) -> Iterable[Sample]:
 
 
 def _recovery_dir_samples(recovery: LogRecoveryManager, extract: Callable[[LogDirLoader], int]) -> Iterable[Sample]:
-    return (((progress.log_dir.path,), extract(progress)) for progress in recovery.loaders)
+    return (((loader.log_dir.path,), extract(loader)) for loader in recovery.loaders)
 
 
 def _recovery_thread_samples(recovery: LogRecoveryManager) -> Iterable[Sample]:
     return (
-        ((progress.log_dir.path, str(index)), worker.remaining_segments)
-        for progress in recovery.loaders
-        for index, worker in enumerate(progress.workers)
+        ((loader.log_dir.path, str(index)), worker.remaining_segments)
+        for loader in recovery.loaders
+        for index, worker in enumerate(loader.workers)
     )
 
 
-def _disk_io_sources(disk_io: DurabilityManager) -> Iterator[AnySource]:
-    writeback, page_cache = disk_io.writeback, disk_io.page_cache
-    yield histogram_source(custom.FLUSH_SECONDS, disk_io.flusher.latency_seconds)
-    yield histogram_source(custom.DIRECT_WRITE_SECONDS, disk_io.direct_writes.latency_seconds)
+def _durability_sources(durability: DurabilityManager) -> Iterator[AnySource]:
+    writeback, page_cache = durability.writeback, durability.page_cache
+    yield histogram_source(custom.FLUSH_SECONDS, durability.flusher.latency_seconds)
+    yield histogram_source(custom.DIRECT_WRITE_SECONDS, durability.direct_writes.latency_seconds)
     yield histogram_source(custom.WRITEBACK_SECONDS, writeback.latency_seconds)
     yield scalar_source(custom.WRITEBACKS_RUNNING, lambda: writeback.running_count)
     yield scalar_source(custom.WRITEBACK_WAITS, lambda: writeback.wait_count)

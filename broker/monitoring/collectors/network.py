@@ -1,4 +1,11 @@
-"""Collectors for requests, connections, fetch sessions, quotas, client telemetry and scrapes."""
+"""Collectors for requests, connections, fetch sessions, quotas, client telemetry and scrapes.
+
+Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
+current value on every scrape.
+
+The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
+the scrape may pause so that the event loop can serve clients.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +40,7 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 
 MAX_QUOTA_SERIES = 200
-"""Limit per quota type. Clients choose their own ids, so the label is otherwise unbounded."""
+"""Maximum number of series per quota type. Clients choose their own ids, so there is no natural limit."""
 
 _CODE_NAMES = {int(code): code.name for code in ErrorCode}
 _EMPTY_HISTOGRAM = Histogram()
@@ -43,28 +50,28 @@ PURGATORIES = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "DeleteRecords"
 
 def client_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     """Yield the sources for connection, scrape, fetch session, quota and client telemetry metrics."""
-    yield from _connection_sources(components.connections)
+    yield from _connection_sources(components.socket_server)
     yield from _scrape_sources(components.stats.scrapes)
     yield from _session_sources(components.fetch_sessions)
     yield from _quota_sources(components.client_quotas, components.connection_quotas)
     yield from _telemetry_sources(components.client_metrics)
 
 
-def _connection_sources(connections: SocketServer) -> Iterator[AnySource]:
+def _connection_sources(socket_server: SocketServer) -> Iterator[AnySource]:
     def per_listener() -> Iterable[Sample | None]:
-        for counts in count_connections_by_listener(connections):
+        for counts in count_connections_by_listener(socket_server):
             if counts is None:
                 yield None
             else:
                 yield from (((listener,), count) for listener, count in counts.items())
 
     def buffered_bytes() -> Iterable[TableRow | None]:
-        for totals in measure_buffer_usage(connections):
+        for totals in measure_buffer_usage(socket_server):
             yield None if totals is None else ((), totals)
 
     yield MetricSource(jmx.CONNECTIONS, per_listener)
     yield MetricSource(jmx.CONNECTIONS_STRIMZI, per_listener)
-    yield scalar_source(jmx.CONNECTIONS_ACCEPTED, lambda: connections.accepted_count)
+    yield scalar_source(jmx.CONNECTIONS_ACCEPTED, lambda: socket_server.accepted_count)
     yield TableSource((custom.BUFFERED_REQUEST_BYTES, custom.RECEIVE_BUFFER_BYTES, custom.UNSENT_BYTES), buffered_bytes)
 
 
@@ -80,27 +87,29 @@ def _session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
     yield scalar_source(jmx.FETCH_SESSION_EVICTIONS, lambda: sessions.evicted_count)
 
 
-def _quota_sources(clients: ClientQuotas, connections: ConnectionRateQuotas) -> Iterator[MetricSource]:
+def _quota_sources(client_quotas: ClientQuotas, connection_quotas: ConnectionRateQuotas) -> Iterator[MetricSource]:
 
     def per_quota_key(value: Callable[[QuotaSensor[Any], int], float]) -> Iterable[Sample]:
-        now_ms = clients.now_ms()
-        for quota_type in clients.managers:
-            for quota_key, usage in quota_type.most_throttled(MAX_QUOTA_SERIES):
-                yield (quota_type.name, quota_key.user, quota_key.client_id), value(usage, now_ms)
+        now_ms = client_quotas.now_ms()
+        for quota_manager in client_quotas.managers:
+            for quota_key, sensor in quota_manager.most_throttled(MAX_QUOTA_SERIES):
+                yield (quota_manager.name, quota_key.user, quota_key.client_id), value(sensor, now_ms)
 
     yield MetricSource(
-        custom.QUOTA_LEVEL, lambda: per_quota_key(lambda usage, now_ms: usage.stat.metric_value(usage.limit, now_ms))
+        custom.QUOTA_USAGE, lambda: per_quota_key(lambda sensor, now_ms: sensor.stat.metric_value(sensor.limit, now_ms))
     )
-    yield MetricSource(custom.QUOTA_LIMIT, lambda: per_quota_key(lambda usage, _: usage.limit))
-    yield MetricSource(custom.QUOTA_THROTTLED, lambda: per_quota_key(lambda usage, _: usage.throttled_count))
-    yield MetricSource(custom.QUOTA_THROTTLE_SECONDS, lambda: per_quota_key(lambda usage, _: usage.throttled_ms / 1000))
+    yield MetricSource(custom.QUOTA_LIMIT, lambda: per_quota_key(lambda sensor, _: sensor.limit))
+    yield MetricSource(custom.QUOTA_THROTTLED, lambda: per_quota_key(lambda sensor, _: sensor.throttled_count))
+    yield MetricSource(
+        custom.QUOTA_THROTTLE_SECONDS, lambda: per_quota_key(lambda sensor, _: sensor.throttled_ms / 1000)
+    )
     yield MetricSource(
         custom.QUOTA_ENTITIES,
-        lambda: (((quota_type.name,), quota_type.sensor_count) for quota_type in clients.managers),
+        lambda: (((quota_manager.name,), quota_manager.sensor_count) for quota_manager in client_quotas.managers),
     )
     yield MetricSource(
         custom.CONNECTION_THROTTLE_SECONDS,
-        lambda: ((labels, throttled_ms / 1000) for labels, throttled_ms in connections.throttled_ms.items()),
+        lambda: ((labels, throttled_ms / 1000) for labels, throttled_ms in connection_quotas.throttled_ms.items()),
     )
 
 
@@ -112,7 +121,7 @@ def _telemetry_sources(store: ClientMetricsStore) -> Iterator[MetricSource]:
 
 
 def request_sources(
-    stats: BrokerStats, connections: SocketServer, monotonic_ns: Callable[[], int]
+    stats: BrokerStats, socket_server: SocketServer, monotonic_ns: Callable[[], int]
 ) -> Iterator[AnySource]:
     """Yield the sources for request metrics. APIs that have received no requests have no series."""
 
@@ -140,8 +149,8 @@ def request_sources(
     yield MetricSource(custom.REQUEST_MALFORMED, lambda: per_api(lambda api_stats: api_stats.malformed))
     yield scalar_source(custom.REJECTED_FRAMES, lambda: stats.rejected_frames)
     yield MetricSource(custom.NETWORK_ERRORS, lambda: _error_samples(active_apis()))
-    yield MetricSource(custom.DELAYED_REQUESTS, lambda: _delayed_request_samples(connections))
-    yield from _jmx_request_sources(active_apis, connections, monotonic_ns)
+    yield MetricSource(custom.DELAYED_REQUESTS, lambda: _delayed_request_samples(socket_server))
+    yield from _jmx_request_sources(active_apis, socket_server, monotonic_ns)
 
 
 def _error_samples(active_apis: Iterable[tuple[str, RequestStats]]) -> Iterable[Sample]:
@@ -150,8 +159,8 @@ def _error_samples(active_apis: Iterable[tuple[str, RequestStats]]) -> Iterable[
             yield (api, _CODE_NAMES.get(code, str(code))), count
 
 
-def _delayed_request_samples(connections: SocketServer) -> Iterable[Sample | None]:
-    for counts in count_pending_requests(connections):
+def _delayed_request_samples(socket_server: SocketServer) -> Iterable[Sample | None]:
+    for counts in count_pending_requests(socket_server):
         if counts is None:
             yield None
         else:
@@ -168,7 +177,7 @@ def jmx_request_name(api: str) -> str:
 
 def _jmx_request_sources(
     active_apis: Callable[[], list[tuple[str, RequestStats]]],
-    connections: SocketServer,
+    socket_server: SocketServer,
     monotonic_ns: Callable[[], int],
 ) -> Iterator[AnySource]:
     def labeled_stats() -> Iterator[tuple[Labels, str, RequestStats]]:
@@ -211,11 +220,11 @@ def _jmx_request_sources(
     yield SummarySource(jmx.RESPONSE_QUEUE_TIME, zero_summaries)
     yield scalar_source(jmx.REQUEST_QUEUE_SIZE, lambda: 0)
     yield scalar_source(jmx.RESPONSE_QUEUE_SIZE, lambda: 0)
-    yield MetricSource(jmx.PURGATORY_SIZE, lambda: _purgatory_samples(connections))
+    yield MetricSource(jmx.PURGATORY_SIZE, lambda: _purgatory_samples(socket_server))
 
 
-def _purgatory_samples(connections: SocketServer) -> Iterable[Sample | None]:
-    for counts in count_pending_requests(connections):
+def _purgatory_samples(socket_server: SocketServer) -> Iterable[Sample | None]:
+    for counts in count_pending_requests(socket_server):
         if counts is None:
             yield None
         else:
@@ -223,7 +232,7 @@ def _purgatory_samples(connections: SocketServer) -> Iterable[Sample | None]:
 
 
 def _local_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
-    """Return local time: the full latency of undelayed requests and the pre-delay time of delayed ones."""
+    """Return the histogram for Kafka's LocalTimeMs, the processing time without time spent in purgatory."""
     if api_stats.delayed is None:
         return (api_stats.latency,)
     local = Histogram()
@@ -238,5 +247,8 @@ def _local_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
 
 
 def _remote_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
-    """Return the wait times, then the histogram of all requests; undelayed requests count as zero."""
+    """Return the histograms for Kafka's RemoteTimeMs: purgatory wait times, and the latencies of all requests.
+
+    The second histogram supplies only the request count, so that requests that never waited count as zero.
+    """
     return (_EMPTY_HISTOGRAM if api_stats.delayed is None else api_stats.delayed.wait_time, api_stats.latency)

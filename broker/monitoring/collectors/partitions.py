@@ -1,4 +1,14 @@
-"""Collectors for topic traffic, partition and log state, and scheduled delivery."""
+"""Collectors for topic traffic, partition and log state, and scheduled delivery.
+
+Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hides a record from consumers until the time
+in its timestamp. The delivery watermark is the first offset that is still hidden.
+
+Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
+current value on every scrape.
+
+The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
+the scrape may pause so that the event loop can serve clients.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +27,7 @@ from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 def delivery_sources(
     partitions: PartitionManager, scheduler: DeliveryScheduler, stats: DeliveryStats
 ) -> Iterator[AnySource]:
-    """Yield the sources for scheduled delivery: per-partition watermarks and scheduler lateness."""
+    """Yield the sources for delivery watermarks and for how long after its due time a batch became visible."""
     yield TableSource(
         (custom.DELIVERY_WATERMARK, custom.DELIVERY_PENDING_RECORDS, custom.DELIVERY_NEXT_DUE_TIMESTAMP),
         lambda: _delivery_rows(partitions),
@@ -35,7 +45,7 @@ def _delivery_rows(partitions: PartitionManager) -> Iterable[TableRow | None]:
         if delivery is not None:
             (topic, index), due_ms = partition.tp, delivery.due_ms
             due_seconds = None if due_ms is None else due_ms / 1000
-            yield (topic, str(index)), (delivery.watermark, delivery.pending_count, due_seconds)
+            yield (topic, str(index)), (delivery.watermark, delivery.unreleased_count, due_seconds)
 
 
 def partition_sources(partitions: PartitionManager) -> Iterator[AnySource]:

@@ -1,4 +1,8 @@
-"""Collectors for the broker process: build info, event loop load, memory limit and disk I/O."""
+"""Collectors for the broker process: build info, event loop load, memory limit and disk I/O.
+
+Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
+current value on every scrape.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +19,18 @@ from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.metrics.sources import AnySource, MetricSource, Sample, histogram_source, scalar_source
 
 
-def process_sources(loop_monitor: EventLoopMonitor, disk_io: DurabilityManager) -> Iterator[AnySource]:
+def process_sources(loop_monitor: EventLoopMonitor, durability: DurabilityManager) -> Iterator[AnySource]:
     """Yield the sources for process metrics."""
-    limit = cache(memory_limit_bytes)
+    get_memory_limit_bytes = cache(memory_limit_bytes)
     yield MetricSource(
-        custom.BUILD_INFO, lambda: (((VERSION, _compiled.form(), ".".join(map(str, sys.version_info[:3]))), 1),)
+        custom.BUILD_INFO, lambda: (((VERSION, _compiled.build_type(), ".".join(map(str, sys.version_info[:3]))), 1),)
     )
     yield histogram_source(custom.LOOP_LAG, loop_monitor.lag)
     yield scalar_source(custom.LOOP_BUSY, lambda: loop_monitor.busy_ratio)
     yield scalar_source(jmx.NETWORK_IDLE, lambda: 1 - loop_monitor.busy_ratio)
     yield scalar_source(jmx.HANDLERS_IDLE, lambda: 1 - loop_monitor.busy_ratio)
-    yield scalar_source(custom.MEMORY_LIMIT, lambda: limit())
-    yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: disk_io.page_cache.default_bytes)
+    yield scalar_source(custom.MEMORY_LIMIT, lambda: get_memory_limit_bytes())
+    yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: durability.page_cache.default_bytes)
     yield MetricSource(jmx.DISK_READ_BYTES, lambda: _read_io_counter("read_bytes"))
     yield MetricSource(jmx.DISK_WRITE_BYTES, lambda: _read_io_counter("write_bytes"))
 

@@ -31,33 +31,41 @@ class WindowedQuantiles:
         self._snapshots: deque[HistogramSnapshot] = deque()
 
     def summarize(self, now_ns: int, histogram: Histogram, population: Histogram | None = None) -> Summary:
-        """Return the windowed quantiles and the cumulative count and sum, with times in milliseconds.
+        """Return the quantiles of the last few minutes and the count and sum since startup, in milliseconds.
 
-        If `population` is given, its observations that are missing from `histogram` count as zero.
+        Args:
+            now_ns: Current monotonic time.
+            histogram: Durations in seconds, accumulated since startup.
+            population: A histogram of all requests, if `histogram` covers only some of them. Each request that
+                `histogram` does not cover is counted with a duration of zero.
         """
         count = histogram.count if population is None else population.count
-        zeros = count - histogram.count
+        zero_count = count - histogram.count
         counts = tuple(histogram.counts)
         snapshots = self._snapshots
         while len(snapshots) > 1 and now_ns - snapshots[1][0] >= WINDOW_NS:
             snapshots.popleft()
-        _, previous_counts, previous_zeros = snapshots[0] if snapshots else (0, (0,) * len(counts), 0)
+        _, previous_counts, previous_zero_count = snapshots[0] if snapshots else (0, (0,) * len(counts), 0)
         window_counts = [current - previous for current, previous in zip(counts, previous_counts, strict=True)]
         if not snapshots or now_ns - snapshots[-1][0] >= SNAPSHOT_INTERVAL_NS:
-            snapshots.append((now_ns, counts, zeros))
+            snapshots.append((now_ns, counts, zero_count))
         quantiles = tuple(
-            (name, MS_PER_S * estimate_quantile(fraction, histogram.bounds, window_counts, zeros - previous_zeros))
+            (
+                name,
+                MS_PER_S
+                * estimate_quantile(fraction, histogram.bounds, window_counts, zero_count - previous_zero_count),
+            )
             for name, fraction in QUANTILES.items()
         )
         return Summary(quantiles, count, MS_PER_S * histogram.total)
 
 
-def estimate_quantile(fraction: float, bounds: Sequence[float], counts: Sequence[int], zeros: int = 0) -> float:
+def estimate_quantile(fraction: float, bounds: Sequence[float], counts: Sequence[int], zero_count: int = 0) -> float:
     """Estimate a quantile from bucket counts. Returns NaN if there are no observations."""
-    total = zeros + sum(counts)
+    total = zero_count + sum(counts)
     if not total:
         return math.nan
-    rank = fraction * total - zeros
+    rank = fraction * total - zero_count
     if rank <= 0:
         return 0.0
     lower = 0.0

@@ -15,19 +15,19 @@ from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.metrics.catalog import jmx
 from odradek.broker.monitoring.metrics.sources import AnySource, scalar_source
 
-_STATES = {"running": 3, "log recovery": 2}
+_BROKER_STATE_BY_PHASE = {"running": 3, "log recovery": 2}
 _STARTING, _STOPPING = 1, 6
 
 
 def broker_state(phase: str) -> int:
     """Map a lifecycle phase to Kafka's numeric BrokerState."""
-    return _STATES.get(phase, _STOPPING if phase.startswith("stop") else _STARTING)
+    return _BROKER_STATE_BY_PHASE.get(phase, _STOPPING if phase.startswith("stop") else _STARTING)
 
 
 def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> Iterator[AnySource]:
     """Yield the sources for all metrics in the catalog."""
     yield scalar_source(jmx.BROKER_STATE, lambda: broker_state(components.lifecycle.current))
-    yield from request_sources(components.stats, components.connections, components.clock.monotonic_ns)
+    yield from request_sources(components.stats, components.socket_server, components.clock.monotonic_ns)
     yield from client_sources(components)
     yield from partition_sources(components.partitions)
     yield from delivery_sources(components.partitions, components.delivery_scheduler, components.stats.deliveries)
@@ -36,4 +36,4 @@ def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> 
     yield from topic_sources(components.coordinators, components.partitions)
     yield from lag_sources(lag_monitor)
     yield from controller_sources(components.coordinators)
-    yield from process_sources(components.loop_monitor, components.disk_io)
+    yield from process_sources(components.loop_monitor, components.durability)

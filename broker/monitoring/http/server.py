@@ -1,7 +1,7 @@
 """The monitoring HTTP server: routing, response headers and resource limits. Tornado implements the protocol.
 
-Each connection serves one GET or HEAD request. At the connection or unsent bytes limit, the client that has been idle
-longest is disconnected, so slow clients cannot block health probes.
+Each connection serves one GET or HEAD request. When MAX_CONNECTIONS or MAX_UNSENT_BYTES is reached, the server
+disconnects the client that has kept it waiting longest, so that slow clients cannot block health probes.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ MAX_CONNECTIONS = 64
 MAX_HEADER_BYTES = 16 * 1024
 MAX_TARGET_LENGTH = 2048
 MAX_UNSENT_BYTES = 64 * 1024 * 1024
-"""Total size of the responses buffered for slow clients. A single response may exceed it."""
+"""Maximum total size of the responses buffered for slow clients. A single response may exceed it."""
 HEADER_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
 METHODS = ("GET", "HEAD")
-TEXT = "text/plain; charset=utf-8"
+TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 DENY_ALL_POLICY = "default-src 'none'; frame-ancestors 'none'"
 
 
@@ -46,7 +46,7 @@ class HttpResponse(NamedTuple):
     status: str
     content_type: str
     body: bytes
-    content_policy: str = DENY_ALL_POLICY
+    content_security_policy: str = DENY_ALL_POLICY
     is_gzip: bool = False
 
 
@@ -66,11 +66,11 @@ HttpRoutes = Mapping[str, HttpHandler]
 
 def text_response(body: str, status: str = "200 OK") -> HttpResponse:
     """Build a response with one line of plain text."""
-    return HttpResponse(status, TEXT, f"{body}\n".encode())
+    return HttpResponse(status, TEXT_CONTENT_TYPE, f"{body}\n".encode())
 
 
-class _ClientWait(NamedTuple):
-    """A wait for a client to send its request or to read its response."""
+class _WaitingConnection(NamedTuple):
+    """A connection on which the server is waiting for the client to send its request or read the response."""
 
     timeout: asyncio.TimerHandle
     unsent_bytes: int
@@ -92,7 +92,7 @@ class HttpServer:
         self._is_tornado_imported = False
         self._tasks = TaskOwner("http")
         self._connections: dict[socket.socket, asyncio.Task[None]] = {}
-        self._waits: dict[socket.socket, _ClientWait] = {}  # oldest first
+        self._waiting_connections: dict[socket.socket, _WaitingConnection] = {}  # oldest first
 
     async def open(self, host: str, port: int) -> int:
         """Start listening.
@@ -119,8 +119,8 @@ class HttpServer:
             await listener.wait_closed()
 
     def _accept(self, sock: socket.socket) -> None:
-        if len(self._connections) >= MAX_CONNECTIONS and self._waits:
-            self._disconnect(next(iter(self._waits)))
+        if len(self._connections) >= MAX_CONNECTIONS and self._waiting_connections:
+            self._disconnect(next(iter(self._waiting_connections)))
         if len(self._connections) >= MAX_CONNECTIONS or self._listener is None:
             sock.close()
             return
@@ -128,27 +128,31 @@ class HttpServer:
         # Not a `finally` clause, which would be skipped if the task is cancelled before it starts.
         task.add_done_callback(lambda _: self._disconnect(sock))
         task.add_done_callback(lambda _: sock.close())
-        self._start_wait(sock, HEADER_TIMEOUT_S)
+        self._start_client_timeout(sock, HEADER_TIMEOUT_S)
 
     def _disconnect(self, sock: socket.socket) -> None:
-        self._end_wait(sock)
+        self._cancel_client_timeout(sock)
         if task := self._connections.pop(sock, None):
             task.cancel()
 
-    def _start_wait(self, sock: socket.socket, timeout_s: float, unsent_bytes: int = 0) -> None:
+    def _start_client_timeout(self, sock: socket.socket, timeout_s: float, unsent_bytes: int = 0) -> None:
         timeout = asyncio.get_running_loop().call_later(timeout_s, self._disconnect, sock)
-        self._waits[sock] = _ClientWait(timeout, unsent_bytes)
+        self._waiting_connections[sock] = _WaitingConnection(timeout, unsent_bytes)
 
-    def _end_wait(self, sock: socket.socket) -> None:
-        if wait := self._waits.pop(sock, None):
-            wait.timeout.cancel()
+    def _cancel_client_timeout(self, sock: socket.socket) -> None:
+        if waiting := self._waiting_connections.pop(sock, None):
+            waiting.timeout.cancel()
 
     def _evict_slow_readers(self, needed_bytes: int) -> None:
-        excess = needed_bytes + sum(wait.unsent_bytes for wait in self._waits.values()) - MAX_UNSENT_BYTES
-        for sock, wait in list(self._waits.items()):
-            if wait.unsent_bytes and excess > 0:
+        excess = (
+            needed_bytes
+            + sum(waiting.unsent_bytes for waiting in self._waiting_connections.values())
+            - MAX_UNSENT_BYTES
+        )
+        for sock, waiting in list(self._waiting_connections.items()):
+            if waiting.unsent_bytes and excess > 0:
                 self._disconnect(sock)
-                excess -= wait.unsent_bytes
+                excess -= waiting.unsent_bytes
 
     async def _serve(self, sock: socket.socket) -> None:
         with suppress(OSError):  # the client disconnected, or the import ran out of file descriptors
@@ -163,7 +167,7 @@ class HttpServer:
     async def _respond(
         self, sock: socket.socket, method: str, target: str, headers: Mapping[str, str]
     ) -> tuple[str, dict[str, str], bytes]:
-        self._end_wait(sock)
+        self._cancel_client_timeout(sock)
         try:
             response = await self._dispatch(method, target, headers)
         except HttpError as error:
@@ -173,7 +177,7 @@ class HttpServer:
             response = text_response("internal error; see the broker log", "500 Internal Server Error")
         body = b"" if method == "HEAD" else response.body
         self._evict_slow_readers(len(body))
-        self._start_wait(sock, SEND_TIMEOUT_S, len(body))
+        self._start_client_timeout(sock, SEND_TIMEOUT_S, len(body))
         return response.status, _build_headers(response), body
 
     async def _dispatch(self, method: str, target: str, headers: Mapping[str, str]) -> HttpResponse:
@@ -208,7 +212,7 @@ def _build_headers(response: HttpResponse) -> dict[str, str]:
         "Content-Length": str(len(response.body)),
         **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
         **({"Allow": ", ".join(METHODS)} if response.status.startswith("405") else {}),
-        "Content-Security-Policy": response.content_policy,
+        "Content-Security-Policy": response.content_security_policy,
         "X-Content-Type-Options": "nosniff",
         "Referrer-Policy": "no-referrer",
         "Cache-Control": "no-store",

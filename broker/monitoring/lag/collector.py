@@ -1,9 +1,13 @@
 """Computes consumer lag by comparing every group's committed offsets with the partition end offsets.
 
-Each end offset is read once per collection, so all groups are measured against the same value. As in kafka_exporter and
-kafka-consumer-groups, lag is the distance from the committed offset to the end offset visible to consumers: the high
-watermark or, with scheduled delivery, the delivery watermark if that is lower. Lag is negative if a group has committed
-beyond the end. A lag of -1 marks a partition without a commit in a topic where the group has other commits.
+Each end offset is read once per refresh of the lag metrics, so all groups are measured against the same value. As in
+kafka_exporter and kafka-consumer-groups, lag is the distance from the committed offset to the end offset visible to
+consumers. That is the high watermark, unless the topic has `delivery.mode=scheduled` and hides records that are not yet
+due.
+
+Lag is negative if a group has committed beyond the end offset. If a group has committed offsets for only some
+partitions of a topic, the other partitions are reported with a lag of -1. Time lag is the age in seconds of the oldest
+record that the group has not consumed.
 """
 
 from __future__ import annotations
@@ -23,12 +27,15 @@ from odradek.broker.partition.partition import Partition
 MAX_GROUPS = 5_000
 """Maximum number of groups with their own series. Groups with members take priority."""
 MAX_SERIES = 20_000
-"""Maximum number of group-topic series, and of group-partition series. Sums and maxima cover all partitions."""
+"""Limit on the (group, topic) series and, separately, on the (group, topic, partition) series.
+
+Partitions beyond the limit still count towards their group's total and maximum lag.
+"""
 NO_LAG = -1
 NO_ROW = -1
 GROUPS_PER_YIELD = 64
 MaybeYield = Callable[[], Awaitable[None]]
-"""Yields to the event loop if the current time slice is used up."""
+"""Yields to the event loop if the caller has run for about a millisecond without yielding."""
 
 
 def visible_end_offset(partition: Partition | None) -> int | None:
@@ -37,7 +44,7 @@ def visible_end_offset(partition: Partition | None) -> int | None:
 
 
 class _TopicOffsets:
-    """A topic's start and end offsets, read once and shared by all groups in a collection."""
+    """A topic's start and end offsets, read once per refresh and shared by all groups."""
 
     __slots__ = ("end_offsets", "partition_labels", "partitions", "start_offsets", "timestamps")
 
@@ -50,7 +57,7 @@ class _TopicOffsets:
 
 
 class _LaggingPartitions:
-    """Parallel lists describing each group partition with unconsumed records, used to compute time lag."""
+    """Parallel lists with one entry per (group, partition) that has unconsumed records, for computing time lag."""
 
     __slots__ = ("group_rows", "offsets", "partition_rows", "timestamps")
 
@@ -100,9 +107,9 @@ class LagCollector:
         for shard in shards:
             for group in list(shard.all_groups()):
                 counts[group.group_type, group.state.value] += 1
-                bucket = active_groups if group.members else empty_groups
-                if len(bucket) < MAX_GROUPS:
-                    bucket.append((shard, group))
+                candidates = active_groups if group.members else empty_groups
+                if len(candidates) < MAX_GROUPS:
+                    candidates.append((shard, group))
                 count += 1
                 if count % GROUPS_PER_YIELD == 0:
                     await self._maybe_yield()
@@ -175,13 +182,17 @@ class LagCollector:
                     await self._maybe_yield()
                 commit = committed.get(index)
                 if commit is None:
-                    self._add_row(group_id, topic_name, topic.partition_labels[index], NO_OFFSET, NO_LAG, None)
+                    self._add_partition_row(
+                        group_id, topic_name, topic.partition_labels[index], NO_OFFSET, NO_LAG, None
+                    )
                     continue
                 sum_committed += commit.offset
                 if commit.commit_timestamp_ms > last_commit_ms:
                     last_commit_ms = commit.commit_timestamp_ms
                 if end_offset is None:
-                    self._add_row(group_id, topic_name, topic.partition_labels[index], commit.offset, None, None)
+                    self._add_partition_row(
+                        group_id, topic_name, topic.partition_labels[index], commit.offset, None, None
+                    )
                 else:
                     sum_lag += end_offset - commit.offset
                     self._add_lag(group_id, topic_name, topic, index, commit.offset, end_offset)
@@ -207,8 +218,8 @@ class LagCollector:
         timestamps = topic.timestamps[index] or self._record_end_offset(topic, index, end_offset)
         start_offset = topic.start_offsets[index]
         next_offset = offset if offset > start_offset else start_offset
-        is_lagging = next_offset < end_offset  # all unconsumed records may have been deleted
-        row = self._add_row(
+        is_lagging = next_offset < end_offset  # false if retention has deleted all the unconsumed records
+        row = self._add_partition_row(
             group_id, topic_name, topic.partition_labels[index], offset, lag, None if is_lagging else 0.0
         )
         if is_lagging:
@@ -220,7 +231,7 @@ class LagCollector:
         elif snapshot.max_lag_seconds[group_row] is None:
             snapshot.max_lag_seconds[group_row] = 0.0
 
-    def _add_row(
+    def _add_partition_row(
         self, group_id: str, topic: str, partition: str, committed: int, lag: int | None, seconds: float | None
     ) -> int:
         snapshot = self.snapshot
@@ -235,7 +246,7 @@ class LagCollector:
         return row
 
     def _record_end_offset(self, topic: _TopicOffsets, index: int, end_offset: int) -> PartitionTimestamps:
-        """Add the partition's end offset to its history. Called once per collection."""
+        """Add the partition's end offset to its history. Called once per partition and refresh."""
         partition = topic.partitions[index]
         assert partition is not None
         timestamps = topic.timestamps[index] = self._timestamp_cache.for_partition(partition)

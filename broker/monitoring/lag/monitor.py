@@ -1,6 +1,6 @@
-"""Refreshes consumer lag on each scrape. Concurrent scrapes share one collection.
+"""Refreshes the consumer lag metrics on each scrape. Concurrent scrapes share one refresh.
 
-The collector is imported in an executor on first use, so a broker that is never scraped does not load it.
+`LagCollector` is imported in an executor on first use, so a broker that is never scraped does not load it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from odradek.broker.monitoring.lag.collector import LagCollector
     from odradek.broker.monitoring.lag.timestamps import RecordTimestampCache
 
-IMPORT_POOL = "lag"
+IMPORT_EXECUTOR = "lag"
 LOOKUP_TIMEOUT_SECONDS = 0.05
 """How long a scrape waits for timestamp lookups. Later results appear in the next scrape."""
 
@@ -32,14 +32,14 @@ class LagMonitor:
 
     Args:
         partitions: The partitions hosted on this broker.
-        pools: Executors for timestamp lookups and the lazy import.
+        executors: Executors for timestamp lookups and the lazy import.
         clock: Source of wall clock and monotonic time.
     """
 
-    def __init__(self, partitions: PartitionManager, pools: Executors, clock: Clock) -> None:
+    def __init__(self, partitions: PartitionManager, executors: Executors, clock: Clock) -> None:
         self._partitions = partitions
         self._clock = clock
-        self._pools = pools
+        self._executors = executors
         self._collector_class: type[LagCollector]  # set by the first refresh, along with the cache
         self._timestamp_cache: RecordTimestampCache | None = None
         self._tasks = TaskOwner("lag")
@@ -78,18 +78,18 @@ class LagMonitor:
         self, image: MetadataImage, shards: list[GroupCoordinatorShard], include_oldest_timestamps: bool
     ) -> None:
         if self._timestamp_cache is None:
-            self._collector_class, cache_class = await self._pools.run_io(IMPORT_POOL, _import_collector)
+            self._collector_class, cache_class = await self._executors.run_io(IMPORT_EXECUTOR, _import_collector)
             self._timestamp_cache = cache_class(
-                self._pools, self._clock.monotonic_ns, self._partitions.handle_storage_failure
+                self._executors, self._clock.monotonic_ns, self._partitions.handle_storage_failure
             )
         cache = self._timestamp_cache
         maybe_yield = TimeSlice(self._clock.monotonic_ns).maybe_yield
         collector = self._collector_class(image, self._partitions, cache, self._clock.now_ms, maybe_yield)
-        cache.begin_collection()
+        cache.begin_refresh()
         await collector.collect_groups(shards)
         if include_oldest_timestamps:
             await collector.request_oldest_timestamps(list(self._partitions))
-        await cache.end_collection(maybe_yield)
+        await cache.end_refresh(maybe_yield)
         await cache.wait_for_lookups(LOOKUP_TIMEOUT_SECONDS)
         await collector.apply_timestamps()
         self.latest = collector.snapshot

@@ -1,4 +1,4 @@
-"""The result of a lag collection, built once per scrape and shared by all collectors."""
+"""The state and lag of all consumer groups, computed once per scrape and shared by all lag metrics."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ PartitionLabels = tuple[str, str, str]
 
 
 class LagSnapshot:
-    """Group state and lag in columnar form.
+    """Group state and lag, stored as parallel lists.
 
-    The columns in each section have the same length. None means that a value is unknown or does not exist.
+    Each commented block of attributes below is a table: its lists are the columns and have the same length. None means
+    that a value is unknown or does not exist.
     """
 
     __slots__ = (
@@ -56,7 +57,7 @@ class LagSnapshot:
         self.committed: list[int] = []
         self.lags: list[int | None] = []
         self.lag_seconds: list[float | None] = []
-        self.omitted_counts = {"groups": 0, "topics": 0, "partitions": 0}  # rows over the series limits
-        # One row per partition, independent of groups.
+        self.omitted_counts = {"groups": 0, "topics": 0, "partitions": 0}  # rows dropped to limit cardinality
+        # The timestamp of the oldest retained record: one row per partition, independent of groups.
         self.oldest_labels: list[TopicLabels] = []  # topic, partition
         self.oldest_timestamp_seconds: list[float] = []  # Unix time

@@ -1,9 +1,11 @@
-"""Record timestamp cache and append time estimates for time-based consumer lag.
+"""Record timestamp cache and append time estimates, used to report consumer lag in seconds.
 
-The caller requests every offset it needs between `begin_collection` and `end_collection`; all other entries are
-evicted. Each offset is looked up once and stays cached while it is still requested. Lookups run in chunks in the log
-directory's executor, with a pause between chunks. They need not be fast, because the end offset history already
-provides an estimate for most offsets.
+The lag metrics are refreshed on every scrape. Between `begin_refresh` and `end_refresh`, the caller requests the
+timestamp of every offset it needs. Each timestamp is read from the log once and stays cached until a refresh no longer
+requests it.
+
+Lookups run in chunks in the log directory's executor, with a pause between chunks. They need not be fast, because
+`EndOffsetHistory` already provides an estimate for most offsets.
 """
 
 from __future__ import annotations
@@ -19,10 +21,10 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
-from odradek.storage.log.timestamp_search import UNKNOWN_APPEND_TIME, AppendTimeLookup
+from odradek.storage.log.timestamp_search import UNKNOWN_TIMESTAMP, RecordTimestampLookup
 
 MAX_HISTORY_ENTRIES = 64
-"""Limit per partition. On overflow every other entry in the older half is dropped, so old history is sparser."""
+"""Maximum end offset samples per partition. When it is exceeded, every second sample in the older half is dropped."""
 
 OFFSETS_PER_CHUNK = 128
 """Lookups per executor call, which takes a few milliseconds if no disk read is needed."""
@@ -30,18 +32,19 @@ PAUSE_FACTOR = 4
 """The pause between two chunks, as a multiple of the previous chunk's duration."""
 
 PARTITIONS_PER_YIELD = 256
-"""Partitions processed between time slice checks (about 0.3 ms of work)."""
+"""Partitions processed (about 0.3 ms of work) before checking whether to yield to the event loop."""
 
-TIMESTAMP_UNAVAILABLE = UNKNOWN_APPEND_TIME
+TIMESTAMP_UNAVAILABLE = UNKNOWN_TIMESTAMP
 
 
 class EndOffsetHistory:
-    """A partition's observed end offsets, which bound the time at which a record became readable.
+    """Samples of a partition's end offset over time, which bound the time at which a record was appended.
 
-    Record timestamps are set by producers and can mislead, for example with clock skew or backfilled data. The broker's
-    own observations do not. Each entry holds an end offset and the first and last time it was observed, in ascending
-    order. A record arrived after the end offset was last seen at or below its offset, and before it was first seen
-    above.
+    Record timestamps are set by producers and can be misleading, for example with clock skew or backfilled data,
+    whereas these samples use the broker's clock. Offset N was appended between the last sample with end_offset <= N and
+    the first sample with end_offset > N.
+
+    Each distinct end offset is stored once, in ascending order, with the first and last time it was sampled.
     """
 
     __slots__ = ("_end_offsets", "_first_seen_ms", "_last_seen_ms")
@@ -52,7 +55,7 @@ class EndOffsetHistory:
         self._last_seen_ms = array("q")
 
     def record(self, end_offset: int, now_ms: int) -> None:
-        """Record the current end offset. The history is reset after log truncation or a backward clock step."""
+        """Add a sample. The history is cleared first if the log was truncated or the clock moved backwards."""
         end_offsets = self._end_offsets
         if end_offsets and (end_offset < end_offsets[-1] or now_ms < self._last_seen_ms[-1]):
             del end_offsets[:], self._first_seen_ms[:], self._last_seen_ms[:]
@@ -68,26 +71,35 @@ class EndOffsetHistory:
     def append_time_bounds(self, offset: int) -> tuple[int | None, int | None]:
         """Return the earliest and latest possible append time of an offset; None for an unknown bound."""
         index = bisect_right(self._end_offsets, offset)
-        after_ms = self._last_seen_ms[index - 1] if index else None
-        before_ms = self._first_seen_ms[index] if index < len(self._end_offsets) else None
-        return after_ms, before_ms
+        earliest_ms = self._last_seen_ms[index - 1] if index else None
+        latest_ms = self._first_seen_ms[index] if index < len(self._end_offsets) else None
+        return earliest_ms, latest_ms
 
     def __len__(self) -> int:
         return len(self._end_offsets)
 
 
 class PartitionTimestamps:
-    """The cached record timestamps and end offset history of one partition."""
+    """The cached record timestamps and end offset history of one partition.
+
+    Attributes:
+        cached: Timestamps in epoch milliseconds, by offset. The value is None if there is no record at the offset, and
+            TIMESTAMP_UNAVAILABLE if the record has no timestamp or is corrupt.
+        previous: The value of `cached` before the latest refresh. When a group commits a new offset, the timestamp of
+            its old offset serves as an estimate until the new one has been looked up.
+        retained: The entries of `cached` that the current refresh has requested, which will not be evicted.
+        pending: The requested offsets that are not cached, or None if there are none.
+    """
 
     __slots__ = ("cached", "history", "partition", "pending", "previous", "retained")
 
     def __init__(self, partition: Partition) -> None:
         self.partition = partition
         self.history: EndOffsetHistory | None = None  # created by the first record_end_offset()
-        self.cached: dict[int, int | None] = {}  # by offset; None (no record) or TIMESTAMP_UNAVAILABLE
-        self.previous: dict[int, int | None] = {}  # previous cache; fallback for groups that have advanced
-        self.retained: dict[int, int | None] = {}  # entries requested in the current collection
-        self.pending: set[int] | None = None  # offsets to look up, if any
+        self.cached: dict[int, int | None] = {}
+        self.previous: dict[int, int | None] = {}
+        self.retained: dict[int, int | None] = {}
+        self.pending: set[int] | None = None
 
     def record_end_offset(self, end_offset: int, now_ms: int) -> None:
         """Add the current end offset to the history."""
@@ -111,7 +123,7 @@ class PartitionTimestamps:
         pending, self.pending = self.pending, None
         self.previous = self.cached
         if pending is None and len(self.retained) == len(self.cached):
-            self.retained = self.cached  # share one dict while nothing changes
+            self.retained = self.cached  # the contents are equal, so keep only one dict in memory
         else:
             self.cached = self.retained
         return sorted(pending) if pending else []
@@ -122,21 +134,24 @@ class PartitionTimestamps:
         return None if cached == TIMESTAMP_UNAVAILABLE else cached
 
     def estimate_append_time_ms(self, offset: int) -> int | None:
-        """Estimate when a record became readable, from its timestamp and the end offset history.
+        """Estimate when a record was appended: its timestamp, clamped to the bounds from the end offset history.
 
-        A record that has no timestamp and predates the history is dated to the first observation.
+        If the record has no timestamp and is older than the whole history, the time of the first sample is used.
+
+        Returns:
+            Epoch milliseconds, or None if nothing is known about the offset yet.
         """
         timestamp_ms = self.get_timestamp(offset)
-        after_ms, before_ms = (None, None) if self.history is None else self.history.append_time_bounds(offset)
+        earliest_ms, latest_ms = (None, None) if self.history is None else self.history.append_time_bounds(offset)
         if timestamp_ms is None:
-            if after_ms is not None and before_ms is not None:
-                return (after_ms + before_ms) // 2
-            timestamp_ms = before_ms if offset in self.cached else self._preceding_timestamp(offset)
+            if earliest_ms is not None and latest_ms is not None:
+                return (earliest_ms + latest_ms) // 2
+            timestamp_ms = latest_ms if offset in self.cached else self._preceding_timestamp(offset)
             if timestamp_ms is None:
                 return None
-        if before_ms is not None and timestamp_ms > before_ms:
-            return before_ms
-        return max(timestamp_ms, after_ms) if after_ms is not None else timestamp_ms
+        if latest_ms is not None and timestamp_ms > latest_ms:
+            return latest_ms
+        return max(timestamp_ms, earliest_ms) if earliest_ms is not None else timestamp_ms
 
     def _preceding_timestamp(self, offset: int) -> int | None:
         """Return the nearest previously cached timestamp at or before an offset, as a lower bound."""
@@ -152,36 +167,36 @@ class RecordTimestampCache:
     """Caches record timestamps for all requested partitions and looks up missing ones in the background."""
 
     def __init__(
-        self, pools: Executors, monotonic_ns: Callable[[], int], on_failure: Callable[[StorageFailure], None]
+        self, executors: Executors, monotonic_ns: Callable[[], int], on_failure: Callable[[StorageFailure], None]
     ) -> None:
-        self._pools = pools
+        self._executors = executors
         self._monotonic_ns = monotonic_ns
         self._on_failure = on_failure
         self._tasks = TaskOwner("record-times")
-        self._previous: dict[Partition, PartitionTimestamps] = {}
-        self._current: dict[Partition, PartitionTimestamps] = {}
+        self._previous_refresh_partitions: dict[Partition, PartitionTimestamps] = {}
+        self._requested_partitions: dict[Partition, PartitionTimestamps] = {}
         self._queue: list[tuple[PartitionTimestamps, list[int]]] = []  # pending lookups
         self._is_idle = asyncio.Event()
         self._is_idle.set()
 
-    def begin_collection(self) -> None:
-        """Start a collection. Only entries requested before `end_collection` stay cached."""
-        self._previous, self._current = self._current, {}
+    def begin_refresh(self) -> None:
+        """Start a lag metrics refresh. Only entries requested before `end_refresh` stay cached."""
+        self._previous_refresh_partitions, self._requested_partitions = self._requested_partitions, {}
 
     def for_partition(self, partition: Partition) -> PartitionTimestamps:
-        """Return a partition's timestamps. Call between `begin_collection` and `end_collection`."""
-        cached = self._current.get(partition)
+        """Return a partition's timestamps. Call between `begin_refresh` and `end_refresh`."""
+        cached = self._requested_partitions.get(partition)
         if cached is None:
-            cached = self._previous.get(partition) or PartitionTimestamps(partition)
+            cached = self._previous_refresh_partitions.get(partition) or PartitionTimestamps(partition)
             cached.retained = {}
-            self._current[partition] = cached
+            self._requested_partitions[partition] = cached
         return cached
 
-    async def end_collection(self, maybe_yield: Callable[[], Awaitable[None]]) -> None:
+    async def end_refresh(self, maybe_yield: Callable[[], Awaitable[None]]) -> None:
         """Evict the entries that were not requested and start looking up the missing ones."""
-        self._previous = {}
+        self._previous_refresh_partitions = {}
         queue = []
-        for index, timestamps in enumerate(self._current.values()):
+        for index, timestamps in enumerate(self._requested_partitions.values()):
             if index % PARTITIONS_PER_YIELD == 0:
                 await maybe_yield()
             pending = timestamps.take_pending()
@@ -213,10 +228,10 @@ class RecordTimestampCache:
         finally:
             self._is_idle.set()
 
-    def _next_chunk(self) -> tuple[str, list[tuple[PartitionTimestamps, AppendTimeLookup, list[int]]]]:
-        """Plan the next chunk of lookups, all in the same log directory."""
+    def _next_chunk(self) -> tuple[str, list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]]:
+        """Dequeue the next chunk of lookups, all in one log directory, and return that directory and the chunk."""
         directory, count = "", 0
-        chunk: list[tuple[PartitionTimestamps, AppendTimeLookup, list[int]]] = []
+        chunk: list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]] = []
         while self._queue and count < OFFSETS_PER_CHUNK:
             timestamps, pending = self._queue[-1]
             log = timestamps.partition.log
@@ -228,7 +243,7 @@ class RecordTimestampCache:
             if not pending:
                 self._queue.pop()
             try:
-                chunk.append((timestamps, log.plan_append_time_lookup(offsets), offsets))
+                chunk.append((timestamps, log.plan_record_timestamp_lookup(offsets), offsets))
             except LogClosed:
                 continue
             except CorruptRecord:
@@ -239,14 +254,16 @@ class RecordTimestampCache:
         return directory, chunk
 
     async def _look_up_chunk(
-        self, directory: str, chunk: list[tuple[PartitionTimestamps, AppendTimeLookup, list[int]]]
+        self, directory: str, chunk: list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]
     ) -> None:
         if not chunk:
             return
-        outcomes = await self._pools.run_io(directory, partial(_execute_lookups, [plan for _, plan, _ in chunk]))
-        for (timestamps, plan, offsets), outcome in zip(chunk, outcomes, strict=True):
-            if not timestamps.partition.log.is_search_valid(plan):
-                continue  # stale result; the next collection requests it again
+        outcomes = await self._executors.run_io(
+            directory, partial(_execute_lookups, [lookup for _, lookup, _ in chunk])
+        )
+        for (timestamps, lookup, offsets), outcome in zip(chunk, outcomes, strict=True):
+            if not timestamps.partition.log.is_search_valid(lookup):
+                continue  # the log changed during the lookup; the next refresh requests these offsets again
             if isinstance(outcome, StorageFailure):
                 self._on_failure(outcome)
             elif isinstance(outcome, dict):
@@ -255,12 +272,12 @@ class RecordTimestampCache:
                 timestamps.cached.update(dict.fromkeys(offsets, TIMESTAMP_UNAVAILABLE))
 
 
-def _execute_lookups(plans: list[AppendTimeLookup]) -> list[dict[int, int | None] | Exception]:
+def _execute_lookups(lookups: list[RecordTimestampLookup]) -> list[dict[int, int | None] | Exception]:
     """Run the lookups and return a result or exception for each. Blocks on disk I/O; safe on any thread."""
     outcomes: list[dict[int, int | None] | Exception] = []
-    for plan in plans:
+    for lookup in lookups:
         try:
-            outcomes.append(plan.run())
+            outcomes.append(lookup.run())
         except (LogClosed, StorageFailure, CorruptRecord) as failure:
             outcomes.append(failure)
     return outcomes

@@ -1,8 +1,10 @@
-"""The `/metrics` endpoint: reads and renders the metric sources on the event loop, in time slices.
+"""The `/metrics` endpoint, which reads and renders all metrics without blocking the event loop for long.
 
-Values must be read on the event loop, which owns them, and rendering in a thread would hold the GIL for just as long.
-Both therefore run on the loop and yield regularly. Concurrent scrapes share one result. Calls into prometheus_client
-and compression run in an executor.
+Broker state is not thread-safe, so values must be read on the event loop thread. Rendering stays there too, because
+another thread would hold the GIL and delay the event loop just as much. The scrape therefore yields to the event loop
+after each time slice of TIME_SLICE_NS.
+
+Concurrent scrapes share one result. Process metrics and compression run in an executor.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from odradek.broker.monitoring.metrics.prometheus_adapter import ExpositionFormat
 
 CHUNKS_PER_BLOCK = 8
-"""Chunks encoded and compressed together: typically tens of KiB, at most a few hundred."""
+"""Number of rendered text chunks that are encoded together, typically tens of KiB in total."""
 GZIP_LEVEL = 1
 """Level 1 compresses about tenfold; higher levels gain little."""
 GZIP_WINDOW_BITS = 31
@@ -58,7 +60,7 @@ class MetricsEndpoint:
         stats: ScrapeStats,
     ) -> None:
         self._sources = tuple(sources)
-        self._config = config
+        self._get_config = config
         self._run_in_executor = run_in_executor
         self._monotonic_ns = monotonic_ns
         self._tasks = TaskOwner("metrics")
@@ -94,7 +96,7 @@ class MetricsEndpoint:
     async def _scrape(self, exposition_format: ExpositionFormat, is_gzip: bool) -> ScrapeResult:
         started_ns = self._monotonic_ns()
         blocks = await self._encode_in_time_slices(
-            render_exposition(self._sources, self._config(), is_openmetrics=exposition_format.is_openmetrics)
+            render_exposition(self._sources, self._get_config(), is_openmetrics=exposition_format.is_openmetrics)
         )
         blocks.append(await self._run_in_executor(exposition_format.render_process_metrics))
         body = await self._run_in_executor(lambda: gzip_compress(blocks)) if is_gzip else b"".join(blocks)

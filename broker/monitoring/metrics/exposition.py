@@ -1,8 +1,8 @@
-"""Incremental rendering of metric sources in the Prometheus text and OpenMetrics formats.
+"""Incremental rendering of metrics in the Prometheus text and OpenMetrics formats.
 
-prometheus_client is not used here because it first builds an object per sample, which is ten times the work and cannot
-be interrupted. A test checks that both produce equivalent output. The caller may yield to the event loop between
-chunks.
+prometheus_client is not used here because it first builds an object per sample, which takes ten times as long and
+cannot be interrupted. A test checks that this module's output is equivalent to the library's. The text is produced in
+small chunks so that the caller can yield to the event loop between them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 
 LINES_PER_CHUNK = 64
-"""About 0.1 ms of work."""
+"""Rendering this many lines takes about 0.1 ms."""
 
 
 def render_exposition(sources: Iterable[AnySource], config: MetricsConfig, *, is_openmetrics: bool) -> Iterator[str]:
@@ -68,7 +68,7 @@ def _label_template(names: tuple[str, ...]) -> str:
 
 
 def _format_labels(template: str, values: Labels, escaped: _EscapeCache) -> str:
-    """Format label values. An aggregate series passes no values and gets no labels."""
+    """Format a label set. Empty `values` give no labels, as needed for totals such as the sum over all topics."""
     return template % tuple(map(escaped.__getitem__, values)) if values else ""
 
 

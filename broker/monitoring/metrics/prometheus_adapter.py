@@ -1,7 +1,7 @@
 """Content negotiation and process metrics, provided by prometheus_client.
 
-This module is imported on the first scrape. The library pulls in an HTTP server, an email parser and codecs, which cost
-megabytes that a broker without a scraper does not need.
+This module is imported on the first scrape. The library imports an HTTP server, an email parser and codecs, so a broker
+that is never scraped saves several megabytes of memory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Metric sources: callbacks that supply the values of catalog metrics, independent of the output format.
+"""Metric sources: callbacks that supply the current values of metrics, independent of the output format.
 
-A scrape iterates over the sources on the event loop and may yield between any two samples, so a source must iterate
-over a copy of any mutable collection. A long-running source emits None instead of a sample to give the scrape a chance
-to yield.
+A scrape iterates over the sources on the event loop thread and may let other tasks run between any two samples, so a
+source must iterate over a copy of any mutable collection. A source that does a lot of work per sample should regularly
+yield None in place of a sample, which gives the scrape a chance to let other tasks run.
 """
 
 from __future__ import annotations

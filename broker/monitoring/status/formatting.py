@@ -29,7 +29,7 @@ def format_bytes(value: float | None) -> str:
         if value < 1000 or unit == _BYTE_UNITS[-1]:  # 1,000 KiB would have four digits
             break
         value /= 1024
-    return f"{_three_digits(value, is_whole=unit == 'B')}{_NBSP}{unit}"
+    return f"{_format_three_significant_digits(value, is_integer=unit == 'B')}{_NBSP}{unit}"
 
 
 def format_rate(value: float | None, unit: str = "") -> str:
@@ -38,11 +38,11 @@ def format_rate(value: float | None, unit: str = "") -> str:
         return NO_VALUE
     if unit == "B":
         return f"{format_bytes(value)}/s"
-    return f"{_three_digits(value, is_whole=value == 0)}/s"
+    return f"{_format_three_significant_digits(value, is_integer=value == 0)}/s"
 
 
-def _three_digits(value: float, *, is_whole: bool) -> str:
-    digits = 0 if is_whole or value >= 99.95 else 1 if value >= 9.995 else 2
+def _format_three_significant_digits(value: float, *, is_integer: bool) -> str:
+    digits = 0 if is_integer or value >= 99.95 else 1 if value >= 9.995 else 2
     return f"{value:,.{digits}f}"
 
 

@@ -15,13 +15,13 @@ class LazyStatusPages:
     """Loads StatusPages in an executor on first use and delegates requests to it.
 
     Args:
-        context: The broker components to report on.
+        components: The broker components to report on.
         run_in_executor: Runs a blocking call off the event loop.
         gc_guard: Defers garbage collection while a request is handled.
     """
 
-    def __init__(self, context: MonitoredComponents, run_in_executor: RunInExecutor, gc_guard: GcGuard) -> None:
-        self._context = context
+    def __init__(self, components: MonitoredComponents, run_in_executor: RunInExecutor, gc_guard: GcGuard) -> None:
+        self._components = components
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard
         self._handler: HttpHandler | None = None  # set by the first request
@@ -31,7 +31,7 @@ class LazyStatusPages:
         return dict.fromkeys(PATHS, self._serve)
 
     async def _serve(self, request: HttpRequest) -> HttpResponse:
-        with self._gc_guard():  # a request allocates a row for every topic and group
+        with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
             if self._handler is None:
                 self._handler = await self._run_in_executor(self._load)
             return await self._handler(request)
@@ -39,4 +39,4 @@ class LazyStatusPages:
     def _load(self) -> HttpHandler:
         from odradek.broker.monitoring.status.pages import StatusPages
 
-        return StatusPages(self._context, self._run_in_executor).handle
+        return StatusPages(self._components, self._run_in_executor).handle

@@ -1,6 +1,10 @@
 """Immutable status page data, read on the event loop and safe to sort and render on any thread.
 
 Field names are also the JSON keys. A rate is None until it has been measured. Fractions range from 0 to 1.
+
+Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hides a record from consumers until the time
+in its timestamp. Records that are still hidden are called pending, and the first pending offset is the delivery
+watermark.
 """
 
 from enum import Enum
@@ -25,7 +29,7 @@ class HealthIssue(NamedTuple):
 
 
 class BrokerInfo(NamedTuple):
-    """The broker's identity, version and uptime."""
+    """The broker's ids, version and uptime. `form` is the build type: "compiled" (mypyc) or "pure" Python."""
 
     node_id: int
     cluster_id: str
@@ -149,7 +153,11 @@ class OffsetRow(NamedTuple):
 
 
 class LogDirRow(NamedTuple):
-    """A log directory. Log totals are None until its logs are served; disk space is None until first sampled."""
+    """A log directory.
+
+    `log_count` and `size_bytes` are None during startup and while the directory is offline. `total_bytes` and
+    `usable_bytes` are None until the disk space has been measured.
+    """
 
     path: str
     is_online: bool
@@ -162,7 +170,7 @@ class LogDirRow(NamedTuple):
 
 
 class LogDirMoveRow(NamedTuple):
-    """A log directory move in progress."""
+    """A replica that is being moved between log directories (AlterReplicaLogDirs)."""
 
     partition: str
     source: str
@@ -184,7 +192,10 @@ class BackgroundJobRow(NamedTuple):
 
 
 class DeliverySummary(NamedTuple):
-    """Totals over all partitions with scheduled delivery."""
+    """Totals over all partitions with scheduled delivery.
+
+    `mean_lateness_seconds` is the average time from when a batch was due until it became visible to consumers.
+    """
 
     partition_count: int
     pending_partition_count: int
@@ -192,11 +203,11 @@ class DeliverySummary(NamedTuple):
     pending_count: int
     next_due_ms: int | None
     released_batch_count: int
-    """The number of pending batches released since startup."""
+    """The number of pending batches that have become visible since startup."""
     mean_lateness_seconds: float | None
 
 
-class Inventory(NamedTuple):
+class ResourceSummary(NamedTuple):
     """All topics, groups and log directories. Sorting and pagination happen later, in an executor."""
 
     topics: tuple[TopicRow, ...]
@@ -216,11 +227,15 @@ class BrokerSummary(NamedTuple):
 
 
 class Overview(NamedTuple):
-    """The data for the overview page."""
+    """The data for the overview page.
+
+    `inventory` lists the topics, groups and log directories. `moves` lists the oldest log directory moves in progress,
+    and `move_count` counts all of them. `recent_logs` holds the broker's own recent log messages.
+    """
 
     broker: BrokerSummary
     traffic: tuple[TimeSeries, ...]
-    inventory: Inventory
+    inventory: ResourceSummary
     connection_count: int
     event_loop_utilization: float
     """CPU utilization of the event loop thread over the last minute."""

@@ -23,10 +23,10 @@ from odradek.broker.monitoring.status.pagination import (
     paginate,
     parse_list_query,
 )
-from odradek.broker.monitoring.status.readers.activity import read_jobs, read_moves, read_traffic
+from odradek.broker.monitoring.status.readers.activity import read_jobs, read_log_dir_moves, read_traffic
 from odradek.broker.monitoring.status.readers.groups import read_group
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
-from odradek.broker.monitoring.status.readers.inventory import read_inventory, read_topic
+from odradek.broker.monitoring.status.readers.resources import read_resource_summary, read_topic
 from odradek.broker.monitoring.status.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.status.serialization import encode_json, truncate_overview
 from odradek.broker.runtime.executors import RunInExecutor
@@ -49,10 +49,15 @@ class PageRenderers(NamedTuple):
 
 
 class StatusPages:
-    """Handles requests for all status page paths."""
+    """Handles requests for all status page paths.
 
-    def __init__(self, context: MonitoredComponents, run_in_executor: RunInExecutor) -> None:
-        self._context = context
+    Args:
+        components: The broker components to report on.
+        run_in_executor: Runs a blocking call, such as template rendering, off the event loop.
+    """
+
+    def __init__(self, components: MonitoredComponents, run_in_executor: RunInExecutor) -> None:
+        self._components = components
         self._run_in_executor = run_in_executor
         self._assets = {
             path: HttpResponse("200 OK", content_type, _read_asset(path)) for path, content_type in ASSETS.items()
@@ -60,6 +65,13 @@ class StatusPages:
 
     async def handle(self, request: HttpRequest) -> HttpResponse:
         """Serve a page or static asset.
+
+        Args:
+            request: A GET or HEAD request for one of the status page paths.
+
+        Returns:
+            The asset or page. A page is JSON if the path is `/status.json` or the Accept header lists JSON first, and
+            HTML otherwise.
 
         Raises:
             HttpError: The request is malformed (400), the topic or group does not exist (404), or the group coordinator
@@ -93,24 +105,24 @@ class StatusPages:
         return await self._read_overview()
 
     async def _read_overview(self) -> PageRenderers:
-        context = self._context
-        inventory = await read_inventory(context)
-        status = Overview(
-            broker=read_broker_summary(context),
-            traffic=read_traffic(context),
-            inventory=inventory,
-            connection_count=context.connections.connection_count,
-            event_loop_utilization=context.loop_monitor.busy_ratio,
-            moves=read_moves(context),
-            move_count=len(context.log_dir_moves.active_moves()),
-            jobs=read_jobs(context),
-            recent_logs=context.recent_logs.newest_first(),
+        components = self._components
+        resources = await read_resource_summary(components)
+        overview = Overview(
+            broker=read_broker_summary(components),
+            traffic=read_traffic(components),
+            inventory=resources,
+            connection_count=components.socket_server.connection_count,
+            event_loop_utilization=components.loop_monitor.busy_ratio,
+            moves=read_log_dir_moves(components),
+            move_count=len(components.log_dir_moves.active_moves()),
+            jobs=read_jobs(components),
+            recent_logs=components.recent_logs.newest_first(),
         )
-        return PageRenderers(lambda: render("overview.html", **status._asdict()), lambda: truncate_overview(status))
+        return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))
 
     async def _read_topics(self, list_query: ListQuery) -> PageRenderers:
-        topics = (await read_inventory(self._context)).topics
-        summary = read_broker_summary(self._context)
+        topics = (await read_resource_summary(self._components)).topics
+        summary = read_broker_summary(self._components)
 
         def result_page() -> ResultPage[TopicRow]:
             return paginate(topics, list_query, TOPIC_ORDERS, lambda row: row.name)
@@ -118,21 +130,21 @@ class StatusPages:
         return PageRenderers(lambda: render("topics.html", broker=summary, page=result_page()), result_page)
 
     async def _read_groups(self, list_query: ListQuery) -> PageRenderers:
-        inventory = await read_inventory(self._context)
-        summary = read_broker_summary(self._context)
+        resources = await read_resource_summary(self._components)
+        summary = read_broker_summary(self._components)
 
         def result_page() -> ResultPage[GroupRow]:
-            return paginate(inventory.groups, list_query, GROUP_ORDERS, lambda row: row.group_id)
+            return paginate(resources.groups, list_query, GROUP_ORDERS, lambda row: row.group_id)
 
         return PageRenderers(
-            lambda: render("groups.html", broker=summary, page=result_page(), error=inventory.groups_error), result_page
+            lambda: render("groups.html", broker=summary, page=result_page(), error=resources.groups_error), result_page
         )
 
     async def _read_topic(self, name: str, list_query: ListQuery) -> PageRenderers:
-        partitions = await read_topic(self._context, name)
+        partitions = await read_topic(self._components, name)
         if partitions is None:
             raise HttpError("404 Not Found", "topic not found")
-        detail = TopicDetail(broker=read_broker_summary(self._context), name=name, partitions=partitions)
+        detail = TopicDetail(broker=read_broker_summary(self._components), name=name, partitions=partitions)
 
         def result_page() -> ResultPage[PartitionRow]:
             return paginate(detail.partitions, list_query, NATURAL_ORDER, lambda row: str(row.partition))
@@ -141,7 +153,7 @@ class StatusPages:
 
     async def _read_group(self, group_id: str, list_query: ListQuery) -> PageRenderers:
         try:
-            detail = await read_group(self._context, group_id)
+            detail = await read_group(self._components, group_id)
         except CoordinatorError as error:
             raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
         if detail is None:

@@ -15,7 +15,7 @@ Row = TypeVar("Row")
 
 ROWS_PER_PAGE = 50
 SORT_RUN_LENGTH = 1_000
-"""Rows sorted in one call, which takes at most a millisecond."""
+"""Maximum number of rows per call to sorted(), so that no call holds the GIL for more than a millisecond."""
 MAX_SEARCH_LENGTH = 255
 MAX_PAGE = 100_000
 SEARCH_PARAM, SORT_PARAM, PAGE_PARAM = "q", "sort", "page"
@@ -33,7 +33,7 @@ TOPIC_ORDERS: Mapping[str, SortKey] = {
     "records": lambda row: (-row.record_count, row.name),
     "size": lambda row: (-row.size_bytes, row.name),
 }
-"""The first entry in each table of sort orders is the default."""
+"""Sort keys by value of the `sort` parameter. Here and in GROUP_ORDERS, the first entry is the default."""
 
 GROUP_ORDERS: Mapping[str, SortKey] = {
     "lag": lambda row: (-row.lag, row.group_id),
@@ -127,7 +127,8 @@ def paginate(
 def sorted_slice(rows: Sequence[Row], key: SortKey, first: int, count: int) -> tuple[Row, ...]:
     """Return the equivalent of `sorted(rows, key=key)[first : first + count]`.
 
-    Sorting holds the GIL, so short runs are sorted and then merged to avoid blocking the event loop.
+    A single large sort would hold the GIL throughout and so block the event loop, even from an executor thread. The
+    rows are therefore sorted in small chunks, which are then merged.
     """
     runs = (sorted(rows[start : start + SORT_RUN_LENGTH], key=key) for start in range(0, len(rows), SORT_RUN_LENGTH))
     return tuple(islice(merge(*runs, key=key), first, first + count))

@@ -72,7 +72,7 @@ def _dispatch(argv: list[str]) -> int:
         sys.stdout.write(format_help())
         return 0
     if name == "--version":
-        print(f"odradek {VERSION} ({fast_import('odradek._compiled').description()})")
+        print(f"odradek {VERSION} ({fast_import('odradek._compiled').describe_build()})")
         return 0
     if name is None:
         sys.stderr.write(format_help())

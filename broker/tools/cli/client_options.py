@@ -28,7 +28,13 @@ DEFAULT_BOOTSTRAP = "127.0.0.1:9092"
 def add_connection_options(
     parser: CommandParser, *config_aliases: str, bootstrap_aliases: tuple[str, ...] = ()
 ) -> None:
-    """Add --bootstrap-server, --command-config and --json to a command's options."""
+    """Add --bootstrap-server, --command-config and --json to a command's options.
+
+    Args:
+        parser: The command's parser.
+        *config_aliases: Other names for --command-config that the equivalent Kafka tool accepts.
+        bootstrap_aliases: Other names for --bootstrap-server, such as --broker-list.
+    """
     parser.add_argument(
         "--bootstrap-server",
         *bootstrap_aliases,
@@ -51,12 +57,15 @@ def add_connection_options(
 def open_client(
     options: Namespace, defaults: ClientConfig | None = None, properties: Mapping[str, str] | None = None
 ) -> Iterator[ClusterClient]:
-    """Yield a client configured from the options, converting ClientError to CommandError.
+    """Yield a client configured from the options, and close it afterwards.
 
     Args:
         options: Parsed options, including those from `add_connection_options`.
         defaults: Values for properties that are not set. None uses the client defaults.
         properties: Client properties. None reads them from the --command-config file.
+
+    Raises:
+        CommandError: The client configuration is unreadable or invalid, or the `with` block raised a ClientError.
     """
     if properties is None:
         properties = read_property_file(options.command_config)
@@ -68,7 +77,17 @@ def open_client(
 
 
 def read_property_file(path: str | None) -> dict[str, str]:
-    """Read a Java properties file, raising CommandError on failure. A path of None returns {}."""
+    """Read a Java properties file.
+
+    Args:
+        path: The file to read, or None if the user did not specify one.
+
+    Returns:
+        The values by property name. Empty if `path` is None.
+
+    Raises:
+        CommandError: The file cannot be read or parsed.
+    """
     if path is None:
         return {}
     try:

@@ -1,7 +1,8 @@
 """Registry of commands, with their help summaries and equivalent Kafka scripts.
 
 To add a command, add an entry here and a module of the same name that defines `run(arguments: Sequence[str]) -> int`.
-The module builds its parser with `options` and prints through `output`. It is imported only when the command runs.
+The module is imported only when the command runs. `options.py` and `output.py` have helpers for parsing arguments and
+printing results.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ class Command(NamedTuple):
     name: str
     help: str
     script: str = ""
-    """The Kafka script that accepts the same options, or an empty string."""
+    """The equivalent Kafka script, or an empty string if there is none."""
 
     @property
     def module(self) -> str:

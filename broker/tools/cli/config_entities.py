@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 TOPICS, CLIENTS, USERS, BROKERS, LOGGERS = "topics", "clients", "users", "brokers", "broker-loggers"
 IPS, CLIENT_METRICS, GROUPS = "ips", "client-metrics", "groups"
-DEFAULT_NAME = ""
+DEFAULT_ENTITY_NAME = ""
 
 
 class ConfigEntity(NamedTuple):

@@ -11,7 +11,7 @@ from argparse import Namespace
 from hashlib import pbkdf2_hmac
 from typing import Any
 
-from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_NAME, IPS, USERS, ConfigEntity
+from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_ENTITY_NAME, IPS, USERS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.client.client import ClusterClient
@@ -95,7 +95,7 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
     """Print the entities' quotas, plus SCRAM credentials if only users are selected."""
     entries = _describe_quotas(client, entities)
     credentials = []
-    if not any(entity.type != USERS or entity.name == DEFAULT_NAME for entity in entities):
+    if not any(entity.type != USERS or entity.name == DEFAULT_ENTITY_NAME for entity in entities):
         credentials = describe_credentials(client, entities[0].name)
     if options.json:
         quotas = [{"entity": names, "quotas": values} for names, values in entries]
@@ -158,7 +158,7 @@ def _check_keys(entities: list[ConfigEntity], keys: Any, operation: str) -> None
     elif types == {USERS}:
         unknown = [key for key in keys if key not in CLIENT_QUOTA_KEYS and key not in SCRAM_MECHANISMS]
         allowed, entity_type = "quota and SCRAM credential configs", USERS
-        if entities[0].name == DEFAULT_NAME and any(key in SCRAM_MECHANISMS for key in keys):
+        if entities[0].name == DEFAULT_ENTITY_NAME and any(key in SCRAM_MECHANISMS for key in keys):
             raise CommandError("--entity-default and --user-defaults cannot be used with SCRAM credentials")
     else:
         unknown = [key for key in keys if key not in CLIENT_QUOTA_KEYS]
@@ -175,7 +175,9 @@ def _describe_quotas(
     """Return sorted (name by entity type, value by quota key) pairs for entities that have quotas."""
     components = []
     for entity in entities:
-        match = MATCH_ANY if entity.name is None else MATCH_DEFAULT if entity.name == DEFAULT_NAME else MATCH_EXACT
+        match = (
+            MATCH_ANY if entity.name is None else MATCH_DEFAULT if entity.name == DEFAULT_ENTITY_NAME else MATCH_EXACT
+        )
         components.append(
             ComponentData(entity_type=ENTITY_TYPES[entity.type], match_type=match, match=entity.name or None)
         )

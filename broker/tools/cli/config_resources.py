@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from odradek.broker.tools.cli.config_entities import (
     BROKERS,
     CLIENT_METRICS,
-    DEFAULT_NAME,
+    DEFAULT_ENTITY_NAME,
     GROUPS,
     LOGGERS,
     TOPICS,
@@ -47,7 +47,12 @@ CONFIG_SOURCE_NAMES = (
 
 
 class ResourceKind(NamedTuple):
-    """An entity type's resource type id and the config source of its overrides (None for any)."""
+    """How an entity type is represented in DescribeConfigs.
+
+    Attributes:
+        resource_type: The ConfigResource type id.
+        source: The ConfigSource id of values set on the entity itself, or None to list values from every source.
+    """
 
     resource_type: int
     source: int | None
@@ -70,15 +75,15 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
     names = existing_names if entity.name is None else [entity.name]
     results = []
     for name in names:
-        if name not in existing_names and name != DEFAULT_NAME:
+        if name not in existing_names and name != DEFAULT_ENTITY_NAME:
             if not options.json:
                 print(f"The {entity.singular} '{name}' doesn't exist and doesn't have dynamic config.")
             continue
-        rows = _describe_configs(client, ConfigEntity(entity.type, name), options.all)
+        config_entries = _describe_configs(client, ConfigEntity(entity.type, name), options.all)
         if options.json:
-            results.append(_as_json(entity.type, name, rows))
+            results.append(_as_json(entity.type, name, config_entries))
         else:
-            _print_configs(ConfigEntity(entity.type, name), rows, options.all)
+            _print_configs(ConfigEntity(entity.type, name), config_entries, options.all)
     if options.json:
         print_json({"entities": results})
 
@@ -109,7 +114,10 @@ def alter(client: ClusterClient, entities: list[ConfigEntity], added: dict[str, 
 
 
 def _target_broker(entity: ConfigEntity) -> int | None:
-    """Return the id of a broker or logger entity: only that broker has its static configs and loggers."""
+    """Return the broker that must receive requests for an entity, or None if any broker can handle them.
+
+    A broker's static configs and loggers are known only to that broker.
+    """
     return int(entity.name) if entity.type in (BROKERS, LOGGERS) and entity.name else None
 
 
@@ -126,9 +134,9 @@ def _describe_configs(client: ClusterClient, entity: ConfigEntity, include_all: 
     )
     result: DescribeConfigsResult = single_result(response.results)
     raise_for_error(result.error_code, result.error_message)
-    source = DEFAULT_BROKER_SOURCE if entity.type == BROKERS and entity.name == DEFAULT_NAME else kind.source
-    rows = [row for row in result.configs if include_all or source is None or row.config_source == source]
-    return sorted(rows, key=lambda row: row.name)
+    source = DEFAULT_BROKER_SOURCE if entity.type == BROKERS and entity.name == DEFAULT_ENTITY_NAME else kind.source
+    config_entries = [row for row in result.configs if include_all or source is None or row.config_source == source]
+    return sorted(config_entries, key=lambda row: row.name)
 
 
 def _list_entities(client: ClusterClient, type_: str) -> list[str]:
@@ -136,7 +144,7 @@ def _list_entities(client: ClusterClient, type_: str) -> list[str]:
     if type_ == TOPICS:
         return sorted(client.metadata().topics)
     if type_ in (BROKERS, LOGGERS):
-        return [*map(str, sorted(client.metadata([]).brokers)), DEFAULT_NAME]
+        return [*map(str, sorted(client.metadata([]).brokers)), DEFAULT_ENTITY_NAME]
     names = _list_config_resources(client, RESOURCE_KINDS[type_].resource_type)
     if type_ == GROUPS:
         response = client.request_with_retries(ListGroupsRequest())
@@ -155,12 +163,12 @@ def _list_config_resources(client: ClusterClient, resource_type: int) -> set[str
     return {row.resource_name for row in response.config_resources if row.resource_type == resource_type}
 
 
-def _print_configs(entity: ConfigEntity, rows: list[Any], include_all: bool) -> None:
-    if entity.name == DEFAULT_NAME:
+def _print_configs(entity: ConfigEntity, config_entries: list[Any], include_all: bool) -> None:
+    if entity.name == DEFAULT_ENTITY_NAME:
         print(f"Default configs for {entity.type} in the cluster are:")
     else:
         print(f"{'All' if include_all else 'Dynamic'} configs for {entity.singular} {entity.name} are:")
-    for row in rows:
+    for row in config_entries:
         synonyms = ", ".join(
             f"{_source_name(synonym.source)}:{synonym.name}={_format_value(synonym.value)}" for synonym in row.synonyms
         )
@@ -176,7 +184,7 @@ def _format_value(value: str | None) -> str:
     return "null" if value is None else value
 
 
-def _as_json(type_: str, name: str, rows: list[Any]) -> dict[str, Any]:
+def _as_json(type_: str, name: str, config_entries: list[Any]) -> dict[str, Any]:
     return {
         "type": type_,
         "name": name,
@@ -192,6 +200,6 @@ def _as_json(type_: str, name: str, rows: list[Any]) -> dict[str, Any]:
                     for synonym in row.synonyms
                 ],
             }
-            for row in rows
+            for row in config_entries
         ],
     }

@@ -19,7 +19,7 @@ from odradek.broker.tools.cli.config_entities import (
     BROKERS,
     CLIENT_METRICS,
     CLIENTS,
-    DEFAULT_NAME,
+    DEFAULT_ENTITY_NAME,
     GROUPS,
     IPS,
     LOGGERS,
@@ -109,7 +109,7 @@ def _build_parser() -> CommandParser:
     add(
         "--entity-default",
         action="append_const",
-        const=DEFAULT_NAME,
+        const=DEFAULT_ENTITY_NAME,
         dest="entity_names",
         help="select the default entity (clients, users, brokers and ips only)",
     )
@@ -139,7 +139,7 @@ def _parse_entities(options: Namespace) -> list[ConfigEntity]:
     flag_entities = [(type_, getattr(options, option_dest(flag))) for flag, type_ in ENTITY_FLAGS.items()]
     flag_entities = [(type_, name) for type_, name in flag_entities if name is not None]
     flag_entities += [
-        (type_, DEFAULT_NAME) for flag, type_ in DEFAULT_FLAGS.items() if getattr(options, option_dest(flag))
+        (type_, DEFAULT_ENTITY_NAME) for flag, type_ in DEFAULT_FLAGS.items() if getattr(options, option_dest(flag))
     ]
     types = [*options.entity_type, *(type_ for type_, _ in flag_entities)]
     names: list[str | None] = [*options.entity_names, *(name for _, name in flag_entities)]
@@ -170,7 +170,7 @@ def _check_types(types: list[str]) -> None:
 
 def _check_describe(options: Namespace, entities: list[ConfigEntity]) -> None:
     first = entities[0]
-    if first.name == DEFAULT_NAME and first.type not in TYPES_WITH_DEFAULT:
+    if first.name == DEFAULT_ENTITY_NAME and first.type not in TYPES_WITH_DEFAULT:
         _fail(f"--entity-default must not be specified with --describe of {first.type}")
     if first.type == LOGGERS and first.name is None:
         _fail(f"An entity name must be specified with --describe of {first.type}")

@@ -121,7 +121,7 @@ class DefaultMessageFormatter:
     def __init__(self, properties: Mapping[str, str]) -> None:
 
         print_flags = {name: properties.get(f"print.{name}") for name in PRINTABLE_FIELDS}
-        self._columns = [
+        self._field_formatters = [
             getattr(self, f"_{name}")
             for name in PRINTABLE_FIELDS
             if (name == "value" if print_flags[name] is None else str(print_flags[name]).strip().lower() == "true")
@@ -136,8 +136,8 @@ class DefaultMessageFormatter:
     def __call__(self, message: ConsumerRecord) -> bytes:
         """Return the output line for a record, or raise DeserializationError."""
         return (
-            self._separator.join(column(message) for column in self._columns) + self._line_separator
-            if self._columns
+            self._separator.join(column(message) for column in self._field_formatters) + self._line_separator
+            if self._field_formatters
             else b""
         )
 
@@ -222,7 +222,7 @@ class ConsoleConsumerConfig(NamedTuple):
     """Consumer configuration resolved from options and properties."""
 
     group: str | None
-    start: StartPosition
+    start_position: StartPosition
     isolation_level: int
     auto_commit: bool
     formatter: Callable[[ConsumerRecord], bytes]
@@ -395,7 +395,8 @@ def run(arguments: Sequence[str]) -> int:
 class ShutdownSignalHandler:
     """Context manager that handles SIGINT and SIGTERM.
 
-    The first signal takes effect between polls, when the written offsets are known. A second signal exits immediately.
+    The first signal only sets `exit_status`. The consume loop checks it between polls, so that exactly the records that
+    were printed are committed. A second signal exits immediately.
     """
 
     def __init__(self) -> None:
@@ -489,7 +490,7 @@ def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleC
         subscription = TopicSubscription(client, options.topic, _compile_topic_filter(options.include))
     if config.group is not None:
         kwargs["membership"] = MembershipManager(client, config.group, topic=options.topic, regex=options.include)
-    return SimpleConsumer(client, subscription, config.start, **kwargs)
+    return SimpleConsumer(client, subscription, config.start_position, **kwargs)
 
 
 def _compile_topic_filter(expression: str | None) -> Callable[[str], bool]:

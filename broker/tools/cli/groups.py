@@ -138,7 +138,7 @@ def build_parser() -> CommandParser:
     add(
         "--to-datetime",
         metavar="DATETIME",
-        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:SS.sss; default time zone: UTC)",
+        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS; default time zone: UTC)",
     )
     add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (ISO 8601, e.g. PT1H)")
     add("--to-earliest", action="store_true", help="reset to the earliest offset")
@@ -221,7 +221,7 @@ def parse_datetime_ms(text: str) -> int:
     except ValueError:
         parsed = None
     if parsed is None or "T" not in text:
-        raise CommandError(f"Invalid date {text[:80]!r}: expected YYYY-MM-DDTHH:mm:SS.sss, optionally with a time zone")
+        raise CommandError(f"Invalid date {text[:80]!r}: expected YYYY-MM-DDTHH:mm:ss.SSS, optionally with a time zone")
     if parsed.tzinfo is None:
         parsed = parsed.replace(tzinfo=UTC)
     return (parsed - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
@@ -373,7 +373,7 @@ def require_offsets(results: OffsetResults) -> PartitionOffsets:
 
 
 def read_reset_plans(path: str, groups: list[str]) -> ResetPlans:
-    """Parse `[group,]topic,partition,offset` CSV. The group is optional if only one is selected."""
+    """Parse a CSV file of `[group,]topic,partition,offset` lines. The group may be omitted with a single --group."""
     plans: ResetPlans = {}
     try:
         with open(path, newline="", encoding="utf-8") as file:
@@ -469,7 +469,7 @@ def format_members_table(group: ConsumerGroupDescription, *, verbose: bool) -> l
                 member.epoch,
                 format_assignment(member.partitions),
                 member.target_epoch,
-                format_assignment(member.target),
+                format_assignment(member.target_assignment),
             ]
             row += [str(member.is_upgraded).lower()] * is_migrating
         cells.append(row)
@@ -589,7 +589,11 @@ def _show_offsets(client: ClusterClient, group: ConsumerGroupDescription, option
 
 
 def _offset_rows(client: ClusterClient, group: ConsumerGroupDescription) -> list[PartitionAssignmentState]:
-    """Return assigned partitions, largest assignment first, then unassigned ones that have offsets."""
+    """Return the rows of the offsets table.
+
+    Assigned partitions come first, grouped by member, starting with the member that has the most partitions. Unassigned
+    partitions that have a committed offset follow.
+    """
     committed = fetch_committed_offsets(client, group.group_id)
     owners = {tp: member for member in group.members for tp in member.partitions}
     partitions = list(dict.fromkeys([*owners, *committed]))
@@ -661,7 +665,7 @@ def _member_to_json(member: MemberDescription) -> dict[str, Any]:
         "partitions": [tp._asdict() for tp in member.partitions],
         "epoch": member.epoch,
         "targetEpoch": member.target_epoch,
-        "target": [tp._asdict() for tp in member.target],
+        "target": [tp._asdict() for tp in member.target_assignment],
         "upgraded": member.is_upgraded,
     }
 

@@ -1,4 +1,4 @@
-"""Fast importing of command modules, which dominates the run time of short commands.
+"""Speeds up the import of command modules, because imports dominate the run time of short commands.
 
 This changes process-wide state, so it must not be used in applications that embed the broker.
 """
@@ -14,7 +14,10 @@ from typing import Any
 from odradek.broker.runtime.gc_tuning import IMPORT_GC_THRESHOLDS
 
 CONSTRUCT_DEBUG_MODULE = "construct.debug"
-"""Stubbed because construct imports it eagerly and it loads pdb (10% of `odradek topics --list`)."""
+"""A module of the `construct` library that is replaced with an empty stub.
+
+The library always imports it, and it loads pdb, which would take 10% of the run time of `odradek topics --list`.
+"""
 
 
 def fast_import(name: str) -> Any:

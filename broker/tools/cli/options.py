@@ -16,14 +16,18 @@ HELP_WIDTH = 100
 EXIT_TOOL_USAGE = 1
 """Exit status of Kafka's tools for a usage error."""
 EXIT_SERVER_USAGE = 2
-"""Usage error status of `serve`, `config` and `verify`, distinguishable from a failed startup."""
+"""Exit status of `serve` and `config` for a usage error. It differs from 1, which means that startup failed."""
 
 MAX_DIGITS = 100
-"""Digits parsed at most. int() rejects very long input; 100 digits already exceed every range."""
+"""Longer numbers are truncated because int() rejects very long input. They remain larger than any valid value."""
 
 
 class _FixedWidthHelpFormatter(argparse.HelpFormatter):
-    """Avoids the import needed to detect the terminal width; argparse creates one per added option."""
+    """A help formatter that does not detect the terminal width.
+
+    Detection needs a slow import. Every command would pay for it, because argparse creates a formatter whenever an
+    option is added.
+    """
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, width=HELP_WIDTH)

@@ -50,7 +50,7 @@ IGNORED_OPTIONS = (
 
 
 def create_shifted_clock(now_ms: Callable[[], int], delay_text: str) -> Callable[[], int]:
-    """Return a clock advanced by the delay, capped at the maximum timestamp, which is never due."""
+    """Return a clock that runs ahead by the --delay-ms value, capped at the largest 64-bit timestamp."""
     delay_ms = parse_non_negative_int(delay_text)
     if delay_ms is None:
         raise CommandError(f"Invalid value {delay_text} for --delay-ms: expected a non-negative number of milliseconds")
@@ -58,7 +58,10 @@ def create_shifted_clock(now_ms: Callable[[], int], delay_text: str) -> Callable
 
 
 def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
-    """Warn if the topic does not use scheduled delivery, since no broker error reveals this mistake."""
+    """Warn if --delay-ms was used on a topic without `delivery.mode=scheduled`.
+
+    The broker normally accepts such records and delivers them immediately, so the user would see no error.
+    """
     resource = DescribeConfigsResource(
         resource_type=TOPIC_RESOURCE, resource_name=topic, configuration_keys=[DELIVERY_MODE_CONFIG]
     )

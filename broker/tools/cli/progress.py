@@ -18,7 +18,13 @@ SCALES = (("T", 1e12), ("G", 1e9), ("M", 1e6), ("k", 1e3))
 
 
 class ProgressBar:
-    """Displays progress towards a total, or a running count if the total is unknown."""
+    """Displays progress towards a total, or a running count if the total is unknown.
+
+    Args:
+        label: Text shown before the bar.
+        total: Total amount of work in the units passed to `advance`, or None if it is unknown.
+        stream: Where to draw the bar. None means standard error. Nothing is drawn unless it is a terminal.
+    """
 
     def __init__(self, label: str, total: int | None = None, *, stream: TextIO | None = None) -> None:
         stream = stream or sys.stderr

@@ -150,7 +150,11 @@ def _build_parser() -> CommandParser:
     add("--execute", action="store_true", help="start the reassignment in --reassignment-json-file")
     add("--verify", action="store_true", help="show the reassignment status and remove throttles once it is complete")
     add("--cancel", action="store_true", help="cancel an active reassignment and remove throttles")
-    add("--list", action="store_true", help="list active reassignments between brokers")
+    add(
+        "--list",
+        action="store_true",
+        help="list active inter-broker reassignments (always none on Odradek; use --verify for log directory moves)",
+    )
     add(
         "--reassignment-json-file",
         metavar="FILE",
@@ -168,7 +172,7 @@ def _build_parser() -> CommandParser:
         "--timeout",
         type=int,
         metavar="MS",
-        help="maximum time to wait for moves to start, in milliseconds (default: 10000)",
+        help="maximum time to wait for log directory moves to start, in milliseconds (default: 10000)",
     )
     add("--generate", action="store_true", help=SUPPRESS)
     add("--throttle", type=int, help=SUPPRESS)
@@ -206,7 +210,7 @@ def _execute(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) 
     _reassign(client, plan.replicas, allow_replication_factor_change=not options.disallow_replication_factor_change)
     started = ",".join(map(str, sorted(plan.replicas)))
     report(f"Successfully started partition reassignment{_plural_suffix(plan.replicas)} for {started}")
-    _start_moves(client, plan.log_dirs, options, report)
+    _start_log_dir_moves(client, plan.log_dirs, options, report)
     if options.json:
         print_json({"partitions": _partition_names(plan.replicas), "moves": list(map(str, sorted(plan.log_dirs)))})
 
@@ -228,7 +232,7 @@ def _verify(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -
     dir_infos = _fetch_log_dir_infos(client, plan.log_dirs)
     messages = []
     for replica, target in sorted(plan.log_dirs.items()):
-        state, message = _move_state(replica, target, dir_infos[replica])
+        state, message = _log_dir_move_state(replica, target, dir_infos[replica])
         messages.append(message)
         moves.append({"replica": str(replica), "state": state})
     report("\n".join(messages))
@@ -254,7 +258,7 @@ def _cancel(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -
         replica: dir_info.current for replica, dir_info in dir_infos.items() if dir_info.current and dir_info.future
     }
     if moving:
-        _start_moves(client, moving, options, report)
+        _start_log_dir_moves(client, moving, options, report)
     else:
         report("None of the specified partition moves are active.", end="")
     if not options.preserve_throttles:
@@ -305,7 +309,7 @@ def _assignment_state(
     )
 
 
-def _move_state(replica: TopicPartitionReplica, target: str, dir_info: ReplicaLogDirInfo) -> tuple[str, str]:
+def _log_dir_move_state(replica: TopicPartitionReplica, target: str, dir_info: ReplicaLogDirInfo) -> tuple[str, str]:
     broker, partition = replica
     if dir_info.current is None:
         return (
@@ -365,7 +369,7 @@ def _reassign(
         raise CommandError(f"Error reassigning partition(s): {reasons}")
 
 
-def _start_moves(
+def _start_log_dir_moves(
     client: ClusterClient,
     log_dirs: Mapping[TopicPartitionReplica, str],
     options: Namespace,

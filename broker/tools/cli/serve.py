@@ -17,7 +17,8 @@ from odradek.broker.tools.cli.broker_options import load_broker_config
 def run(arguments: Sequence[str]) -> int:
     """Run the broker until shutdown and return its exit status."""
     resolver = load_broker_config("serve", "Run the broker in the foreground.", arguments)
-    # PID 1 in a container receives only signals it handles. The broker installs its own handler once it runs.
+    # As PID 1 in a container, the process would ignore SIGTERM unless it has a handler. This handler covers the time
+    # until the broker installs its own.
     signal.signal(signal.SIGTERM, lambda signum, _: os._exit(128 + signum))
     (broker,) = load_modules("odradek.broker.server.main")  # imported after parsing so that usage errors are fast
     status: int = broker.run(resolver)

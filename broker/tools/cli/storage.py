@@ -86,7 +86,7 @@ def _format(config: BrokerConfig, options: Namespace) -> int:
     manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
     cluster_id = manager.open_dirs(config.node_id, options.cluster_id)
     for log_dir in manager.online_dirs():
-        log_dir.write_identity()
+        log_dir.persist_meta_properties()
     manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
     newly_formatted = [path for path in config.log_dirs if formatted.get(path) is None]
     print_lines(f"Formatting log directory {path} with cluster.id {cluster_id}." for path in newly_formatted)
@@ -101,10 +101,10 @@ def _print_info(config: BrokerConfig) -> int:
     for path in config.log_dirs:
         meta_properties = read_meta_properties(fs, path) if fs.exists(path) else None
         unformatted += meta_properties is None
-        identity = (
+        description = (
             "not formatted"
             if meta_properties is None
             else f"cluster.id={meta_properties.cluster_id} node.id={meta_properties.node_id}"
         )
-        print_lines([f"{path}: {identity}"])
+        print_lines([f"{path}: {description}"])
     return int(bool(unformatted))

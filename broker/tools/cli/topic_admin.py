@@ -44,7 +44,7 @@ MAX_REPLICATION_FACTOR = 32767
 USE_BROKER_DEFAULT = -1
 
 TOPIC_RESOURCE = 2
-DEFAULT_CONFIG = 5
+DEFAULT_CONFIG_SOURCE = 5
 MIN_ISR = "min.insync.replicas"
 MAX_TOPICS_PER_REQUEST = 200
 """Limits the size of a DescribeConfigs response, which contains every config of each topic."""
@@ -183,12 +183,12 @@ def describe(client: ClusterClient, options: Namespace) -> None:
         remaining = iter(names)
         while chunk := list(islice(remaining, MAX_TOPICS_PER_REQUEST)):
             topics = list(_fetch_topics(client, chunk, options.partition_size_limit_per_response))
-            ongoing = _fetch_reassignments(client, topics)
+            reassignments = _fetch_reassignments(client, topics)
             for topic in topics:
                 if options.json:
-                    results.append(_as_json(topic, ongoing, options, live_brokers))
+                    results.append(_as_json(topic, reassignments, options, live_brokers))
                 else:
-                    print_lines(_as_text(topic, ongoing, options, live_brokers))
+                    print_lines(_as_text(topic, reassignments, options, live_brokers))
             progress.advance(len(chunk))
     if options.json:
         print_json({"topics": [topic for topic in results if topic is not None]})
@@ -228,7 +228,9 @@ def _fetch_topics(client: ClusterClient, names: list[str], limit: int) -> Iterat
             continue  # created or deleted between the two requests
         topic_id, topic_partitions = partitions[row.resource_name]
         values = {config.name: config.value for config in row.configs}
-        overrides = {config.name: config.value for config in row.configs if config.config_source != DEFAULT_CONFIG}
+        overrides = {
+            config.name: config.value for config in row.configs if config.config_source != DEFAULT_CONFIG_SOURCE
+        }
         yield TopicDescription(
             row.resource_name,
             topic_id,
@@ -296,7 +298,7 @@ def _fetch_reassignments(client: ClusterClient, topics: Sequence[TopicDescriptio
 def _matches_filter(
     topic: TopicDescription,
     partition: PartitionDescription,
-    ongoing: OngoingReassignments,
+    reassignments: OngoingReassignments,
     options: Namespace,
     live_brokers: set[int],
 ) -> bool:
@@ -304,16 +306,18 @@ def _matches_filter(
     isr_size = len(partition.isr)
     has_leader = partition.leader >= 0
     return (
-        (options.under_replicated_partitions and isr_size < _replication_factor(topic, partition, ongoing))
+        (options.under_replicated_partitions and isr_size < _replication_factor(topic, partition, reassignments))
         or (options.unavailable_partitions and not (has_leader and partition.leader in live_brokers))
         or (options.under_min_isr_partitions and (not has_leader or isr_size < topic.min_isr))
         or (options.at_min_isr_partitions and isr_size == topic.min_isr)
     )
 
 
-def _replication_factor(topic: TopicDescription, partition: PartitionDescription, ongoing: OngoingReassignments) -> int:
+def _replication_factor(
+    topic: TopicDescription, partition: PartitionDescription, reassignments: OngoingReassignments
+) -> int:
     """Return the replication factor, excluding replicas that a reassignment is adding."""
-    reassignment = ongoing.get(TopicPartition(topic.name, partition.partition_id))
+    reassignment = reassignments.get(TopicPartition(topic.name, partition.partition_id))
     if reassignment is None or not {*reassignment.adding_replicas, *reassignment.removing_replicas} & set(
         partition.replicas
     ):
@@ -322,7 +326,7 @@ def _replication_factor(topic: TopicDescription, partition: PartitionDescription
 
 
 def _select_output(
-    topic: TopicDescription, ongoing: OngoingReassignments, options: Namespace, live_brokers: set[int]
+    topic: TopicDescription, reassignments: OngoingReassignments, options: Namespace, live_brokers: set[int]
 ) -> tuple[bool, list[PartitionDescription]]:
     """Return whether to print the topic's summary line, and the partitions to print."""
     if options.topics_with_overrides:
@@ -336,24 +340,26 @@ def _select_output(
     if not has_filter:
         return True, topic.partitions
     return False, [
-        partition for partition in topic.partitions if _matches_filter(topic, partition, ongoing, options, live_brokers)
+        partition
+        for partition in topic.partitions
+        if _matches_filter(topic, partition, reassignments, options, live_brokers)
     ]
 
 
 def _as_text(
-    topic: TopicDescription, ongoing: OngoingReassignments, options: Namespace, live_brokers: set[int]
+    topic: TopicDescription, reassignments: OngoingReassignments, options: Namespace, live_brokers: set[int]
 ) -> Iterator[str]:
-    show_summary, partitions = _select_output(topic, ongoing, options, live_brokers)
+    show_summary, partitions = _select_output(topic, reassignments, options, live_brokers)
     if show_summary:
         topic_id = "" if topic.topic_id == ZERO_UUID else f"\tTopicId: {format_uuid(topic.topic_id)}"
-        replication_factor = _replication_factor(topic, topic.partitions[0], ongoing) if topic.partitions else 0
+        replication_factor = _replication_factor(topic, topic.partitions[0], reassignments) if topic.partitions else 0
         configs = ",".join(f"{name}={value}" for name, value in topic.configs.items())
         yield (
             f"Topic: {topic.name}{topic_id}\tPartitionCount: {len(topic.partitions)}"
             f"\tReplicationFactor: {replication_factor}\tConfigs: {configs}"
         )
     for partition in partitions:
-        reassignment = ongoing.get(TopicPartition(topic.name, partition.partition_id))
+        reassignment = reassignments.get(TopicPartition(topic.name, partition.partition_id))
         reassignment_text = (
             f"\tAdding Replicas: {_format_ids(reassignment.adding_replicas)}\tRemoving Replicas: "
             f"{_format_ids(reassignment.removing_replicas)}"
@@ -373,14 +379,14 @@ def _format_ids(brokers: list[int] | None) -> str:
 
 
 def _as_json(
-    topic: TopicDescription, ongoing: OngoingReassignments, options: Namespace, live_brokers: set[int]
+    topic: TopicDescription, reassignments: OngoingReassignments, options: Namespace, live_brokers: set[int]
 ) -> dict[str, Any] | None:
-    show_summary, partitions = _select_output(topic, ongoing, options, live_brokers)
+    show_summary, partitions = _select_output(topic, reassignments, options, live_brokers)
     if not show_summary and not partitions:
         return None
     rows = []
     for partition in partitions:
-        reassignment = ongoing.get(TopicPartition(topic.name, partition.partition_id))
+        reassignment = reassignments.get(TopicPartition(topic.name, partition.partition_id))
         row: dict[str, Any] = {
             "partition": partition.partition_id,
             "leader": partition.leader if partition.leader >= 0 else None,
@@ -396,7 +402,7 @@ def _as_json(
         "topic": topic.name,
         "topicId": format_uuid(topic.topic_id),
         "partitionCount": len(topic.partitions),
-        "replicationFactor": _replication_factor(topic, topic.partitions[0], ongoing) if topic.partitions else 0,
+        "replicationFactor": _replication_factor(topic, topic.partitions[0], reassignments) if topic.partitions else 0,
         "configs": topic.configs,
         "partitions": rows,
     }

@@ -1,7 +1,8 @@
 """`odradek verify`: check the log directories of a stopped broker, or a copy, for corruption.
 
-Prints one line per finding. Exits with 1 if there are faults and with 2 if verification could not run. Notes describe
-expected results of an unclean shutdown that the next startup repairs, and do not affect the exit status.
+Prints one line per finding, labeled as a fault or a note. A fault is real corruption. A note is an expected result of
+an unclean shutdown that the next startup repairs. The command exits with 1 if there are faults and with 2 if
+verification could not run; notes do not affect the exit status.
 """
 
 from __future__ import annotations

@@ -360,7 +360,8 @@ class ClusterClient:
     def _connect(self, broker: int) -> BrokerConnection:
         """Connect to a broker's advertised address, or reuse the bootstrap connection to that broker.
 
-        Reuse keeps a single-broker cluster reachable even if its advertised address is not.
+        In a single-broker cluster the bootstrap connection is always reused, so the tools work even if the advertised
+        address is unreachable from this host.
         """
         if broker not in self._brokers:
             self.metadata([])

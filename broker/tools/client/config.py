@@ -9,7 +9,7 @@ from typing import NamedTuple
 from odradek.broker.tools.client.errors import ClientError
 
 MAX_RESPONSE_BYTES = 256 << 20
-"""More than any tool requests. A larger size prefix means the peer is not a Kafka broker."""
+"""No tool requests this much data, so a larger size prefix means that the peer is not a Kafka broker."""
 RETRY_BACKOFF_S = 0.1
 RETRY_BACKOFF_MAX_S = 1.0
 DEFAULT_PORT = 9092

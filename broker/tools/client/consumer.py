@@ -1,7 +1,7 @@
 """A minimal consumer for the tools: fetching, group membership (KIP-848) and offset commits.
 
 Without a group, the consumer reads all partitions of its topics, including ones created later. With a group, it reads
-its assignment and commits processed offsets periodically, before releasing a partition and on close.
+its assigned partitions. It commits the processed offsets periodically, when a partition is revoked, and on close.
 
 Fetch sessions are not used. Control batches are never returned, nor are aborted records under read_committed.
 """
@@ -37,17 +37,17 @@ READ_UNCOMMITTED = 0
 READ_COMMITTED = 1
 MAX_FETCH_VERSION = 12
 """The last Fetch version that identifies topics by name."""
-MIN_BYTES = 1
-MAX_BYTES = 50 << 20
+FETCH_MIN_BYTES = 1
+FETCH_MAX_BYTES = 50 << 20
 MAX_PARTITION_BYTES = 1 << 20
-"""Kafka's `fetch.max.bytes` and `max.partition.fetch.bytes` defaults. Larger batches arrive singly."""
+"""Kafka's default for `max.partition.fetch.bytes`. The broker still returns a first batch that is larger."""
 
 UNASSIGNED_HEARTBEAT_INTERVAL_S = 0.5
 """Shorter interval while nothing is assigned, since the coordinator may have deferred assignment."""
 JOIN_GROUP_MEMBER_EPOCH = 0
 LEAVE_GROUP_MEMBER_EPOCH = -1
 REBALANCE_TIMEOUT_MS = 45_000
-"""Maximum time this member may take to release revoked partitions."""
+"""Maximum time this member may take to acknowledge a partition revocation."""
 FENCED_ERRORS = (ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH)
 
 PartitionsByTopicId = dict[bytes, list[int]]
@@ -59,7 +59,7 @@ ERROR_BACKOFF_S = 0.1
 METADATA_REFRESH_INTERVAL_S = 5.0
 """Interval between checks for new topics and partitions."""
 STALE_COMMIT_ERRORS = (ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH)
-"""Commit errors after the partitions were reassigned. Records may then be delivered twice."""
+"""Commit errors that mean the group has rebalanced. They are ignored, so records may be consumed twice."""
 
 
 class ConsumerRecord(NamedTuple):
@@ -150,8 +150,8 @@ def _build_fetch_request(
         topic.partitions.append(row)
     return FetchRequest(
         max_wait_ms=max_wait_ms,
-        min_bytes=MIN_BYTES,
-        max_bytes=MAX_BYTES,
+        min_bytes=FETCH_MIN_BYTES,
+        max_bytes=FETCH_MAX_BYTES,
         isolation_level=isolation_level,
         topics=list(topics.values()),
     )
@@ -234,7 +234,7 @@ class MembershipManager:
         return self._needs_ack or self._client.config.now_s() >= self._next_heartbeat_s
 
     def heartbeat(self) -> bool:
-        """Send a heartbeat, releasing previously revoked partitions, and apply the new assignment.
+        """Send a heartbeat, which acknowledges any earlier revocation, and apply the new assignment.
 
         Returns:
             Whether the assignment changed.
@@ -331,7 +331,7 @@ class TopicSubscription:
         self._next_refresh_s = 0.0
 
     def partitions(self) -> list[TopicPartition] | None:
-        """Refresh metadata if due and return the partitions, else None. May auto-create the topic."""
+        """Return the matching partitions, or None if no metadata refresh is due yet. May auto-create the topic."""
         now_s = self._client.config.now_s()
         if now_s < self._next_refresh_s:
             return None
@@ -349,7 +349,7 @@ class TopicSubscription:
 
 
 class StartPosition(NamedTuple):
-    """Initial position without a committed offset: `offset` if set, else a ListOffsets timestamp."""
+    """Where to start in a partition that has no committed offset: at `offset` if set, otherwise at `timestamp`."""
 
     timestamp: int = LATEST
     offset: int | None = None
@@ -439,7 +439,7 @@ class SimpleConsumer:
             return []
         wait_ms = int(min(timeout_s, FETCH_MAX_WAIT_S) * 1000)
         results = fetch(self._client, self._positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
-        out_of_range = [tp.partition for tp in results if tp.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
+        out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
         if out_of_range:
             self._seek(self._look_up_offsets(out_of_range, self._start.timestamp))
         return results
@@ -494,7 +494,7 @@ class SimpleConsumer:
         elif member.is_heartbeat_due():
             self.commit()
             if member.heartbeat():
-                self.commit()  # before the next heartbeat releases the revoked partitions
+                self.commit()  # commit now, because the next heartbeat gives up the revoked partitions
                 self._assign(member.partitions)
 
     def _assign(self, partitions: Iterable[TopicPartition]) -> None:
@@ -514,7 +514,11 @@ class SimpleConsumer:
             self._seek(self._look_up_offsets(uncommitted, self._start.timestamp))
 
     def _seek(self, positions: dict[TopicPartition, int]) -> None:
-        """Set positions and queue them for commit, so that the next owner misses no later records."""
+        """Set the fetch positions and queue them for commit.
+
+        Without a committed offset, the next member to be assigned the partition could reset to a later log end offset
+        and skip the records in between.
+        """
         self._positions.update(positions)
         self._pending_commits.update(positions)
 

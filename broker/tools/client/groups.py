@@ -41,7 +41,7 @@ CONSUMER_MEMBER_TYPE = 1
 """Member type for the consumer protocol. Classic members have type 0."""
 MAX_OFFSET_FETCH_VERSION = 9
 MAX_OFFSET_COMMIT_VERSION = 9
-"""The last versions that identify topics by name, which also works for offsets of deleted topics."""
+"""The last versions that identify topics by name. Later ones need a topic id, which a deleted topic lacks."""
 
 
 class ConsumerGroupListing(NamedTuple):
@@ -54,7 +54,7 @@ class ConsumerGroupListing(NamedTuple):
 
 
 class MemberDescription(NamedTuple):
-    """A group member and its assignment. Epochs and target apply only to the consumer protocol."""
+    """A group member and its assignment. The epochs and the target assignment exist only with KIP-848."""
 
     member_id: str
     instance_id: str
@@ -63,7 +63,7 @@ class MemberDescription(NamedTuple):
     partitions: list[TopicPartition]
     epoch: int | None = None
     target_epoch: int | None = None
-    target: tuple[TopicPartition, ...] = ()
+    target_assignment: tuple[TopicPartition, ...] = ()
     is_upgraded: bool | None = None
 
 

@@ -19,7 +19,7 @@ EARLIEST = -2
 NO_OFFSET = -1
 """Returned if there is no record at or after the timestamp."""
 CONSUMER_REPLICA_ID = -1
-"""Replica id that identifies the caller as a consumer, which sees only committed records."""
+"""Replica id that identifies the caller as a consumer, which sees only offsets up to the high watermark."""
 
 OffsetResults = dict[TopicPartition, tuple[ResponseError | None, int | None]]
 

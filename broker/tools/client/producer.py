@@ -54,7 +54,7 @@ ProducerRecord = tuple[bytes | None, bytes | None, Headers | None]
 ACKS_ALL = -1
 ACKS_NONE = 0
 MAX_IN_FLIGHT = 5
-"""In-flight requests per broker. Equals the batches a broker retains per producer to deduplicate."""
+"""Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
 RECORD_OVERHEAD_BYTES = 16
 MAX_SEQUENCE = (1 << 31) - 1
 NO_PRODUCER = (-1, -1)

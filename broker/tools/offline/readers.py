@@ -1,8 +1,8 @@
 """Memory-bounded reading of untrusted log segments, snapshots and other files.
 
-Batches, valid or corrupt, are located by their length fields. A file is read in 1 MiB windows into a reused buffer. A
-larger batch gets its own buffer of up to `MAX_BUFFERED_BYTES`. Beyond that, its CRC is computed in chunks and its data
-is not returned, so file contents cannot force a larger allocation.
+Batches, valid or corrupt, are located by their length fields. A file is read in 1 MiB chunks into a reused buffer. A
+batch that does not fit gets its own buffer of up to `MAX_BUFFERED_BYTES`. For an even larger batch, the CRC is computed
+incrementally and the data is not returned, so a corrupt length field cannot exhaust memory.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from odradek.protocol.stored.raft import (
 )
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.segment.log_file import MIN_LEGACY_SIZE, has_valid_crc, parse_any_header
+from odradek.storage.segment.log_file import MIN_LEGACY_SIZE, has_valid_crc, parse_header_any_magic
 
 SNAPSHOT_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
@@ -49,14 +49,14 @@ KRAFT_CONTROL_TYPES: dict[int, tuple[str, str, type]] = {
 """Maps a control type to (text label, JSON key, message class)."""
 
 MAX_READ_FILE_BYTES = (1 << 31) - 1
-"""No valid index, snapshot or checkpoint is larger. Segments are read incrementally."""
+"""Limit for files that are read whole. No valid index, snapshot or checkpoint is larger."""
 
 _INT32 = Struct(">i")
 _LENGTH_OFFSET = 8
 
-WINDOW_BYTES = 1 << 20
-LOOKUP_WINDOW_BYTES = 1 << 13
-"""Window size for callers that read only a few batches."""
+READ_BUFFER_BYTES = 1 << 20
+LOOKUP_BUFFER_BYTES = 1 << 13
+"""Read buffer size for callers that read only a few batches."""
 MAX_BUFFERED_BYTES = 128 << 20
 """Memory limit for one batch, both as stored and after decompression."""
 
@@ -96,7 +96,7 @@ class BatchFileReader:
         path: Log segment or metadata snapshot.
         start: Byte position of the first batch.
         end: Exclusive byte limit. None means the end of the file.
-        window_bytes: Read buffer size.
+        buffer_bytes: Read buffer size.
 
     Raises:
         OSError: The file cannot be opened.
@@ -109,87 +109,93 @@ class BatchFileReader:
         *,
         start: int = 0,
         end: int | None = None,
-        window_bytes: int = WINDOW_BYTES,
+        buffer_bytes: int = READ_BUFFER_BYTES,
     ) -> None:
 
         self._file: File = fs.open(path, writable=False)
-        self._window_bytes = window_bytes
+        self._buffer_bytes = buffer_bytes
         self.path = path
         self.size = self._file.size()
         self._limit = self.size if end is None else min(end, self.size)
         # End position of the last complete batch.
-        self.end = start
+        self.end_position = start
         # Why iteration stopped before the limit; empty if it did not.
-        self.corruption = ""
+        self.corruption_reason = ""
         # Whether the cause is a partially written batch rather than other corruption.
         self.is_truncated = False
 
     def __iter__(self) -> Iterator[FileBatch]:
         """Yield the batches and close the file. Read failures raise OSError."""
-        buffer = memoryview(bytearray(min(self._window_bytes, max(self._limit - self.end, 0))))
+        buffer = memoryview(bytearray(min(self._buffer_bytes, max(self._limit - self.end_position, 0))))
         try:
-            while self.end < self._limit and not self.corruption:
-                window = buffer[: self._limit - self.end]
-                window = window[: self._file.read_into(window, self.end)]
-                if not window:  # the file was truncated concurrently
+            while self.end_position < self._limit and not self.corruption_reason:
+                chunk = buffer[: self._limit - self.end_position]
+                chunk = chunk[: self._file.read_into(chunk, self.end_position)]
+                if not chunk:  # the file was truncated concurrently
                     return
-                yield from self._scan_window(window)
+                yield from self._scan_chunk(chunk)
         finally:
             self._file.close()
 
-    def _scan_window(self, window: memoryview) -> Iterator[FileBatch]:
-        """Yield the window's batches. One that extends past the window is read only if it comes first."""
-        start, position, size = self.end, 0, len(window)
+    def _scan_chunk(self, chunk: memoryview) -> Iterator[FileBatch]:
+        """Yield the batches in one chunk of the file.
+
+        A batch that extends past the chunk is left for the next chunk. If it already starts the chunk, it is larger
+        than the buffer and is read separately.
+        """
+        start, position, size = self.end_position, 0, len(chunk)
         reaches_limit = start + size >= self._limit
         while position < size:
             if size - position < HEADER_SIZE and not reaches_limit and position:
                 return
             try:
-                header = parse_any_header(window, position)
+                header = parse_header_any_magic(chunk, position)
             except CorruptBatch as error:
-                self.corruption = str(error)
-                self.is_truncated = _is_truncated_header(window[position:])
+                self.corruption_reason = str(error)
+                self.is_truncated = _is_truncated_header(chunk[position:])
                 return
             length = header.batch_length + LOG_OVERHEAD
             batch_end = position + length
             if start + batch_end > self._limit:
-                self.corruption = f"batch of {length} bytes is truncated after {self._limit - start - position} bytes"
+                self.corruption_reason = (
+                    f"batch of {length} bytes is truncated after {self._limit - start - position} bytes"
+                )
                 self.is_truncated = True
                 return
             if batch_end > size:
                 if position:
                     return
-                yield self._read_large_batch(header, window)
-                self.end = start + length
+                yield self._read_large_batch(header, chunk)
+                self.end_position = start + length
                 return
-            batch = window[position:batch_end]
+            batch = chunk[position:batch_end]
             yield FileBatch(start + position, header, batch, has_valid_crc(header, batch))
             position = batch_end
-            self.end = start + position
+            self.end_position = start + position
 
-    def _read_large_batch(self, header: BatchHeader, window: memoryview) -> FileBatch:
+    def _read_large_batch(self, header: BatchHeader, chunk: memoryview) -> FileBatch:
         length = header.batch_length + LOG_OVERHEAD
         if length <= MAX_BUFFERED_BYTES or header.magic != MAGIC_V2:
-            data = memoryview(self._file.read_at(min(length, MAX_BUFFERED_BYTES), self.end))
+            data = memoryview(self._file.read_at(min(length, MAX_BUFFERED_BYTES), self.end_position))
             is_complete = len(data) == length
             return FileBatch(
-                self.end, header, data if is_complete else None, is_complete and has_valid_crc(header, data)
+                self.end_position, header, data if is_complete else None, is_complete and has_valid_crc(header, data)
             )
-        crc, bytes_read = crc32c(window[CRC_START:]), len(window)
-        buffer = memoryview(bytearray(WINDOW_BYTES))
+        crc, bytes_read = crc32c(chunk[CRC_START:]), len(chunk)
+        buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         while bytes_read < length:
-            count = self._file.read_into(buffer[: length - bytes_read], self.end + bytes_read)
+            count = self._file.read_into(buffer[: length - bytes_read], self.end_position + bytes_read)
             if not count:
                 break
             crc, bytes_read = crc32c(buffer[:count], crc), bytes_read + count
-        return FileBatch(self.end, header, None, crc == header.crc)
+        return FileBatch(self.end_position, header, None, crc == header.crc)
 
-    def has_zero_filled_tail(self, fs: FileSystem) -> bool:
+    def has_only_trailing_zeros(self, fs: FileSystem) -> bool:
         """Return whether only zeros, as left by preallocation, follow the last complete batch."""
         file = fs.open(self.path, writable=False)
         try:
-            position, zeros = self.end, bytes(WINDOW_BYTES)
-            while chunk := file.read_at(WINDOW_BYTES, position):
+            position, zeros = self.end_position, bytes(READ_BUFFER_BYTES)
+            while chunk := file.read_at(READ_BUFFER_BYTES, position):
                 if chunk != zeros[: len(chunk)]:
                     return False
                 position += len(chunk)
@@ -198,9 +204,13 @@ class BatchFileReader:
             file.close()
 
 
-def _is_truncated_header(tail: memoryview) -> bool:
+def _is_truncated_header(trailing_bytes: memoryview) -> bool:
     """Return whether unparsable bytes could be the prefix of a valid batch header."""
-    if len(tail) < MIN_LEGACY_SIZE:
+    if len(trailing_bytes) < MIN_LEGACY_SIZE:
         return True
-    (length,) = _INT32.unpack_from(tail, _LENGTH_OFFSET)
-    return len(tail) < HEADER_SIZE and length >= MIN_LEGACY_LENGTH and LOG_OVERHEAD + length > len(tail)
+    (length,) = _INT32.unpack_from(trailing_bytes, _LENGTH_OFFSET)
+    return (
+        len(trailing_bytes) < HEADER_SIZE
+        and length >= MIN_LEGACY_LENGTH
+        and LOG_OVERHEAD + length > len(trailing_bytes)
+    )

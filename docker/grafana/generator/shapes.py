@@ -23,7 +23,7 @@ class Query:
     legend: str = ""
     # Tables and stats use instant queries; time series use range queries.
     instant: bool = False
-    form: str = "time_series"
+    format: str = "time_series"
 
 
 @dataclass(frozen=True)
@@ -39,13 +39,13 @@ class Panel:
     height: int = 7
     # (lower bound, color) pairs. Values below the first bound are green.
     thresholds: tuple[tuple[float, str], ...] = ()
-    texts: Mapping[float, str] = field(default_factory=dict)
+    value_mappings: Mapping[float, str] = field(default_factory=dict)
     stacked: bool = False
     max: float | None = None
     # Tables only: (field, title, unit) for each column, in display order.
     columns: tuple[tuple[str, str, str], ...] = ()
-    # Stats only: display the legend instead of the value.
-    text_of_label: bool = False
+    # Stat panels only: display the series name instead of its value.
+    show_series_name: bool = False
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ def stat(title: str, help: str, expr: str, **options: Any) -> Panel:
 
 def table(title: str, help: str, columns: Sequence[tuple[str, str, str]], *exprs: str, **options: Any) -> Panel:
     """Create a table panel with one row per label set and one column per expression."""
-    queries = tuple(Query(expr, instant=True, form="table") for expr in exprs)
+    queries = tuple(Query(expr, instant=True, format="table") for expr in exprs)
     return Panel(title, help, queries, kind="table", columns=tuple(columns), **{"width": 24, "height": 8, **options})
 
 
@@ -226,7 +226,7 @@ def _render_target(query: Query, ref: str) -> Json:
         "datasource": DATASOURCE,
         "expr": query.expr,
         "legendFormat": query.legend or "__auto",
-        "format": query.form,
+        "format": query.format,
         "instant": query.instant,
         "range": not query.instant,
     }
@@ -240,7 +240,7 @@ def _defaults(panel: Panel) -> Json:
         "min": 0,
         "color": {"mode": "thresholds" if panel.kind == "stat" else "palette-classic"},
         "thresholds": {"mode": "absolute", "steps": steps},
-        "mappings": _mappings(panel.texts),
+        "mappings": _mappings(panel.value_mappings),
     }
     if panel.max is not None:
         defaults["max"] = panel.max
@@ -268,7 +268,7 @@ def _options(panel: Panel) -> Json:
             "reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False},
             "colorMode": "value",
             "graphMode": "none",
-            "textMode": "name" if panel.text_of_label else "auto",
+            "textMode": "name" if panel.show_series_name else "auto",
             "orientation": "auto",
             "justifyMode": "auto",
         }

@@ -42,23 +42,23 @@ class _BrokerThread:
     def __init__(self, config: LoadedConfig) -> None:
         self._config = config
         # Completed by the broker thread.
-        self.handle: Future[_ShutdownHandle] = Future()
+        self.shutdown_handle: Future[_ShutdownHandle] = Future()
         self.ready: Future[StartupInfo] = Future()
-        self.status: Future[int] = Future()
+        self.exit_status: Future[int] = Future()
         self.thread = threading.Thread(target=self._run, name="odradek", daemon=True)
 
     def _run(self) -> None:
         try:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                self.status.set_result(runner.run(self._serve()))
+                self.exit_status.set_result(runner.run(self._serve()))
         except BaseException as failure:  # propagate every exception to the waiting thread
-            for future in (self.handle, self.ready, self.status):
+            for future in (self.shutdown_handle, self.ready, self.exit_status):
                 if not future.done():
                     future.set_exception(failure)
 
     async def _serve(self) -> int:
         broker = Broker(self._config.resolver, get_fd_limit())
-        self.handle.set_result(_ShutdownHandle(asyncio.get_running_loop(), broker))
+        self.shutdown_handle.set_result(_ShutdownHandle(asyncio.get_running_loop(), broker))
         await broker.start()
         broker.log_started()
         self.ready.set_result(build_startup_info(broker, self._config.warnings))
@@ -92,13 +92,13 @@ class ThreadRunner:
         try:
             return broker_thread.ready.result(timeout_s)
         except TimeoutError:
-            broker_thread.handle.result().request_shutdown()
+            broker_thread.shutdown_handle.result().request_shutdown()
             raise BrokerFailed(f"it was not ready within {timeout_s:g} s") from None
         except STARTUP_ERRORS as failure:
             self.join()
             raise BrokerFailed(format_startup_error(failure)) from failure
         except BaseException:  # includes KeyboardInterrupt
-            broker_thread.handle.result().request_shutdown()
+            broker_thread.shutdown_handle.result().request_shutdown()
             raise
 
     def stop(self) -> None:
@@ -106,13 +106,13 @@ class ThreadRunner:
         broker_thread = self._broker_thread
         if broker_thread is None:
             return
-        broker_thread.handle.result().request_shutdown()
+        broker_thread.shutdown_handle.result().request_shutdown()
         self.join()
-        failure = broker_thread.status.exception()
+        failure = broker_thread.exit_status.exception()
         if failure is not None:
             raise BrokerFailed(f"it raised {type(failure).__name__}: {failure}") from failure
-        if broker_thread.status.result():
-            raise BrokerFailed(f"it exited with status {broker_thread.status.result()}; see the log for details")
+        if broker_thread.exit_status.result():
+            raise BrokerFailed(f"it exited with status {broker_thread.exit_status.result()}; see the log for details")
 
     def kill(self) -> None:
         """Raise BrokerFailed, since a thread cannot be killed."""

@@ -107,7 +107,7 @@ class EmbeddedBroker:
     @property
     def data_dir(self) -> Path:
         """The first log directory."""
-        self._prepare()
+        self._ensure_allocated()
         name = next(name for name in LOG_DIR_KEYS if name in self._properties)
         return Path(self._properties[name].split(",")[0])
 
@@ -123,7 +123,9 @@ class EmbeddedBroker:
 
     @property
     def log_text(self) -> str:
-        """The log output since the first start. Empty in-process, where the application's handlers receive it."""
+        """The log output since the first start. Empty with `in_process=True`, which logs to the
+        application's handlers.
+        """
         if self._temp_dir is None:
             return ""
         path = self._temp_dir / "broker.log"
@@ -142,7 +144,7 @@ class EmbeddedBroker:
         """
         if self._ready is not None:
             raise BrokerFailed("the broker is already started")
-        self._prepare()
+        self._ensure_allocated()
         try:
             self._ready = self._runner.start(self._properties, self._start_timeout_s)
         except BrokerFailed as failure:
@@ -238,8 +240,8 @@ class EmbeddedBroker:
             raise BrokerFailed("the broker has not been started")
         return self._ready
 
-    def _prepare(self) -> None:
-        """Call `_allocate` once per `close`. A failure is rolled back, so that `start` can be retried."""
+    def _ensure_allocated(self) -> None:
+        """Call `_allocate` unless it has run since the last `close`. Undo it on failure, so `start` can be retried."""
         if self._temp_dir is None:
             try:
                 self._allocate()

@@ -88,26 +88,30 @@ def _handle_sigterm(*_: object) -> NoReturn:
 
 def _measure(options: argparse.Namespace, directory: Path, all_results: Results) -> Results:
     """Run all sessions, saving after each one so that an interrupted run keeps its results."""
-    run_results = Results(facts=machine.describe_environment(directory))
+    run_results = Results(environment=machine.describe_environment(directory))
     commit, command = machine.commit(), _command(options)
     start_time = time.monotonic()
 
     def save_results() -> None:
-        run_results.stamp(commit=commit, date=f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", command=command)
+        run_results.set_provenance(
+            commit=commit, date=f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", command=command
+        )
         all_results.merge(run_results)
         stored.save(options.results, all_results)
 
-    for kind_name, kind in SESSION_TYPES.items():
-        selected = workloads.select(kind, options.only)
+    for session_type_name, session_type in SESSION_TYPES.items():
+        selected = workloads.select(session_type, options.only)
         if not selected:
             continue
-        rounds = min(options.rounds, kind.max_rounds)
+        rounds = min(options.rounds, session_type.max_rounds)
         for number in range(rounds):
             for side in SIDES:
                 elapsed = time.monotonic() - start_time
-                print(f"[{elapsed:6.0f} s] {kind_name}, round {number + 1} of {rounds}: {side}", flush=True)
+                print(f"[{elapsed:6.0f} s] {session_type_name}, round {number + 1} of {rounds}: {side}", flush=True)
                 with _locked(options.lock):
-                    run_results.extend(_run_session(kind, selected, side, directory / f"{side}-{number}", options))
+                    run_results.extend(
+                        _run_session(session_type, selected, side, directory / f"{side}-{number}", options)
+                    )
                 save_results()
     if workloads.is_selected(baseline.NAME, options.only):
         rounds = min(options.rounds, baseline.MAX_ROUNDS)
@@ -119,7 +123,7 @@ def _measure(options: argparse.Namespace, directory: Path, all_results: Results)
 
 
 def _run_session(
-    kind: SessionType, selected: dict[str, Workload], side: str, directory: Path, options: argparse.Namespace
+    session_type: SessionType, selected: dict[str, Workload], side: str, directory: Path, options: argparse.Namespace
 ) -> Results:
     """Run the selected workloads against a fresh broker. A failure is retried once, then recorded."""
     run_results = Results()
@@ -128,19 +132,19 @@ def _run_session(
             side,
             directory,
             run_results,
-            tuned=kind.tuned,
+            tuned=session_type.tuned,
             scale=options.scale,
-            prefix=kind.prefix,
-            properties=kind.properties,
+            prefix=session_type.prefix,
+            properties=session_type.properties,
         ) as active_session:
-            if kind.warms_up and not options.no_warm_up:
+            if session_type.warms_up and not options.no_warm_up:
                 produce.warm_up(active_session)
                 small_requests.warm_up(active_session)
             for name, workload in selected.items():
                 run_results.extend(_run_workload(active_session, name, workload))
     except Exception as error:
         traceback.print_exc()
-        run_results.fail(kind.prefix + next(iter(selected)), f"{side}: {error}")
+        run_results.fail(session_type.prefix + next(iter(selected)), f"{side}: {error}")
     return run_results
 
 
@@ -156,7 +160,7 @@ def _run_workload(active_session: Session, name: str, workload: Workload) -> Res
             text = f"{active_session.side}: {type(error).__name__}: {error}"
             if active_session.broker.process is None or active_session.broker.process.poll() is not None:
                 raise
-            _clear(active_session, name)
+            _clean_up_failed_attempt(active_session, name)
         else:
             print(
                 render.progress(active_session.results, active_session.side, time.perf_counter() - start_time),
@@ -169,7 +173,7 @@ def _run_workload(active_session: Session, name: str, workload: Workload) -> Res
     return failed
 
 
-def _clear(active_session: Session, name: str) -> None:
+def _clean_up_failed_attempt(active_session: Session, name: str) -> None:
     """Delete a failed attempt's topics and stop the tools' JVM."""
     active_session.tools.close()
     reconnect(active_session)
@@ -193,7 +197,7 @@ def _locked(path: Path | None) -> Iterator[None]:
 
 
 def _write_document(all_results: Results, path: Path) -> int:
-    """Write the page if every row has been measured."""
+    """Write the Markdown report if every row has been measured."""
     missing = render.missing(all_results)
     if missing:
         print(f"{path.name} not written; missing results: {', '.join(missing)}")

@@ -21,15 +21,20 @@ _SET = 0
 
 
 def run(session: Session, name: str) -> None:
-    """Fill a log that may not be cleaned yet, roll it, allow the cleaning, and wait for its end."""
-    settings = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "1.0"}
-    session.client.create_topic(name, **settings)
+    """Fill and roll a log, lower min.cleanable.dirty.ratio to trigger compaction, and time the compaction."""
+    config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "1.0"}
+    session.client.create_topic(name, **config)
     size, records = _fill(session, name)
     checkpoint = session.broker.data_directory / "cleaner-offset-checkpoint"
     before = session.cpu_seconds()
     started = time.perf_counter()
     _set_topic_config(session.client, name, "min.cleanable.dirty.ratio", "0.01")
-    eventually(lambda: f"\n{name} 0 " in checkpoint.read_text(), timeout_s=TIMEOUT_S, interval_s=0.005, what="cleaned")
+    eventually(
+        lambda: f"\n{name} 0 " in checkpoint.read_text(),
+        timeout_s=TIMEOUT_S,
+        interval_s=0.005,
+        what="compaction to finish",
+    )
     seconds = time.perf_counter() - started
     session.add_sample(name, size / 1e6 / seconds)
     session.add_cpu_sample(name, session.cpu_seconds() - before, records)
@@ -60,7 +65,7 @@ def _fill(session: Session, topic: str) -> tuple[int, int]:
 
 
 def _check(session: Session, topic: str, size: int) -> None:
-    """Check that about compaction to 1/8 of the log size remains."""
+    """Wait until the log has shrunk to about 1/8 of its original size."""
 
     def is_compacted() -> bool:
         files = (session.broker.data_directory / f"{topic}-0").glob("*.log")

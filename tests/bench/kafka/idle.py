@@ -12,7 +12,7 @@ from tests.bench.members import frame
 CONNECTIONS = 5_000
 CONNECT_BATCH_SIZE = 25
 """Smaller than the listen backlog, to avoid connection retries by the kernel."""
-WORK_S = 1.5
+MEASURE_S = 1.5
 
 
 def run(session: Session, name: str) -> None:
@@ -20,26 +20,26 @@ def run(session: Session, name: str) -> None:
     session.client.create_topic(name)
     request = produce_frame(name)
     response_size = produce_response_size(session.client, request)
-    hello = frame("api_versions", 0)
+    api_versions_request = frame("api_versions", 0)
     count = session.scaled(CONNECTIONS)
     before = process.resident_megabytes(session.broker.pid)
     with contextlib.ExitStack() as stack:
         for first in range(0, count, CONNECT_BATCH_SIZE):
-            few = range(first, min(first + CONNECT_BATCH_SIZE, count))
-            idle = [stack.enter_context(socket.create_connection(session.address, timeout=60)) for _ in few]
+            indexes = range(first, min(first + CONNECT_BATCH_SIZE, count))
+            idle = [stack.enter_context(socket.create_connection(session.address, timeout=60)) for _ in indexes]
             for connection in idle:
-                connection.sendall(hello)
+                connection.sendall(api_versions_request)
             for connection in idle:
                 _receive_response(connection)
         session.add_sample(f"{name}-memory", (process.resident_megabytes(session.broker.pid) - before) * 1e3 / count)
-        working = [stack.enter_context(connect(session.address))]
-        small_requests.run_single_connection(working, request, response_size, small_requests.WARM_UP_S)
-        used = session.cpu_seconds()
+        active_connections = [stack.enter_context(connect(session.address))]
+        small_requests.run_single_connection(active_connections, request, response_size, small_requests.WARM_UP_S)
+        cpu_before = session.cpu_seconds()
         done, seconds = small_requests.run_single_connection(
-            working, request, response_size, max(WORK_S * session.scale, 0.2)
+            active_connections, request, response_size, max(MEASURE_S * session.scale, 0.2)
         )
         session.add_sample(f"{name}-requests", done / seconds)
-        session.add_cpu_sample(f"{name}-requests", session.cpu_seconds() - used, done)
+        session.add_cpu_sample(f"{name}-requests", session.cpu_seconds() - cpu_before, done)
     session.client.delete_topic(name)
 
 

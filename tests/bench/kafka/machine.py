@@ -20,7 +20,7 @@ def describe_environment(directory: Path) -> dict[str, str]:
         "kernel": kernel(),
         "disk": _file_system(directory),
         "Python": python(),
-        "hot modules": compilation_mode(),
+        "build": compilation_mode(),
         "Java": _java(),
         "Apache Kafka": _kafka(),
     }
@@ -59,7 +59,7 @@ def python() -> str:
 
 def compilation_mode() -> str:
     """Return whether a broker started from this tree uses compiled modules."""
-    return _compiled.description()
+    return _compiled.describe_build()
 
 
 def _file_system(directory: Path) -> str:

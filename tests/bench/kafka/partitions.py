@@ -15,7 +15,7 @@ METADATA_VERSION = 12
 MIN_PARTITION_METADATA_BYTES = 24
 """Minimum encoded size of a partition: error, index, leader, epoch, three lists and tags."""
 PRODUCE_VERSION = 9
-PER_REQUEST = 250
+PARTITIONS_PER_REQUEST = 250
 TIMEOUT_S = 240.0
 STEPS = (("partitions-1k", 1_000), ("partitions-5k", 4_000))
 """(name, partitions to add). The steps are cumulative."""
@@ -24,8 +24,8 @@ STEPS = (("partitions-1k", 1_000), ("partitions-5k", 4_000))
 def run(session: Session, _: str) -> None:
     """For each step, create partitions, write a record to each, and restart the broker."""
     total = 0
-    for name, more in STEPS:
-        count = session.scaled(more)
+    for name, added_partitions in STEPS:
+        count = session.scaled(added_partitions)
         total += count
         started = time.perf_counter()
         _create(session.client, name, count)
@@ -59,8 +59,8 @@ def _leads_all(client: RawClient, topic: str, count: int) -> bool:
 
 def _write_into_each(client: RawClient, topic: str, count: int) -> None:
     batch = bytes(build_batch([(None, b"x" * 100)], timestamp=int(time.time() * 1000)))
-    for first in range(0, count, PER_REQUEST):
-        parts = dict.fromkeys(range(first, min(first + PER_REQUEST, count)), batch)
+    for first in range(0, count, PARTITIONS_PER_REQUEST):
+        parts = dict.fromkeys(range(first, min(first + PARTITIONS_PER_REQUEST, count)), batch)
         response = client.request("produce", PRODUCE_VERSION, **produce_values(topic, parts, acks=-1))
         assert all(row.error_code == 0 for row in response.responses[0].partition_responses), response
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from tests.bench.kafka.session import Session
 
 LARGE_BATCHES = {"batch.size": "65536", "linger.ms": "5", "acks": "all"}
-WARM_UP_SHARE = 0.15
-WARM_UP_AMOUNT = 0.7
+UNMEASURED_RECORD_FRACTION = 0.15
+WARM_UP_RUN_SCALE = 0.7
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ WORKLOADS = {
 """In execution order. The workloads with goals run last, when the JIT is fully warm."""
 
 RETAINED_TOPICS = ("produce-1k", "produce-100b", "produce-100b-lz4")
-"""Consumers read these afterwards."""
+"""Topics that are not deleted after their workload, because the consume workloads read them."""
 
 
 def run(session: Session, name: str) -> None:
@@ -44,14 +44,14 @@ def run(session: Session, name: str) -> None:
     if name not in RETAINED_TOPICS:
         _measure(session, name)
         session.client.delete_topic(name)
-    elif name not in session.filled:
-        session.filled[name] = _measure(session, name)
+    elif name not in session.record_counts_by_topic:
+        session.record_counts_by_topic[name] = _measure(session, name)
 
 
 def ensure_filled(session: Session, name: str) -> int:
     """Run the workload if its topic is not yet filled, and return the record count."""
     run(session, name)
-    return session.filled[name]
+    return session.record_counts_by_topic[name]
 
 
 def _measure(session: Session, name: str) -> int:
@@ -63,7 +63,7 @@ def _measure(session: Session, name: str) -> int:
         name,
         count=count,
         record_size=workload.record_size,
-        warm_up=int(count * WARM_UP_SHARE),
+        warm_up=int(count * UNMEASURED_RECORD_FRACTION),
         properties=workload.properties,
     )
     cpu_used = session.cpu_seconds() - before
@@ -78,7 +78,7 @@ def warm_up(session: Session) -> None:
     for number, name in enumerate(("produce-1k", "produce-1k-16k-batches", "produce-100b", "produce-100b-lz4")):
         workload = WORKLOADS[name]
         topic = f"warm-up-{number}"
-        count = session.scaled(int(workload.count * WARM_UP_AMOUNT))
+        count = session.scaled(int(workload.count * WARM_UP_RUN_SCALE))
         session.client.create_topic(topic, workload.partitions)
         session.tools.produce(topic, count=count, record_size=workload.record_size, properties=workload.properties)
         session.tools.consume(topic, count=count, group=topic)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tests.bench.kafka.brokers import ODRADEK
-from tests.bench.kafka.results import CPU, Measurement, Results
+from tests.bench.kafka.results import CPU_KEY_SUFFIX, Measurement, Results
 from tests.bench.kafka.rows import SECTIONS, Row, Section
 
 INTRODUCTION_FILE = Path(__file__).with_name("introduction.md")
@@ -56,7 +56,7 @@ def goal_text(row: Row) -> str:
 def cells(row: Row, results: Results) -> list[str]:
     """Return a row's table cells in column order."""
     measured = results.keys.get(row.key, Measurement())
-    cpu_used = results.keys.get(row.key + CPU, Measurement())
+    cpu_used = results.keys.get(row.key + CPU_KEY_SUFFIX, Measurement())
     ratio = measured.ratio(ODRADEK, row.compared_with)
     return [
         row.title,
@@ -133,7 +133,7 @@ def document(results: Results) -> str:
         "## Environment",
         "",
         *(f"- {name}: {value}" for name, value in results.environment.items()),
-        *_origins(results),
+        *_provenance_lines(results),
         "",
     ]
     lines += ["## Results", ""]
@@ -144,7 +144,7 @@ def document(results: Results) -> str:
     return "\n".join(lines)
 
 
-def _origins(results: Results) -> list[str]:
+def _provenance_lines(results: Results) -> list[str]:
     """List the date, commit and command that produced each group of rows."""
     by_origin: dict[str, list[str]] = {}
     for section in SECTIONS:

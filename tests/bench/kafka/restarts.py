@@ -16,7 +16,7 @@ def recovery(session: Session, name: str) -> None:
     reconnect(session)
     session.client.wait_for_topic(TOPIC, produce.WORKLOADS[TOPIC].partitions)
     session.check_record_count(TOPIC, produce.WORKLOADS[TOPIC].partitions, record_count + 1)
-    session.filled[TOPIC] += 1
+    session.record_counts_by_topic[TOPIC] += 1
 
 
 def clean(session: Session, name: str) -> None:
@@ -27,4 +27,4 @@ def clean(session: Session, name: str) -> None:
     session.add_sample(f"{name}-stop", time.perf_counter() - start_time)
     session.add_sample(f"{name}-start", start(session.broker, TOPIC))
     reconnect(session)
-    session.filled[TOPIC] += 1
+    session.record_counts_by_topic[TOPIC] += 1

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-CPU = ".cpu"
+CPU_KEY_SUFFIX = ".cpu"
 
 
 @dataclasses.dataclass(slots=True)
@@ -42,18 +42,20 @@ class Measurement:
 
     def ratio(self, ours: str, theirs: str) -> float | None:
         """Return the ratio of the medians, or None if one is missing. 0/0 is treated as 1."""
-        numerator, other = self.median(ours), self.median(theirs)
-        if numerator is None or other is None:
+        numerator, denominator = self.median(ours), self.median(theirs)
+        if numerator is None or denominator is None:
             return None
-        return numerator / other if other else 1.0 if numerator == other else math.inf
+        return numerator / denominator if denominator else 1.0 if numerator == denominator else math.inf
 
 
 class Results:
-    """All keys of a run or of a file."""
+    """The measurements of one or more runs by key, and a description of their environment."""
 
-    def __init__(self, keys: Mapping[str, Measurement] | None = None, facts: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, keys: Mapping[str, Measurement] | None = None, environment: Mapping[str, str] | None = None
+    ) -> None:
         self.keys = dict(keys or {})
-        self.environment = dict(facts or {})
+        self.environment = dict(environment or {})
 
     def add_sample(self, key: str, side: str, value: float) -> None:
         """Add a sample."""
@@ -76,7 +78,7 @@ class Results:
             for text in measured.failures:
                 self.fail(key, text)
 
-    def stamp(self, *, commit: str, date: str, command: str) -> None:
+    def set_provenance(self, *, commit: str, date: str, command: str) -> None:
         """Set the provenance of all keys."""
         for measured in self.keys.values():
             measured.commit, measured.date, measured.command = commit, date, command

@@ -3,7 +3,7 @@
 import dataclasses
 
 from tests.bench.kafka.brokers import BASELINE, KAFKA
-from tests.bench.kafka.results import CPU
+from tests.bench.kafka.results import CPU_KEY_SUFFIX
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,10 +68,10 @@ GOALS = Section(
         _higher_is_better(
             "one-in-flight-64", "sequential single-record requests, 64 connections", "requests/s", 1.0, 1.5
         ),
-        _lower_is_better("produce-1k" + CPU, "broker CPU, produce 1 KiB", CPU_UNIT, 1.0, 0.5),
-        _lower_is_better("produce-100b" + CPU, "broker CPU, produce 100 B", CPU_UNIT, 1.0, 0.5),
-        _lower_is_better("consume-1k" + CPU, "broker CPU, consume 1 KiB", CPU_UNIT, 1.0, 0.5),
-        _lower_is_better("consume-100b" + CPU, "broker CPU, consume 100 B", CPU_UNIT, 1.0, 0.5),
+        _lower_is_better("produce-1k" + CPU_KEY_SUFFIX, "broker CPU, produce 1 KiB", CPU_UNIT, 1.0, 0.5),
+        _lower_is_better("produce-100b" + CPU_KEY_SUFFIX, "broker CPU, produce 100 B", CPU_UNIT, 1.0, 0.5),
+        _lower_is_better("consume-1k" + CPU_KEY_SUFFIX, "broker CPU, consume 1 KiB", CPU_UNIT, 1.0, 0.5),
+        _lower_is_better("consume-100b" + CPU_KEY_SUFFIX, "broker CPU, consume 100 B", CPU_UNIT, 1.0, 0.5),
         _lower_is_better("memory", "RSS under load", "MB", 1 / 6, 1 / 10),
         _lower_is_better("start", "startup with an empty log directory", "s", 1 / 5, 1 / 10),
         _lower_is_better("partitions-5k-start", "5,000 partitions: clean restart", "s", 1.0, 0.5),

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.bench.kafka import brokers, process
 from tests.bench.kafka.brokers import Broker
-from tests.bench.kafka.results import CPU, Results
+from tests.bench.kafka.results import CPU_KEY_SUFFIX, Results
 from tests.bench.kafka.tools import PerfTools
 from tests.support import batches
 from tests.support.raw_client import ConnectionClosed, RawClient
@@ -24,7 +24,10 @@ _POLL_INTERVAL_S = 0.005
 
 @dataclasses.dataclass(slots=True)
 class Session:
-    """The context passed to each workload. `prefix` is prepended to all result keys."""
+    """The context passed to each workload.
+
+    `side` names the broker under test ("odradek" or "kafka"). `prefix` is prepended to all result keys.
+    """
 
     side: str
     broker: Broker
@@ -33,11 +36,11 @@ class Session:
     results: Results
     scale: float = 1.0
     prefix: str = ""
-    filled: dict[str, int] = dataclasses.field(default_factory=dict)
+    record_counts_by_topic: dict[str, int] = dataclasses.field(default_factory=dict)
 
     @property
     def address(self) -> tuple[str, int]:
-        """Return where the broker listens."""
+        """The broker's host and port."""
         return self.broker.host, self.broker.port
 
     def scaled(self, count: int) -> int:
@@ -50,7 +53,7 @@ class Session:
 
     def add_cpu_sample(self, key: str, seconds: float, records: int) -> None:
         """Add a sample of CPU seconds per million records."""
-        self.add_sample(key + CPU, seconds * 1e6 / records)
+        self.add_sample(key + CPU_KEY_SUFFIX, seconds * 1e6 / records)
 
     def cpu_seconds(self) -> float:
         """Return the broker's CPU seconds since startup."""

@@ -8,14 +8,14 @@ from tests.bench.kafka.session import Session
 
 CONSUMERS = 50
 INTERVAL_S = 0.01
-"""A hundred records a second, five thousand deliveries."""
+"""Time between records. 100 records per second to 50 consumers make 5,000 deliveries per second."""
 WARM_UP_RECORDS = 50
 RECORDS = 300
 MAX_WAIT_MS = 500
 
 
 def run(session: Session, name: str) -> None:
-    """Record p50 and p99 across all deliveries, and the broker's CPU time per million."""
+    """Record p50 and p99 across all deliveries, and the broker's CPU time per million deliveries."""
     session.client.create_topic(name)
     with open_pool(session.address, CONSUMERS + 1) as pool:
         readers = [TailReader(name, 0, MAX_WAIT_MS) for _ in range(CONSUMERS)]

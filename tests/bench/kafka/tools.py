@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.support.tool_host import CommandResult, ToolHost
 
-# As Kafka's scripts start these tools, with a heap that holds ten consumers.
+# The JVM options of Kafka's scripts, with a heap that is large enough for ten consumers.
 JVM_OPTIONS = ("-Xmx1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-Xshare:auto")
 TIMEOUT_S = 180.0
 
@@ -77,19 +77,19 @@ class PerfTools:
 
     def __init__(self, bootstrap: str) -> None:
         self._bootstrap = bootstrap
-        self._started: ToolHost | None = None
+        self._running_host: ToolHost | None = None
 
     @property
     def _host(self) -> ToolHost:
-        if self._started is None:
-            self._started = ToolHost(JVM_OPTIONS)
-        return self._started
+        if self._running_host is None:
+            self._running_host = ToolHost(JVM_OPTIONS)
+        return self._running_host
 
     def close(self) -> None:
         """End the JVM; a later use starts another."""
-        if self._started is not None:
-            self._started.close()
-            self._started = None
+        if self._running_host is not None:
+            self._running_host.close()
+            self._running_host = None
 
     def produce(
         self,

@@ -67,12 +67,19 @@ SESSION_TYPES = {
 
 def names() -> list[str]:
     """Return the full names of all workloads."""
-    return [*(kind.prefix + name for kind in SESSION_TYPES.values() for name in kind.workloads), baseline.NAME]
+    return [
+        *(session_type.prefix + name for session_type in SESSION_TYPES.values() for name in session_type.workloads),
+        baseline.NAME,
+    ]
 
 
-def select(kind: SessionType, only: list[str]) -> dict[str, Workload]:
+def select(session_type: SessionType, only: list[str]) -> dict[str, Workload]:
     """Return the workloads of a session type that match `only`."""
-    return {name: workload for name, workload in kind.workloads.items() if is_selected(kind.prefix + name, only)}
+    return {
+        name: workload
+        for name, workload in session_type.workloads.items()
+        if is_selected(session_type.prefix + name, only)
+    }
 
 
 def is_selected(name: str, only: list[str]) -> bool:

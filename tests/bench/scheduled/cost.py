@@ -1,4 +1,9 @@
-"""Measures broker CPU time per produce and fetch for immediate and scheduled topics."""
+"""Measures broker CPU time per produce and fetch for immediate and scheduled topics.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
+uncertainty margin has passed. It is then due. The delivery watermark is the offset of the first pending batch, and
+consumers cannot read past it.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,8 +14,8 @@ from tests.support import wire
 from tests.support.raw_client import RawClient, produce_values
 
 REQUESTS = 30_000
-PER_BLOCK = 50
-WINDOW = 4
+REQUESTS_PER_SEND = 50
+MAX_IN_FLIGHT = 4
 DUE_DELAY_MS, PENDING_DELAY_MS = -60_000, 86_400_000
 """Timestamps relative to now for batches that are already due and for those that stay pending."""
 
@@ -68,8 +73,13 @@ def _fetch(broker: PinnedBroker, client: RawClient, topic: str) -> float:
 def _measure_cpu_us(broker: PinnedBroker, client: RawClient, frame: bytes) -> float:
     """Send the request repeatedly and return the CPU microseconds per request."""
     client.socket.sendall(frame)
-    response_size = (len(client.receive_frame()) + 4) * PER_BLOCK
+    response_size = (len(client.receive_frame()) + 4) * REQUESTS_PER_SEND
     with connect(client.address) as connection:
         usage = Usage(broker)
-        send_pipelined(connection, [frame * PER_BLOCK] * (REQUESTS // PER_BLOCK), lambda _: response_size, WINDOW)
+        send_pipelined(
+            connection,
+            [frame * REQUESTS_PER_SEND] * (REQUESTS // REQUESTS_PER_SEND),
+            lambda _: response_size,
+            MAX_IN_FLIGHT,
+        )
         return usage.cpu_us() / REQUESTS

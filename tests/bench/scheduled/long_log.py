@@ -2,6 +2,10 @@
 
 When the first pending batch becomes due, the broker scans batch headers to find the next one. The scan must not delay
 other clients or startup.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
+uncertainty margin has passed. It is then due. The delivery watermark is the offset of the first pending batch, and
+consumers cannot read past it.
 """
 
 import time
@@ -25,9 +29,9 @@ from tests.support.raw_client import RawClient, produce_values
 
 BATCH_BYTES = 1024
 BATCHES = 1024 * MEBIBYTE // BATCH_BYTES
-PER_BLOCK = 64
-WINDOW = 4
-HEAD_AFTER_MS = 90_000
+REQUESTS_PER_SEND = 64
+MAX_IN_FLIGHT = 4
+FIRST_BATCH_DELAY_MS = 90_000
 SEGMENTS = {"one segment": 2048 * MEBIBYTE - 1, "segments of 64 MiB": 64 * MEBIBYTE}
 TOPIC = "t"
 
@@ -41,7 +45,7 @@ def run(directory: Path) -> Iterator[Result]:
 def _measure(directory: Path, name: str, segment_bytes: int) -> Iterator[Result]:
     with running_broker(directory) as (broker, client):
         client.create_topic(TOPIC, delivery_mode="scheduled", segment_bytes=str(segment_bytes))
-        due_ms = now_ms() + HEAD_AFTER_MS
+        due_ms = now_ms() + FIRST_BATCH_DELAY_MS
         client.append(TOPIC, batch_at(due_ms), acks=1)
         _fill(client)
         end = BATCHES + 1
@@ -61,7 +65,7 @@ def _measure(directory: Path, name: str, segment_bytes: int) -> Iterator[Result]
         yield Result("... max latency of another client", "ms", latencies[-1:])
         yield Result("... p99 latency of another client", "ms", [latencies[len(latencies) * 99 // 100]])
         yield Result("... CPU time", "ms", [cpu_us / 1000])
-        ready, caught_up = restart(broker, lambda again: again.end_offset(TOPIC) == end)
+        ready, caught_up = restart(broker, lambda new_client: new_client.end_offset(TOPIC) == end)
         yield Result("... restart after SIGKILL: ready", "s", [ready], "<= 2")
         yield Result("... startup including watermark catch-up", "s", [caught_up])
 
@@ -70,9 +74,9 @@ def _fill(client: RawClient) -> None:
     batch = batch_at(now_ms() - 60_000, BATCH_BYTES - 61 - 12)
     _, frame = client.frame("produce", 9, **produce_values(TOPIC, {0: batch}, acks=1))
     client.socket.sendall(frame)
-    response_size = (len(client.receive_frame()) + 4) * PER_BLOCK
+    response_size = (len(client.receive_frame()) + 4) * REQUESTS_PER_SEND
     with connect(client.address) as connection:
-        blocks = [frame * PER_BLOCK] * (BATCHES // PER_BLOCK)
-        send_pipelined(connection, blocks[1:], lambda _: response_size, WINDOW)
-        remaining = PER_BLOCK - 1
-        send_pipelined(connection, [frame * remaining], lambda _: response_size // PER_BLOCK * remaining, 1)
+        blocks = [frame * REQUESTS_PER_SEND] * (BATCHES // REQUESTS_PER_SEND)
+        send_pipelined(connection, blocks[1:], lambda _: response_size, MAX_IN_FLIGHT)
+        remaining = REQUESTS_PER_SEND - 1
+        send_pipelined(connection, [frame * remaining], lambda _: response_size // REQUESTS_PER_SEND * remaining, 1)

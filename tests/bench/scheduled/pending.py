@@ -1,6 +1,10 @@
 """Measures 100,000 pending batches in 100 and 1,000 partitions: memory, idle CPU, restart and release.
 
 Memory is compared with that of the same batches in an immediate topic.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp has passed. It
+is then due, and the broker releases it, that is, makes it visible. Lateness is the time from becoming due until a
+consumer receives the batch.
 """
 
 import statistics
@@ -91,15 +95,15 @@ def _measure_idle(broker: PinnedBroker) -> Iterator[Result]:
     before = scrape(broker)
     usage = Usage(broker)
     time.sleep(IDLE_S)
-    percent, samples = usage.cpu_percent(), usage.wakeups_per_s()
+    percent, wakeups_per_s = usage.cpu_percent(), usage.wakeups_per_s()
     passes = _total(scrape(broker), WAKE_UPS) - _total(before, WAKE_UPS)
     yield Result("... idle: scheduler passes", "/s", [passes / IDLE_S], "<= 1")
-    yield Result("... idle: event loop wakeups", "/s", [samples])
+    yield Result("... idle: event loop wakeups", "/s", [wakeups_per_s])
     yield Result("... idle: CPU usage", "%", [percent])
 
 
-def _total(page: dict[str, dict[frozenset[tuple[str, str]], float]], name: str) -> float:
-    return sum(page[name].values())
+def _total(metrics: dict[str, dict[frozenset[tuple[str, str]], float]], name: str) -> float:
+    return sum(metrics[name].values())
 
 
 def _measure_release(directory: Path, partitions: int) -> Iterator[Result]:
@@ -108,12 +112,12 @@ def _measure_release(directory: Path, partitions: int) -> Iterator[Result]:
         client.create_topic(TOPIC, partitions, delivery_mode="scheduled")
         due_ms = now_ms() + 8_000 + 10 * partitions
         fill(client, TOPIC, range(partitions), batch_at(due_ms), BATCHES // partitions)
-        with open_pool(client.address, partitions) as load:
+        with open_pool(client.address, partitions) as pool:
             for index in range(partitions):
-                load.send(index, poll_frame(TOPIC, index, 0, 120_000))
+                pool.send(index, poll_frame(TOPIC, index, 0, 120_000))
             wait_for(due_ms)
             probe = Probe(client.address)
-            lateness_ms = lateness(load, due_ms)
+            lateness_ms = lateness(pool, due_ms)
             wait_until_visible(client, TOPIC, partitions, BATCHES // partitions)
             caught_up = now_ms() - due_ms - UNCERTAINTY_MS
             samples = probe.stop()
@@ -122,12 +126,12 @@ def _measure_release(directory: Path, partitions: int) -> Iterator[Result]:
         yield Result("... max latency of another client", "ms", samples[-1:])
 
 
-def lateness(load: ConnectionPool, at_ms: int) -> list[float]:
+def lateness(pool: ConnectionPool, at_ms: int) -> list[float]:
     """Receive one response per connection and return their lateness in milliseconds."""
     due_ms = at_ms + UNCERTAINTY_MS
     lateness_ms: list[float] = []
-    while len(lateness_ms) < len(load):
-        for _, response in load.poll_responses():
+    while len(lateness_ms) < len(pool):
+        for _, response in pool.poll_responses():
             lateness_ms.append(time.time() * 1000 - due_ms)
             assert len(response) > 100, "empty fetch response"
     assert min(lateness_ms) >= 0, f"early by {-min(lateness_ms)} ms"

@@ -1,4 +1,9 @@
-"""Measures 5,000 long polls on scheduled partitions: memory, idle CPU, append overhead and release."""
+"""Measures 5,000 long polls on scheduled partitions: memory, idle CPU, append overhead and release.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp has passed. It
+is then due, and the broker releases it, that is, makes it visible. Lateness is the time from becoming due until a
+consumer receives the batch.
+"""
 
 import time
 from collections.abc import Iterator
@@ -30,9 +35,9 @@ def run(directory: Path) -> Iterator[Result]:
         fill(client, TOPIC, range(PARTITIONS), batch_at(due_ms), 1)
         without_polls_us = _measure_append_cpu_us(broker, client, due_ms)
         before = broker.resident_bytes()
-        with open_pool(client.address, POLLS) as load:
+        with open_pool(client.address, POLLS) as pool:
             connected = broker.resident_bytes()
-            _start_long_polls(load)
+            _start_long_polls(pool)
             time.sleep(1)
             polling_bytes = broker.resident_bytes()
             yield Result(
@@ -50,7 +55,7 @@ def run(directory: Path) -> Iterator[Result]:
             yield Result("... 50 long polls waiting", "us", [with_polls_us])
             wait_for(due_ms)
             probe, usage = Probe(client.address), Usage(broker)
-            lateness_ms = lateness(load, due_ms)
+            lateness_ms = lateness(pool, due_ms)
             cpu_us = usage.cpu_us()
             latencies = probe.stop()
         yield from summarize_lateness(f"{POLLS:,} long polls released simultaneously", lateness_ms)
@@ -58,9 +63,9 @@ def run(directory: Path) -> Iterator[Result]:
         yield Result("... CPU time per fetch", "us", [cpu_us / POLLS])
 
 
-def _start_long_polls(load: ConnectionPool) -> None:
+def _start_long_polls(pool: ConnectionPool) -> None:
     for index in range(POLLS):
-        load.send(index, poll_frame(TOPIC, index % PARTITIONS, 0, WAIT_MS))
+        pool.send(index, poll_frame(TOPIC, index % PARTITIONS, 0, WAIT_MS))
 
 
 def _measure_append_cpu_us(broker: PinnedBroker, client: RawClient, at_ms: int) -> float:

@@ -17,8 +17,8 @@ UNCERTAINTY_MS = 250
 
 FETCH_VERSION = 11
 _PRODUCE_VERSION = 9
-_PER_REQUEST = 200
-_WINDOW = 8
+_PARTITIONS_PER_REQUEST = 200
+_MAX_IN_FLIGHT = 8
 _TIMEOUT_S = 60.0
 
 
@@ -53,7 +53,10 @@ def batch_at(timestamp_ms: int, size: int = 100) -> bytes:
 
 def fill(client: RawClient, topic: str, partitions: Sequence[int], batch: bytes, count: int) -> None:
     """Append the batch `count` times to each partition."""
-    groups = [partitions[first : first + _PER_REQUEST] for first in range(0, len(partitions), _PER_REQUEST)]
+    groups = [
+        partitions[first : first + _PARTITIONS_PER_REQUEST]
+        for first in range(0, len(partitions), _PARTITIONS_PER_REQUEST)
+    ]
     frames = [
         frame("produce", _PRODUCE_VERSION, **produce_values(topic, dict.fromkeys(group, batch), acks=1))
         for group in groups
@@ -62,7 +65,7 @@ def fill(client: RawClient, topic: str, partitions: Sequence[int], batch: bytes,
     for number in range(count * len(frames)):
         client.socket.sendall(frames[number % len(frames)])
         waiting += 1
-        if waiting == _WINDOW or number == count * len(frames) - 1:
+        if waiting == _MAX_IN_FLIGHT or number == count * len(frames) - 1:
             for _ in range(waiting):
                 _, response = client.receive("produce", _PRODUCE_VERSION)
                 rows = response.responses[0].partition_responses
@@ -80,9 +83,9 @@ def visible_ends(client: RawClient, topic: str, partitions: int) -> list[int]:
 
 def wait_until_visible(client: RawClient, topic: str, partitions: int, end: int) -> None:
     """Poll until every partition is visible up to the offset `end`."""
-    requested = [end] * partitions
+    expected = [end] * partitions
     eventually(
-        lambda: visible_ends(client, topic, partitions) == requested,
+        lambda: visible_ends(client, topic, partitions) == expected,
         interval_s=0.002,
         what=f"visible end offsets {end}",
     )
@@ -126,8 +129,8 @@ class Usage:
     def __init__(self, broker: PinnedBroker) -> None:
         self._pid = broker.pid
         self._cpu_ns = self._cpu()
-        self._waits = self._switches()
-        self._began = time.perf_counter()
+        self._initial_switches = self._switches()
+        self._start_time = time.perf_counter()
 
     def _cpu(self) -> int:
         tasks = Path(f"/proc/{self._pid}/task").glob("*/schedstat")
@@ -145,8 +148,8 @@ class Usage:
 
     def cpu_percent(self) -> float:
         """Return the CPU utilization as a percentage of one core."""
-        return self.cpu_us() / 1e4 / (time.perf_counter() - self._began)
+        return self.cpu_us() / 1e4 / (time.perf_counter() - self._start_time)
 
     def wakeups_per_s(self) -> float:
         """Return the event loop thread's voluntary context switches per second."""
-        return (self._switches() - self._waits) / (time.perf_counter() - self._began)
+        return (self._switches() - self._initial_switches) / (time.perf_counter() - self._start_time)

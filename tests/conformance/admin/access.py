@@ -39,15 +39,15 @@ def credentials() -> list[Step]:
         "too many iterations": alter(_upsert(user, iterations=16385)),
         "no iterations": alter(_upsert(user, iterations=0)),
         "iterations -1": alter(_upsert(user, iterations=-1)),
-        "a mechanism twice": alter(_upsert(user), _upsert(user)),
+        "duplicate mechanism": alter(_upsert(user), _upsert(user)),
         "upsert and delete": alter(_upsert(user), deletions=(_delete(user),)),
         "delete missing credential": alter(deletions=(_delete(user),)),
         "delete with empty user": alter(deletions=(_delete(""),)),
         "delete by an unknown mechanism": alter(deletions=(_delete(user, 9),)),
         "delete twice": alter(deletions=(_delete(user), _delete(user))),
         "one good, one bad": alter(_upsert(user), _upsert(other, iterations=1)),
-        "of one user one good, one bad": alter(_upsert(other), _upsert(other, SHA_512, 1)),
-        "of one user one good, one bad deletion": alter(_upsert(other), deletions=(_delete(other, SHA_512),)),
+        "valid and invalid upsert for one user": alter(_upsert(other), _upsert(other, SHA_512, 1)),
+        "valid upsert and invalid deletion for one user": alter(_upsert(other), deletions=(_delete(other, SHA_512),)),
     }
     return [
         Step("describe unknown user", "describe_user_scram_credentials", 0, describe(user)),
@@ -107,7 +107,7 @@ def acls() -> list[Step]:
                 Step(f"delete, v{version}", "delete_acls", version, {"filters": [acl_filter()]}),
             )
         ),
-        Step("describe of one", "describe_acls", 3, acl_filter(resource_name_filter="{t}", resource_type_filter=2)),
+        Step("describe one topic", "describe_acls", 3, acl_filter(resource_name_filter="{t}", resource_type_filter=2)),
         Step("create two", "create_acls", 3, {"creations": [acl(), acl(resource_name="")]}),
         Step("create none", "create_acls", 3, {"creations": []}),
         Step("delete two", "delete_acls", 3, {"filters": [acl_filter(), acl_filter(resource_type_filter=2)]}),

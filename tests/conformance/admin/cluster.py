@@ -31,8 +31,8 @@ def elections() -> list[Step]:
         "illegal topic": [("a b", [0])],
         "empty topic": [("", [0])],
         "no partitions": [("{t}", [])],
-        "some of each": [("{t}", [0, 9]), ("{t}-unknown", [0])],
-        "a partition twice": [("{t}", [0, 0])],
+        "known and unknown partitions": [("{t}", [0, 9]), ("{t}-unknown", [0])],
+        "duplicate partition": [("{t}", [0, 0])],
     }
     for name, partitions in cases.items():
         steps += [
@@ -55,8 +55,8 @@ def features() -> list[Step]:
         "unknown feature": [_feature("no.such.feature", 1)],
         "no name": [_feature("", 1)],
         "unknown feature to 0": [_feature("no.such.feature", 0, 2)],
-        "metadata version as it is": [_feature("metadata.version", 29)],
-        "metadata version as it is, safe downgrade": [_feature("metadata.version", 29, 2)],
+        "metadata version unchanged": [_feature("metadata.version", 29)],
+        "metadata version unchanged, safe downgrade": [_feature("metadata.version", 29, 2)],
         "metadata version too high": [_feature("metadata.version", 500)],
         "metadata version down as upgrade": [_feature("metadata.version", 28)],
         "metadata version down, safe": [_feature("metadata.version", 28, 2)],
@@ -66,12 +66,12 @@ def features() -> list[Step]:
         "metadata version below the lowest": [_feature("metadata.version", 6, 3)],
         "metadata version to 0": [_feature("metadata.version", 0, 3)],
         "negative level": [_feature("metadata.version", -1)],
-        "kraft version as it is": [_feature("kraft.version", 1)],
+        "kraft version unchanged": [_feature("kraft.version", 1)],
         "kraft version too high": [_feature("kraft.version", 9)],
         "kraft version down": [_feature("kraft.version", 0, 2)],
         "unknown type": [_feature("metadata.version", 29, 7)],
         "type 0": [_feature("metadata.version", 29, 0)],
-        "a feature twice": [_feature("metadata.version", 29), _feature("metadata.version", 28, 2)],
+        "duplicate feature": [_feature("metadata.version", 29), _feature("metadata.version", 28, 2)],
         "group version too high": [_feature("group.version", 5)],
         "transaction version too high": [_feature("transaction.version", 5)],
         "one good, one bad": [_feature("metadata.version", 29), _feature("no.such.feature", 1)],
@@ -80,7 +80,7 @@ def features() -> list[Step]:
     for name, updates in cases.items():
         values = {"timeout_ms": 15000, "feature_updates": updates, "validate_only": True}
         steps += [Step(f"{name}, v{version}", "update_features", version, values) for version in (1, 2)]
-    for name in ("unknown feature", "metadata version as it is", "metadata version too high"):
+    for name in ("unknown feature", "metadata version unchanged", "metadata version too high"):
         rows = [
             {"feature": row["feature"], "max_version_level": row["max_version_level"], "allow_downgrade": False}
             for row in cases[name]
@@ -135,13 +135,15 @@ def quorum() -> list[Step]:
 def topics() -> list[Step]:
     """Send mostly invalid requests to create and delete topics, partitions and records."""
 
-    def create(name: str, partitions: int = 1, factor: int = 1, **fields: Any) -> dict[str, Any]:
-        row = {"name": name, "num_partitions": partitions, "replication_factor": factor, **fields}
+    def create(name: str, partitions: int = 1, replication_factor: int = 1, **fields: Any) -> dict[str, Any]:
+        row = {"name": name, "num_partitions": partitions, "replication_factor": replication_factor, **fields}
         return {"topics": [row], "timeout_ms": 15000, "validate_only": True}
 
-    def with_assignment(*rows: tuple[int, list[int]], partitions: int = -1, factor: int = -1) -> dict[str, Any]:
+    def with_assignment(
+        *rows: tuple[int, list[int]], partitions: int = -1, replication_factor: int = -1
+    ) -> dict[str, Any]:
         assignments = [{"partition_index": partition_id, "broker_ids": brokers} for partition_id, brokers in rows]
-        return create("{t}-n", partitions, factor, assignments=assignments)
+        return create("{t}-n", partitions, replication_factor, assignments=assignments)
 
     def add_partitions(name: str, count: int, assignments: list[list[int]] | None = None) -> dict[str, Any]:
         rows = None if assignments is None else [{"broker_ids": brokers} for brokers in assignments]
@@ -173,13 +175,13 @@ def topics() -> list[Step]:
         Step("assign unknown broker", "create_topics", 7, with_assignment((0, [99]))),
         Step("assign a broker twice", "create_topics", 7, with_assignment((0, [1, 1]))),
         Step("assign a partition twice", "create_topics", 7, with_assignment((0, [1]), (0, [1]))),
-        Step("assign with a factor", "create_topics", 7, with_assignment((0, [1]), factor=1)),
+        Step("assign with a factor", "create_topics", 7, with_assignment((0, [1]), replication_factor=1)),
         Step("assign with partitions", "create_topics", 7, with_assignment((0, [1]), partitions=1)),
-        Step("same number", "create_partitions", 3, add_partitions("{t}", 2)),
-        Step("fewer", "create_partitions", 3, add_partitions("{t}", 1)),
-        Step("none at all", "create_partitions", 3, add_partitions("{t}", 0)),
-        Step("more", "create_partitions", 3, add_partitions("{t}", 5)),
-        Step("more of an unknown topic", "create_partitions", 3, add_partitions("{t}-unknown", 5)),
+        Step("same partition count", "create_partitions", 3, add_partitions("{t}", 2)),
+        Step("lower partition count", "create_partitions", 3, add_partitions("{t}", 1)),
+        Step("partition count 0", "create_partitions", 3, add_partitions("{t}", 0)),
+        Step("higher partition count", "create_partitions", 3, add_partitions("{t}", 5)),
+        Step("add partitions to unknown topic", "create_partitions", 3, add_partitions("{t}-unknown", 5)),
         Step("too few assignments", "create_partitions", 3, add_partitions("{t}", 5, [[1]])),
         Step("add partitions on unknown broker", "create_partitions", 3, add_partitions("{t}", 3, [[99]])),
         Step("add partitions without replicas", "create_partitions", 3, add_partitions("{t}", 3, [[]])),

@@ -12,7 +12,7 @@ TOPIC, BROKER, LOGGER, CLIENT_METRICS, GROUP = 2, 4, 8, 16, 32
 SET, DELETE, APPEND, SUBTRACT = range(4)
 
 
-def _change(
+def _incremental_alter_request(
     resource_type: int, name: str, *changes: tuple[str, int, str | None], validate_only: bool = False
 ) -> dict[str, Any]:
     rows = [{"name": key, "config_operation": operation, "value": value} for key, operation, value in changes]
@@ -20,13 +20,13 @@ def _change(
     return {"resources": [resource], "validate_only": validate_only}
 
 
-def _replace(resource_type: int, name: str, **configs: str | None) -> dict[str, Any]:
+def _alter_request(resource_type: int, name: str, **configs: str | None) -> dict[str, Any]:
     rows = [{"name": key.replace("_", "."), "value": value} for key, value in configs.items()]
     resource = {"resource_type": resource_type, "resource_name": name, "configs": rows}
     return {"resources": [resource], "validate_only": False}
 
 
-def _describe(resource_type: int, name: str, *keys: str, synonyms: bool = True) -> dict[str, Any]:
+def _describe_request(resource_type: int, name: str, *keys: str, synonyms: bool = True) -> dict[str, Any]:
     resource = {"resource_type": resource_type, "resource_name": name, "configuration_keys": list(keys) or None}
     return {"resources": [resource], "include_synonyms": synonyms, "include_documentation": False}
 
@@ -36,27 +36,32 @@ def _validation_steps(
 ) -> list[Step]:
     """Return one validate-only step per change."""
     return [
-        Step(name, "incremental_alter_configs", 1, _change(resource_type, resource, *rows, validate_only=True))
+        Step(
+            name,
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, resource, *rows, validate_only=True),
+        )
         for name, rows in changes.items()
     ]
 
 
 def config_lists() -> list[Step]:
-    """List resources of each kind."""
+    """List the config resources of each type."""
     cases: dict[str, list[int]] = {
-        "all kinds": [],
+        "all resource types": [],
         "topics": [TOPIC],
         "brokers": [BROKER],
         "loggers": [LOGGER],
         "client metrics": [CLIENT_METRICS],
         "groups": [GROUP],
-        "two kinds": [CLIENT_METRICS, GROUP],
-        "a kind twice": [BROKER, BROKER],
-        "kind 0": [0],
-        "kind 1": [1],
-        "kind 99": [99],
+        "two resource types": [CLIENT_METRICS, GROUP],
+        "duplicate resource type": [BROKER, BROKER],
+        "resource type 0": [0],
+        "resource type 1": [1],
+        "resource type 99": [99],
         "valid and invalid type": [BROKER, 99],
-        "a negative kind": [-1],
+        "negative resource type": [-1],
     }
     return [
         Step("client metrics only", "list_config_resources", 0, {}),
@@ -86,7 +91,7 @@ def client_metrics() -> list[Step]:
         "subtract from metrics": [("metrics", SUBTRACT, "a.b")],
         "append to interval": [("interval.ms", APPEND, "1000")],
         "match": [("match", SET, "client_id=a.*,client_software_name=apache-kafka-java")],
-        "match of all names": [
+        "match with all selectors": [
             (
                 "match",
                 SET,
@@ -94,9 +99,9 @@ def client_metrics() -> list[Step]:
                 "client_source_address=.*,client_source_port=.*",
             )
         ],
-        "match of an unknown name": [("match", SET, "color=red")],
+        "match with unknown selector": [("match", SET, "color=red")],
         "match without a pattern": [("match", SET, "client_id")],
-        "match with two signs": [("match", SET, "client_id=a=b")],
+        "match with two equals signs": [("match", SET, "client_id=a=b")],
         "match with a bad pattern": [("match", SET, "client_id=(")],
         "empty match": [("match", SET, "")],
         "append to match": [("match", APPEND, "client_id=b")],
@@ -104,34 +109,61 @@ def client_metrics() -> list[Step]:
         "delete an unknown key": [("no.such.key", DELETE, None)],
         "delete a key": [("interval.ms", DELETE, None)],
         "null": [("interval.ms", SET, None)],
-        "a key twice": [("interval.ms", SET, "1000"), ("interval.ms", SET, "2000")],
+        "duplicate key": [("interval.ms", SET, "1000"), ("interval.ms", SET, "2000")],
         "unknown operation": [("interval.ms", 9, "1000")],
     }
     return [
-        Step("describe unknown resource", "describe_configs", 4, _describe(resource_type, name)),
-        Step("describe without a name", "describe_configs", 4, _describe(resource_type, "")),
+        Step("describe unknown resource", "describe_configs", 4, _describe_request(resource_type, name)),
+        Step("describe without a name", "describe_configs", 4, _describe_request(resource_type, "")),
         *_validation_steps(resource_type, name, cases),
-        Step("no name", "incremental_alter_configs", 1, _change(resource_type, "", ("interval.ms", SET, "1000"))),
-        Step("nothing has changed", "list_config_resources", 0, {}),
-        Step("create", "incremental_alter_configs", 1, _change(resource_type, name, ("interval.ms", SET, "1000"))),
-        Step("describe", "describe_configs", 4, _describe(resource_type, name)),
-        Step("describe without synonyms", "describe_configs", 4, _describe(resource_type, name, synonyms=False)),
-        Step("describe one key", "describe_configs", 4, _describe(resource_type, name, "match")),
-        Step("describe an unknown key", "describe_configs", 4, _describe(resource_type, name, "nothing")),
+        Step(
+            "no name",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, "", ("interval.ms", SET, "1000")),
+        ),
+        Step("list after validation", "list_config_resources", 0, {}),
+        Step(
+            "create",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, name, ("interval.ms", SET, "1000")),
+        ),
+        Step("describe", "describe_configs", 4, _describe_request(resource_type, name)),
+        Step(
+            "describe without synonyms", "describe_configs", 4, _describe_request(resource_type, name, synonyms=False)
+        ),
+        Step("describe one key", "describe_configs", 4, _describe_request(resource_type, name, "match")),
+        Step("describe an unknown key", "describe_configs", 4, _describe_request(resource_type, name, "nothing")),
         Step("list", "list_config_resources", 0, {}),
-        Step("list by kind", "list_config_resources", 1, {"resource_types": [resource_type]}),
-        Step("append", "incremental_alter_configs", 1, _change(resource_type, name, ("metrics", APPEND, "a.,b."))),
-        Step("described again", "describe_configs", 4, _describe(resource_type, name)),
-        Step("subtract", "incremental_alter_configs", 1, _change(resource_type, name, ("metrics", SUBTRACT, "a."))),
-        Step("and again", "describe_configs", 4, _describe(resource_type, name)),
-        Step("replace", "alter_configs", 2, _replace(resource_type, name, match="client_id=x")),
-        Step("replaced", "describe_configs", 4, _describe(resource_type, name)),
-        Step("replace with invalid value", "alter_configs", 2, _replace(resource_type, name, interval_ms="1")),
-        Step("replace by null", "alter_configs", 2, _replace(resource_type, name, interval_ms=None)),
-        Step("replace without a name", "alter_configs", 2, _replace(resource_type, "", interval_ms="1000")),
-        Step("remove", "incremental_alter_configs", 1, _change(resource_type, name, ("match", DELETE, None))),
-        Step("gone", "list_config_resources", 0, {}),
-        Step("described as unknown", "describe_configs", 4, _describe(resource_type, name)),
+        Step("list by resource type", "list_config_resources", 1, {"resource_types": [resource_type]}),
+        Step(
+            "append",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, name, ("metrics", APPEND, "a.,b.")),
+        ),
+        Step("described again", "describe_configs", 4, _describe_request(resource_type, name)),
+        Step(
+            "subtract",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, name, ("metrics", SUBTRACT, "a.")),
+        ),
+        Step("describe after subtract", "describe_configs", 4, _describe_request(resource_type, name)),
+        Step("replace", "alter_configs", 2, _alter_request(resource_type, name, match="client_id=x")),
+        Step("replaced", "describe_configs", 4, _describe_request(resource_type, name)),
+        Step("replace with invalid value", "alter_configs", 2, _alter_request(resource_type, name, interval_ms="1")),
+        Step("replace by null", "alter_configs", 2, _alter_request(resource_type, name, interval_ms=None)),
+        Step("replace without a name", "alter_configs", 2, _alter_request(resource_type, "", interval_ms="1000")),
+        Step(
+            "remove",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, name, ("match", DELETE, None)),
+        ),
+        Step("list after removal", "list_config_resources", 0, {}),
+        Step("described as unknown", "describe_configs", 4, _describe_request(resource_type, name)),
     ]
 
 
@@ -189,46 +221,59 @@ def group_configs() -> list[Step]:
         "initial rebalance delay below 0": [("streams.initial.rebalance.delay.ms", SET, "-1")],
         "unknown key": [("no.such.key", SET, "1")],
         "delete an unknown key": [("no.such.key", DELETE, None)],
-        "delete what is not set": [("consumer.session.timeout.ms", DELETE, None)],
+        "delete unset key": [("consumer.session.timeout.ms", DELETE, None)],
         "append": [("consumer.session.timeout.ms", APPEND, "50000")],
         "null": [("consumer.session.timeout.ms", SET, None)],
-        "a key twice": [("consumer.session.timeout.ms", SET, "50000"), ("consumer.session.timeout.ms", SET, "50001")],
+        "duplicate key": [("consumer.session.timeout.ms", SET, "50000"), ("consumer.session.timeout.ms", SET, "50001")],
     }
     session = "consumer.session.timeout.ms"
     return [
-        Step("describe unknown resource", "describe_configs", 4, _describe(resource_type, name)),
-        Step("describe without a name", "describe_configs", 4, _describe(resource_type, "")),
+        Step("describe unknown resource", "describe_configs", 4, _describe_request(resource_type, name)),
+        Step("describe without a name", "describe_configs", 4, _describe_request(resource_type, "")),
         *_validation_steps(resource_type, name, changes),
-        Step("no name", "incremental_alter_configs", 1, _change(resource_type, "", (session, SET, "50000"))),
-        Step("set", "incremental_alter_configs", 1, _change(resource_type, name, (session, SET, "50000"))),
-        Step("describe", "describe_configs", 4, _describe(resource_type, name, session)),
-        Step("list", "list_config_resources", 1, {"resource_types": [resource_type]}),
-        Step("replace", "alter_configs", 2, _replace(resource_type, name, consumer_heartbeat_interval_ms="7000")),
         Step(
-            "replaced", "describe_configs", 4, _describe(resource_type, name, session, "consumer.heartbeat.interval.ms")
+            "no name",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, "", (session, SET, "50000")),
+        ),
+        Step(
+            "set",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(resource_type, name, (session, SET, "50000")),
+        ),
+        Step("describe", "describe_configs", 4, _describe_request(resource_type, name, session)),
+        Step("list", "list_config_resources", 1, {"resource_types": [resource_type]}),
+        Step("replace", "alter_configs", 2, _alter_request(resource_type, name, consumer_heartbeat_interval_ms="7000")),
+        Step(
+            "replaced",
+            "describe_configs",
+            4,
+            _describe_request(resource_type, name, session, "consumer.heartbeat.interval.ms"),
         ),
         Step(
             "replace with invalid value",
             "alter_configs",
             2,
-            _replace(resource_type, name, consumer_session_timeout_ms="1"),
+            _alter_request(resource_type, name, consumer_session_timeout_ms="1"),
         ),
-        Step("replace by nothing", "alter_configs", 2, _replace(resource_type, name)),
+        Step("replace with empty config", "alter_configs", 2, _alter_request(resource_type, name)),
         Step(
-            "as before",
+            "describe after reset",
             "describe_configs",
             4,
-            _describe(resource_type, name, session, "consumer.heartbeat.interval.ms"),
+            _describe_request(resource_type, name, session, "consumer.heartbeat.interval.ms"),
         ),
-        Step("listed no more", "list_config_resources", 1, {"resource_types": [resource_type]}),
+        Step("list after reset", "list_config_resources", 1, {"resource_types": [resource_type]}),
     ]
 
 
 def other_configs() -> list[Step]:
     """Describe and alter unknown resources and logger levels."""
-    twice = _change(TOPIC, "{t}", ("retention.ms", SET, "1000"))
+    twice = _incremental_alter_request(TOPIC, "{t}", ("retention.ms", SET, "1000"))
     twice["resources"] *= 2
-    debug_request = _change(LOGGER, "1", ("root", SET, "DEBUG"))
+    debug_request = _incremental_alter_request(LOGGER, "1", ("root", SET, "DEBUG"))
     levels: dict[str, list[tuple[str, int, str | None]]] = {
         "a level of the root logger": [("root", SET, "ERROR")],
         "no such level": [("root", SET, "LOUD")],
@@ -239,38 +284,60 @@ def other_configs() -> list[Step]:
         "known and unknown logger": [("root", SET, "DEBUG"), ("no.such", SET, "DEBUG")],
     }
     return [
-        Step("describe an unknown topic", "describe_configs", 4, _describe(TOPIC, "{t}-unknown")),
-        Step("describe an illegal topic", "describe_configs", 4, _describe(TOPIC, "a b")),
-        Step("describe no topic", "describe_configs", 4, _describe(TOPIC, "")),
-        Step("describe another broker", "describe_configs", 4, _describe(BROKER, "77")),
-        Step("describe a broker without a number", "describe_configs", 4, _describe(BROKER, "abc")),
-        Step("describe the loggers of another broker", "describe_configs", 4, _describe(LOGGER, "77")),
-        Step("describe the loggers of no broker", "describe_configs", 4, _describe(LOGGER, "")),
-        Step("describe kind 0", "describe_configs", 4, _describe(0, "x")),
-        Step("describe kind 99", "describe_configs", 4, _describe(99, "x")),
-        Step("a resource twice", "incremental_alter_configs", 1, twice),
-        Step("kind 99", "incremental_alter_configs", 1, _change(99, "x", ("a", SET, "1"))),
-        Step("kind 0", "incremental_alter_configs", 1, _change(0, "x", ("a", SET, "1"))),
-        Step("loggers of another broker", "incremental_alter_configs", 1, _change(LOGGER, "77", ("a", SET, "INFO"))),
-        Step("loggers of no broker", "incremental_alter_configs", 1, _change(LOGGER, "", ("a", SET, "INFO"))),
-        Step("unknown logger", "incremental_alter_configs", 1, _change(LOGGER, "1", ("no.such", SET, "INFO"))),
-        Step("append to a logger", "incremental_alter_configs", 1, _change(LOGGER, "1", ("no.such", APPEND, "INFO"))),
-        Step("replace a logger", "alter_configs", 2, _replace(LOGGER, "1", a="INFO")),
-        Step("loggers may be validated only", "incremental_alter_configs", 1, {**debug_request, "validate_only": True}),
+        Step("describe an unknown topic", "describe_configs", 4, _describe_request(TOPIC, "{t}-unknown")),
+        Step("describe an illegal topic", "describe_configs", 4, _describe_request(TOPIC, "a b")),
+        Step("describe no topic", "describe_configs", 4, _describe_request(TOPIC, "")),
+        Step("describe another broker", "describe_configs", 4, _describe_request(BROKER, "77")),
+        Step("describe non-numeric broker id", "describe_configs", 4, _describe_request(BROKER, "abc")),
+        Step("describe the loggers of another broker", "describe_configs", 4, _describe_request(LOGGER, "77")),
+        Step("describe loggers with empty broker id", "describe_configs", 4, _describe_request(LOGGER, "")),
+        Step("describe resource type 0", "describe_configs", 4, _describe_request(0, "x")),
+        Step("describe resource type 99", "describe_configs", 4, _describe_request(99, "x")),
+        Step("duplicate resource", "incremental_alter_configs", 1, twice),
+        Step("resource type 99", "incremental_alter_configs", 1, _incremental_alter_request(99, "x", ("a", SET, "1"))),
+        Step("resource type 0", "incremental_alter_configs", 1, _incremental_alter_request(0, "x", ("a", SET, "1"))),
+        Step(
+            "loggers of another broker",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(LOGGER, "77", ("a", SET, "INFO")),
+        ),
+        Step(
+            "loggers with empty broker id",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(LOGGER, "", ("a", SET, "INFO")),
+        ),
+        Step(
+            "unknown logger",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(LOGGER, "1", ("no.such", SET, "INFO")),
+        ),
+        Step(
+            "append to a logger",
+            "incremental_alter_configs",
+            1,
+            _incremental_alter_request(LOGGER, "1", ("no.such", APPEND, "INFO")),
+        ),
+        Step("replace a logger", "alter_configs", 2, _alter_request(LOGGER, "1", a="INFO")),
+        Step("validate-only logger change", "incremental_alter_configs", 1, {**debug_request, "validate_only": True}),
         *(
-            Step(name, "incremental_alter_configs", 1, _change(LOGGER, "1", *changes))
+            Step(name, "incremental_alter_configs", 1, _incremental_alter_request(LOGGER, "1", *changes))
             for name, changes in levels.items()
         ),
-        Step("describe the root logger", "describe_configs", 4, _describe(LOGGER, "1", "root")),
-        Step("describe unknown logger", "describe_configs", 4, _describe(LOGGER, "1", "no.such")),
+        Step("describe the root logger", "describe_configs", 4, _describe_request(LOGGER, "1", "root")),
+        Step("describe unknown logger", "describe_configs", 4, _describe_request(LOGGER, "1", "no.such")),
         *(
             Step(
                 f"assignment interval of all brokers {text}",
                 "incremental_alter_configs",
                 1,
-                _change(BROKER, "", ("group.consumer.assignment.interval.ms", SET, text), validate_only=True),
+                _incremental_alter_request(
+                    BROKER, "", ("group.consumer.assignment.interval.ms", SET, text), validate_only=True
+                ),
             )
             for text in ("0", "15000", "15001", "-1")
         ),
-        Step("replace kind 99", "alter_configs", 2, _replace(99, "1", a="INFO")),
+        Step("replace resource type 99", "alter_configs", 2, _alter_request(99, "1", a="INFO")),
     ]

@@ -46,10 +46,10 @@ def offset_deletions() -> list[Step]:
         Step("unknown topic", "offset_delete", 0, delete("{t}", ("{t}-unknown", [0]))),
         Step("unknown partition", "offset_delete", 0, delete("{t}", ("{t}", [0, 9]))),
         Step("negative partition", "offset_delete", 0, delete("{t}", ("{t}", [-1]))),
-        Step("left", "offset_fetch", 8, fetch),
-        Step("again", "offset_delete", 0, delete("{t}", ("{t}", [0]))),
+        Step("fetch remaining offsets", "offset_fetch", 8, fetch),
+        Step("repeat deletion", "offset_delete", 0, delete("{t}", ("{t}", [0]))),
         Step("several", "offset_delete", 0, delete("{t}", ("{t}-unknown", [0]), ("{t}", [1, 0]), ("", [0]))),
-        Step("none left", "offset_fetch", 8, fetch),
+        Step("fetch after deleting all offsets", "offset_fetch", 8, fetch),
         Step("group without offsets", "offset_delete", 0, delete("{t}", ("{t}", [0]))),
     ]
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from tests.conformance.admin import access, cluster, configs, groups, quotas, telemetry
 
 SCENARIOS = {
-    "lists of config resources": configs.config_lists,
+    "list config resources": configs.config_lists,
     "client metrics": configs.client_metrics,
-    "configs of groups": configs.group_configs,
+    "group configs": configs.group_configs,
     "other configs": configs.other_configs,
     "elections": cluster.elections,
     "features": cluster.features,
@@ -18,7 +18,7 @@ SCENARIOS = {
     "quorum": cluster.quorum,
     "scram credentials": access.credentials,
     "acls": access.acls,
-    "what quotas may be": quotas.quota_validation,
+    "quota validation": quotas.quota_validation,
     "quotas": quotas.quotas,
     "offset deletions": groups.offset_deletions,
     "groups": groups.groups,

@@ -28,8 +28,8 @@ def telemetry() -> list[Step]:
         Step("subscribe as a reserved id", "get_telemetry_subscriptions", 0, {"client_instance_id": RESERVED_ID}),
         Step("subscribe", "get_telemetry_subscriptions", 0, {"client_instance_id": CLIENT + b""}),
         Step("subscribe again", "get_telemetry_subscriptions", 0, {"client_instance_id": CLIENT}),
-        Step("push by another subscription", "push_telemetry", 0, push(b"d" * 16, 12345)),
-        Step("push by another codec", "push_telemetry", 0, push(b"e" * 16, compression_type=9)),
-        Step("last push", "push_telemetry", 0, push(b"f" * 16, 12345, terminating=True)),
+        Step("push with unknown subscription id", "push_telemetry", 0, push(b"d" * 16, 12345)),
+        Step("push with unknown codec", "push_telemetry", 0, push(b"e" * 16, compression_type=9)),
+        Step("terminating push", "push_telemetry", 0, push(b"f" * 16, 12345, terminating=True)),
         Step("subscribe as a new client", "get_telemetry_subscriptions", 0, {"client_instance_id": ZERO_ID}),
     ]

@@ -26,22 +26,22 @@ READ_ONLY_API_PREFIXES = ("describe_", "list_", "offset_fetch")
 
 # (scenario, step) -> reason why the responses differ.
 KNOWN_DIFFERENCES = {
-    ("client metrics", "unknown operation"): "Kafka fails; we report the invalid request",
-    ("features", "kraft version down, v1"): "our voters are stored in the log, which is kraft.version 1",
-    ("features", "kraft version down, v2"): "our voters are stored in the log, which is kraft.version 1",
-    ("what quotas may be", "not a number"): "a NaN quota would not limit anything",
+    ("client metrics", "unknown operation"): "Kafka returns UNKNOWN_SERVER_ERROR; Odradek returns INVALID_REQUEST",
+    ("features", "kraft version down, v1"): "Odradek stores the voter set in the log, which requires kraft.version 1",
+    ("features", "kraft version down, v2"): "Odradek stores the voter set in the log, which requires kraft.version 1",
+    ("quota validation", "not a number"): "a NaN quota would not limit anything",
 }
 
 # Same error code but a different message. Kafka's is empty, version-specific or misleading.
 MESSAGE_DIFFERENCES = {
-    "configs of groups": ("offset reset unknown",),
+    "group configs": ("offset reset unknown",),
     "other configs": (
         *("describe an unknown topic", "describe an illegal topic", "describe no topic"),
-        *("describe kind 0", "describe kind 99"),
+        *("describe resource type 0", "describe resource type 99"),
     ),
     "features": (
-        *(f"metadata version as it is, v{version}" for version in (0, 1)),
-        *("metadata version as it is, safe downgrade, v1", "kraft version as it is, v1", "a feature twice, v1"),
+        *(f"metadata version unchanged, v{version}" for version in (0, 1)),
+        *("metadata version unchanged, safe downgrade, v1", "kraft version unchanged, v1", "duplicate feature, v1"),
         *("metadata version down, safe, v1", "metadata version down, unsafe, v1"),
         *(f"group version too high, v{version}" for version in (1, 2)),
         # Level 30 is stable only in later Kafka releases, and the messages include the highest level.
@@ -49,10 +49,10 @@ MESSAGE_DIFFERENCES = {
         *(f"metadata version {which}, v{version}" for which in ("below the lowest", "to 0") for version in (1, 2)),
     ),
     "quorum": (*(f"{what}, v2" for what in ("another partition", "another topic", "two partitions", "two topics")),),
-    "what quotas may be": ("address and user", "a key twice", "set and remove"),
+    "quota validation": ("address and user", "duplicate key", "set and remove"),
     "topics": (
         *("create an illegal name", "create no name", "create a dot", "create a long name", "create factor 2"),
-        "more of an unknown topic",
+        "add partitions to unknown topic",
     ),
 }
 
@@ -91,12 +91,14 @@ def test_admin_responses_match_kafka(pair: BrokerPair, unique: str, title: str) 
         our_response = _normalize(ours.request(step.api, step.version, **values), unique, compare_messages)
         kafka_response = _request_until_match(our_response, kafka, step, values, unique, compare_messages)
         if (title, step.name) in KNOWN_DIFFERENCES:
-            assert our_response != kafka_response, f"no difference any more: {step.name}"
+            assert our_response != kafka_response, f"listed in KNOWN_DIFFERENCES, but the responses match: {step.name}"
         elif our_response != kafka_response:
             differences[step.name] = (our_response, kafka_response)
     for client in clients:
         client.close()
-    assert not differences, "ours, Kafka's:\n" + "\n".join(f"{name}: {rows}" for name, rows in differences.items())
+    assert not differences, "responses differ (Odradek, Kafka):\n" + "\n".join(
+        f"{name}: {rows}" for name, rows in differences.items()
+    )
 
 
 def _prepare(broker: BrokerProcess, client: RawClient, topic: str) -> None:

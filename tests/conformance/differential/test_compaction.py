@@ -182,7 +182,7 @@ def test_min_compaction_lag_protects_recent_records(pair: BrokerPair, unique: st
             record = Record(b"%d" % age_minutes, b"k", timestamp=now - age_minutes * 60_000)
             client.append(unique, batches.build([record]))
         set_configs(client, unique, min_cleanable_dirty_ratio=ALWAYS_CLEAN)
-        # Everything before the first segment that has a record of the last half hour.
+        # Offset 4 starts the first segment with a record newer than min.compaction.lag.ms, so cleaning stops there.
         wait_until_cleaned(broker, unique, 4)
         return batch_layout(stored_batches(broker.data_directory, unique))
 

@@ -68,12 +68,12 @@ class GroupRecorder:
                 response.member_id,
                 response.member_epoch,
                 response.heartbeat_interval_ms,
-                None if assignment is None else self._named(assignment.topic_partitions),
+                None if assignment is None else self._with_topic_names(assignment.topic_partitions),
             )
         )
         return response
 
-    def _named(self, parts: Any) -> Any:
+    def _with_topic_names(self, parts: Any) -> Any:
         return sorted((self.names.get(part.topic_id, "?"), sorted(part.partitions)) for part in parts)
 
     def describe(self, *groups: str, version: int = 1) -> None:
@@ -87,8 +87,8 @@ class GroupRecorder:
                     *(getattr(member, name) for name in ("client_id", "client_host", "subscribed_topic_regex")),
                     sorted(member.subscribed_topic_names),
                     getattr(member, "member_type", None),
-                    self._named(member.assignment.topic_partitions),
-                    self._named(member.target_assignment.topic_partitions),
+                    self._with_topic_names(member.assignment.topic_partitions),
+                    self._with_topic_names(member.target_assignment.topic_partitions),
                 )
                 for member in group.members
             ]
@@ -321,12 +321,12 @@ def test_topic_creation_expansion_and_deletion(compare: Any, unique: str) -> Non
         recorder.observe(first.join(f"{unique}-a", f"{unique}-b"))
         recorder.observe(first.report_owned())
         recorder.create_topic(f"{unique}-b", 1)
-        recorder.observe(_until_epoch(first, 3))
+        recorder.observe(_heartbeat_until_epoch(first, 3))
         recorder.observe(first.report_owned())
         recorder.client.request(
             "create_partitions", 3, topics=[{"name": f"{unique}-b", "count": 2, "assignments": None}], timeout_ms=9000
         )
-        recorder.observe(_until_epoch(first, 4))
+        recorder.observe(_heartbeat_until_epoch(first, 4))
         recorder.observe(first.report_owned())
         recorder.client.delete_topic(f"{unique}-a")
         eventually(lambda: first.heartbeat() and len(first.assigned) == 1, interval_s=0.2)
@@ -336,7 +336,7 @@ def test_topic_creation_expansion_and_deletion(compare: Any, unique: str) -> Non
     compare(scenario)
 
 
-def _until_epoch(member: RawConsumerMember, epoch: int) -> Any:
+def _heartbeat_until_epoch(member: RawConsumerMember, epoch: int) -> Any:
     def reached() -> Any:
         response = member.report_owned()
         return response if response.member_epoch >= epoch else None
@@ -408,37 +408,42 @@ def test_upgrade_and_downgrade_with_classic_member(compare: Any, unique: str) ->
         address = (recorder.broker.host, recorder.broker.port)
         observed: list[Any] = []
         with RawClient(address, client_id="old") as connection:
-            old = RawClassicMember(connection, recorder.group, protocols=[("range", subscription(unique))])
-            old.start_join(9)
-            observed.append(old.receive_join(9).error_code)
-            assignments = [{"member_id": old.member_id, "assignment": _assignment(unique, 0, 1)}]
-            observed.append(_sync(old, assignments))
-            new = recorder.member("new")
-            observed.append(new.join(unique, server_assignor="range").error_code)
-            observed.append(_heartbeat(old))
-            response = old.try_join(9)
+            classic_member = RawClassicMember(connection, recorder.group, protocols=[("range", subscription(unique))])
+            classic_member.start_join(9)
+            observed.append(classic_member.receive_join(9).error_code)
+            assignments = [{"member_id": classic_member.member_id, "assignment": _assignment(unique, 0, 1)}]
+            observed.append(_sync(classic_member, assignments))
+            consumer_member = recorder.member("new")
+            observed.append(consumer_member.join(unique, server_assignor="range").error_code)
+            observed.append(_heartbeat(classic_member))
+            response = classic_member.try_join(9)
             observed.append((response.error_code, response.generation_id, response.leader, response.protocol_name))
-            observed.append(_sync(old, []))
-            observed.append(_heartbeat(old))
+            observed.append(_sync(classic_member, []))
+            observed.append(_heartbeat(classic_member))
             # This subscription lists no owned partitions, unlike a cooperative client's, so the member owns none.
-            response = old.try_join(9)
+            response = classic_member.try_join(9)
             observed.append((response.error_code, response.generation_id, len(response.members)))
-            observed.append(_sync(old, []))
-            observed.append(_heartbeat(old))
-            observed.append(new.heartbeat().member_epoch)
-            observed.append(sorted(new.assigned.values()))
+            observed.append(_sync(classic_member, []))
+            observed.append(_heartbeat(classic_member))
+            observed.append(consumer_member.heartbeat().member_epoch)
+            observed.append(sorted(consumer_member.assigned.values()))
             listed = recorder.client.request("list_groups", 5, states_filter=[], types_filter=[]).groups
             observed.append([(g.group_state, g.group_type) for g in listed if g.group_id == recorder.group])
-            response = old.try_join(9)
+            response = classic_member.try_join(9)
             observed.append((response.error_code, response.generation_id))
-            observed.append(_sync(old, []))
-            observed.append(new.leave().error_code)
-            observed.append(_heartbeat(old))
+            observed.append(_sync(classic_member, []))
+            observed.append(consumer_member.leave().error_code)
+            observed.append(_heartbeat(classic_member))
             listed = recorder.client.request("list_groups", 5, states_filter=[], types_filter=[]).groups
             observed.append([(g.group_state, g.group_type) for g in listed if g.group_id == recorder.group])
-            response = old.try_join(9)
+            response = classic_member.try_join(9)
             observed.append(
-                (response.error_code, response.generation_id, len(response.members), response.leader == old.member_id)
+                (
+                    response.error_code,
+                    response.generation_id,
+                    len(response.members),
+                    response.leader == classic_member.member_id,
+                )
             )
         return observed
 

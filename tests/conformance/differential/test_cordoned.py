@@ -32,7 +32,7 @@ MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
+def three_disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
     """Start both brokers with three log directories, at a Kafka version that supports cordoning."""
     broker_pair = BrokerPair(
         tmp_path_factory.mktemp("cordoned"),
@@ -45,9 +45,9 @@ def disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
 
 
 @pytest.fixture(autouse=True)
-def _clean_up(disks: BrokerPair) -> Iterator[None]:
+def _clean_up(three_disks: BrokerPair) -> Iterator[None]:
     yield
-    for broker in disks.brokers:
+    for broker in three_disks.brokers:
         with RawClient((broker.host, broker.port)) as client:
             uncordon(client)
             set_move_throttle(client, None)
@@ -73,7 +73,7 @@ def uncordon(client: RawClient) -> None:
     eventually(lambda: not any(item.is_cordoned for item in describe(client, version=5).values()))
 
 
-def test_move_into_cordoned_directory_is_rejected(disks: BrokerPair, unique: str) -> None:
+def test_move_into_cordoned_directory_is_rejected(three_disks: BrokerPair, unique: str) -> None:
     """Also checks the precedence of this error over the other validations."""
     long_topic = unique.ljust(240, "n")
     future_topic = f"{unique}-later"
@@ -84,15 +84,15 @@ def test_move_into_cordoned_directory_is_rejected(disks: BrokerPair, unique: str
         for _ in range(5):
             client.append(unique, batches.build([Record(bytes(1000)) for _ in range(1024)]))
         set_move_throttle(client, MIB // 4)
-        observed: dict[str, Any] = {"moves before": move(client, b, unique)}
+        observed: dict[str, Any] = {"move before cordoning": move(client, b, unique)}
         eventually(lambda: future_log_in(client, b, unique))
         preferred = move(client, c, future_topic)
         cordon(client, b)
         observed |= {
-            "to where a move goes": move(client, b, unique),
-            "still moves": sorted(Path(path).name for path in replica_locations(client, unique)),
-            "to where it is": move(client, b, unique, 1),
-            "away": move(client, c, unique, 1),
+            "move to the current destination": move(client, b, unique),
+            "replicas during the move": sorted(Path(path).name for path in replica_locations(client, unique)),
+            "move to the current directory": move(client, b, unique, 1),
+            "move out of the cordoned directory": move(client, c, unique, 1),
             "unknown topic": (preferred, move(client, b, future_topic), move(client, b, f"{unique}-unknown")),
             "long name": move(client, b, long_topic),
             "unknown path": move(client, "/nowhere", unique),
@@ -101,30 +101,32 @@ def test_move_into_cordoned_directory_is_rejected(disks: BrokerPair, unique: str
         wait_until_only_in(client, b, unique)
         wait_until_only_in(client, c, unique, 1)
         client.create_topic(future_topic)
-        observed["the preference was kept"] = [Path(path).name for path in replica_locations(client, future_topic)]
-        observed["appends go on"] = client.produce(unique, batches.from_values("v")).error_code
-        observed["out of it"] = move(client, a, unique)
+        observed["placement with a preferred directory"] = [
+            Path(path).name for path in replica_locations(client, future_topic)
+        ]
+        observed["append while cordoned"] = client.produce(unique, batches.from_values("v")).error_code
+        observed["move back while cordoned"] = move(client, a, unique)
         wait_until_only_in(client, a, unique)
         uncordon(client)
-        observed["and into it again"] = move(client, b, unique)
+        observed["move after uncordoning"] = move(client, b, unique)
         wait_until_only_in(client, b, unique)
         return observed
 
-    disks.assert_same(run)
+    three_disks.assert_same(run)
 
 
 @pytest.mark.parametrize("version", [1, 4, 5])
-def test_describe_log_dirs_reports_cordoned_directories(disks: BrokerPair, unique: str, version: int) -> None:
+def test_describe_log_dirs_reports_cordoned_directories(three_disks: BrokerPair, unique: str, version: int) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         cordon(client, *broker.log_directories[1:])
         observed = normalize_log_dirs_response(client.request("describe_log_dirs", version, topics=[]))
         uncordon(client)
         return observed
 
-    disks.assert_same(run)
+    three_disks.assert_same(run)
 
 
-def test_new_partitions_are_placed_elsewhere(disks: BrokerPair, unique: str) -> None:
+def test_new_partitions_are_placed_elsewhere(three_disks: BrokerPair, unique: str) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         cordon(client, *broker.log_directories[:2])
         client.create_topic(unique, 5)
@@ -132,10 +134,10 @@ def test_new_partitions_are_placed_elsewhere(disks: BrokerPair, unique: str) -> 
         uncordon(client)
         return found
 
-    assert disks.assert_same(run) == {"disk-2"}
+    assert three_disks.assert_same(run) == {"disk-2"}
 
 
-def test_preferred_directory_that_is_later_cordoned(disks: BrokerPair, unique: str) -> None:
+def test_preferred_directory_that_is_later_cordoned(three_disks: BrokerPair, unique: str) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         _, b, _ = broker.log_directories
         assert move(client, b, unique) == UNKNOWN_TOPIC_OR_PARTITION
@@ -147,10 +149,10 @@ def test_preferred_directory_that_is_later_cordoned(disks: BrokerPair, unique: s
         client.create_topic(unique)
         return found == ["disk-1"]
 
-    disks.assert_same(run)
+    three_disks.assert_same(run)
 
 
-def test_cordoning_does_not_affect_move_in_progress(disks: BrokerPair, unique: str) -> None:
+def test_cordoning_does_not_affect_move_in_progress(three_disks: BrokerPair, unique: str) -> None:
     """Cordon a move's destination, then redirect, repeat and cancel the move."""
 
     def run(broker: BrokerProcess, client: RawClient) -> Any:
@@ -159,14 +161,14 @@ def test_cordoning_does_not_affect_move_in_progress(disks: BrokerPair, unique: s
         for _ in range(5):
             client.append(unique, batches.build([Record(bytes(1000)) for _ in range(1024)]))
         set_move_throttle(client, MIB // 4)
-        observed: dict[str, Any] = {"begun": move(client, b, unique)}
+        observed: dict[str, Any] = {"move started": move(client, b, unique)}
         eventually(lambda: future_log_in(client, b, unique))
         cordon(client, a, b)
         observed |= {
             "redirected": move(client, c, unique),
             "back to a cordoned one": move(client, b, unique),
             "cancelled": move(client, a, unique),
-            "there": sorted(Path(path).name for path in replica_locations(client, unique)),
+            "replica locations": sorted(Path(path).name for path in replica_locations(client, unique)),
         }
         uncordon(client)
         observed["cancelled later"] = move(client, a, unique)
@@ -174,7 +176,7 @@ def test_cordoning_does_not_affect_move_in_progress(disks: BrokerPair, unique: s
         wait_until_only_in(client, a, unique)
         return observed
 
-    disks.assert_same(run)
+    three_disks.assert_same(run)
 
 
 def _try_create_topic(client: RawClient, name: str, **options: Any) -> tuple[int, str]:
@@ -183,7 +185,7 @@ def _try_create_topic(client: RawClient, name: str, **options: Any) -> tuple[int
     return result.error_code, result.error_message
 
 
-def test_fully_cordoned_broker_gets_no_new_partitions(disks: BrokerPair, unique: str) -> None:
+def test_fully_cordoned_broker_gets_no_new_partitions(three_disks: BrokerPair, unique: str) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         client.create_topic(unique)
         client.append(unique, batches.from_values("v"))
@@ -210,28 +212,28 @@ def test_fully_cordoned_broker_gets_no_new_partitions(disks: BrokerPair, unique:
         observed["afterwards"] = eventually(lambda: _try_create_topic(client, f"{unique}-after")[0] == 0)
         return observed
 
-    disks.assert_same(run)
+    three_disks.assert_same(run)
 
 
 def _error_or_none(response: tuple[int, str]) -> tuple[int, str] | None:
     return response if response[0] else None
 
 
-def test_config_value_validation(disks: BrokerPair) -> None:
+def test_config_value_validation(three_disks: BrokerPair) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         a, b, _ = map(str, broker.log_directories)
         values = {
             "one": a,
             "two": f"{a},{b}",
             "spaces": f" {a} , {b} ",
-            "twice": f"{a},{a}",
+            "duplicates": f"{a},{a}",
             "nothing": "",
             "blank": "   ",
             "star": "*",
-            "star and more": f"*,{a}",
+            "wildcard and path": f"*,{a}",
             "two stars": "*,*",
-            "hole": f",{a}",
-            "hole at the end": f"{a},",
+            "leading comma": f",{a}",
+            "trailing comma": f"{a},",
             "unknown": "/nope",
             "some unknown": f"{a},/nope,/never",
             "slash": f"{a}/",
@@ -253,4 +255,4 @@ def test_config_value_validation(disks: BrokerPair) -> None:
         observed["described"] = describe_configs(client, "1", CORDONED, resource_type=BROKER)[CORDONED]
         return observed
 
-    disks.assert_same(run)
+    three_disks.assert_same(run)

@@ -59,20 +59,20 @@ def _wait_until_offline(broker: BrokerProcess, remove: bool) -> None:
         eventually(lambda: client.list_offset("t", -1).error_code == 0)
 
 
-@pytest.fixture(scope="module", params=["at the start", "while it is served"])
-def two_of_three(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
+@pytest.fixture(scope="module", params=["at startup", "at runtime"])
+def degraded_pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
     """Start both brokers and take their third log directory offline."""
     broker_pair = BrokerPair(tmp_path_factory.mktemp("disks"), disks=3, properties=FREQUENT_CHECKPOINTS)
     try:
         for broker in broker_pair.brokers:
             _prepare(broker)
-            if request.param == "at the start":
+            if request.param == "at startup":
                 broker.stop()
                 disk = broker.log_directories[2]
                 disk.rename(disk.with_suffix(".away"))
                 disk.write_bytes(b"not mounted")
                 broker.start()
-            _wait_until_offline(broker, remove=request.param != "at the start")
+            _wait_until_offline(broker, remove=request.param != "at startup")
         yield broker_pair
     finally:
         broker_pair.ours.close()
@@ -81,40 +81,40 @@ def two_of_three(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 
 
 @pytest.mark.parametrize("version", [1, 4, 5])
-def test_offline_directory_is_described_with_storage_error(two_of_three: BrokerPair, version: int) -> None:
+def test_offline_directory_is_described_with_storage_error(degraded_pair: BrokerPair, version: int) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         topics = [{"topic": "t", "partitions": [0, 1, 2]}]
         return normalize_log_dirs_response(client.request("describe_log_dirs", version, topics=topics))
 
-    [*_, offline] = two_of_three.assert_same(run)["results"]
+    [*_, offline] = degraded_pair.assert_same(run)["results"]
     assert (offline["error"], offline["topics"]) == (KAFKA_STORAGE_ERROR, [])
 
 
-def test_move_error_codes(two_of_three: BrokerPair, unique: str, request: pytest.FixtureRequest) -> None:
-    failure_time = request.node.callspec.params["two_of_three"]
+def test_move_error_codes(degraded_pair: BrokerPair, unique: str, request: pytest.FixtureRequest) -> None:
+    failure_time = request.node.callspec.params["degraded_pair"]
 
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         a, b, offline = broker.log_directories
         from_offline = [move(client, path, "t", 2) for path in (a, b)]
-        if failure_time == "at the start":
+        if failure_time == "at startup":
             # Kafka's error depends on whether it learns of the partition or the failure first.
             from_offline = [REPLICA_NOT_AVAILABLE if code == KAFKA_STORAGE_ERROR else code for code in from_offline]
         observed = {
             "to the failed directory": [move(client, offline, "t", partition) for partition in range(3)],
             "from the failed directory": from_offline,
-            "while a directory is away": [move(client, b, "t", 0), move(client, a, "t", 1)],
-            "to where it is": [move(client, a, "t", 0), move(client, b, "t", 1)],
-            "to nowhere": [move(client, "/nowhere", "t", partition) for partition in range(3)],
-            "of an unknown topic": [move(client, path, f"{unique}-unknown") for path in (a, offline, "/nowhere")],
-            "of a long name": [move(client, path, LONG_TOPIC) for path in (a, offline, "/nowhere")],
+            "between online directories": [move(client, b, "t", 0), move(client, a, "t", 1)],
+            "move to the current directory": [move(client, a, "t", 0), move(client, b, "t", 1)],
+            "to an unknown directory": [move(client, "/nowhere", "t", partition) for partition in range(3)],
+            "unknown topic": [move(client, path, f"{unique}-unknown") for path in (a, offline, "/nowhere")],
+            "long topic name": [move(client, path, LONG_TOPIC) for path in (a, offline, "/nowhere")],
         }
         observed["placed"] = sorted(Path(path).name for path, result in describe(client).items() if result.error_code)
         return observed
 
-    two_of_three.assert_same(run)
+    degraded_pair.assert_same(run)
 
 
-def test_new_topics_are_placed_elsewhere(two_of_three: BrokerPair, unique: str) -> None:
+def test_new_topics_are_placed_elsewhere(degraded_pair: BrokerPair, unique: str) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         client.create_topic(unique, 4)
         for partition in range(4):
@@ -124,4 +124,4 @@ def test_new_topics_are_placed_elsewhere(two_of_three: BrokerPair, unique: str) 
             for path, result in describe(client, {unique: range(4)}).items()
         }
 
-    two_of_three.assert_same(run)
+    degraded_pair.assert_same(run)

@@ -21,9 +21,16 @@ pytestmark = pytest.mark.jvm
 NOW = int(time.time() * 1000)
 START = NOW - 3_600_000
 LATEST, EARLIEST, MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING = range(-1, -7, -1)
-SPECIAL = {LATEST: 1, EARLIEST: 1, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, EARLIEST_PENDING: 11}
+MIN_VERSION_BY_SENTINEL = {
+    LATEST: 1,
+    EARLIEST: 1,
+    MAX_TIMESTAMP: 7,
+    EARLIEST_LOCAL: 8,
+    LATEST_TIERED: 9,
+    EARLIEST_PENDING: 11,
+}
 # Out of order within and across batches, with duplicate and missing timestamps.
-TIMES = [
+BATCH_TIMESTAMP_DELTAS = [
     (0, 10, 20),
     (15, 5),
     (30,),
@@ -37,7 +44,7 @@ TIMES = [
 
 
 def _fill(client: RawClient, topic: str, codec: int) -> None:
-    for times in TIMES:
+    for times in BATCH_TIMESTAMP_DELTAS:
         records = [Record(b"v%d" % delta_ms, b"k", timestamp=START + delta_ms) for delta_ms in times]
         client.append(topic, batches.build(records, codec=codec))
 
@@ -46,18 +53,20 @@ def _list_offsets(client: RawClient, topic: str, timestamps: Iterable[int]) -> d
     """Look up all sentinel values and the given timestamps in each version."""
     observed: dict[Any, Any] = {}
     for version in client.supported_versions("list_offsets", 1, 5, 7, 8, 9, 11):
-        for timestamp in (*SPECIAL, *timestamps):
+        for timestamp in (*MIN_VERSION_BY_SENTINEL, *timestamps):
             result = client.list_offset(topic, timestamp, version=version)
             epoch = result.leader_epoch if version >= 4 else None
             observed[version, timestamp] = (result.error_code, result.offset, result.timestamp, epoch)
     return observed
 
 
-def _around(*times: int) -> list[int]:
+def _timestamps_around(*times: int) -> list[int]:
     return sorted({START + delta_ms + delta for delta_ms in times for delta in (-1, 0, 1)} | {0, 2**63 - 1})
 
 
-EVERY_TIME = _around(*(delta_ms for times in TIMES for delta_ms in times if delta_ms >= 0))
+LOOKUP_TIMESTAMPS = _timestamps_around(
+    *(delta_ms for times in BATCH_TIMESTAMP_DELTAS for delta_ms in times if delta_ms >= 0)
+)
 
 
 @pytest.mark.parametrize("segments", ["one", "many"])
@@ -68,7 +77,7 @@ def test_create_time(pair: BrokerPair, unique: str, codec: str, segments: str) -
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         client.create_topic(unique, retention_ms="-1", **configs)
         _fill(client, unique, batches.CODECS[codec])
-        return _list_offsets(client, unique, EVERY_TIME)
+        return _list_offsets(client, unique, LOOKUP_TIMESTAMPS)
 
     assert (pair.assert_same(run)[7, MAX_TIMESTAMP])[1:3] == (20, START + 201)
 
@@ -80,7 +89,7 @@ def test_log_append_time(pair: BrokerPair, unique: str, codec: str) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         client.create_topic(unique, message_timestamp_type="LogAppendTime", retention_ms="-1")
         appended: list[int] = []
-        for times in TIMES:
+        for times in BATCH_TIMESTAMP_DELTAS:
             records = [Record(b"v", b"k", timestamp=START + delta_ms) for delta_ms in times]
             eventually(lambda: not appended or time.time() * 1000 > appended[-1] + 1, interval_s=0.001)
             result = client.produce(unique, batches.build(records, codec=batches.CODECS[codec]))
@@ -89,7 +98,8 @@ def test_log_append_time(pair: BrokerPair, unique: str, codec: str) -> None:
         assert len(names) == len(appended)
         requested = [*range(-1, -7, -1), *appended, appended[-1] + 1, 0]
         found = [
-            client.list_offset(unique, timestamp, version=max(7, SPECIAL.get(timestamp, 1))) for timestamp in requested
+            client.list_offset(unique, timestamp, version=max(7, MIN_VERSION_BY_SENTINEL.get(timestamp, 1)))
+            for timestamp in requested
         ]
         return [(row.error_code, row.offset, names.get(row.timestamp, row.timestamp)) for row in found]
 
@@ -111,7 +121,7 @@ def test_after_delete_records(pair: BrokerPair, unique: str, start: int) -> None
         _fill(client, unique, batches.LZ4)
         assert delete_records(client, unique, start).low_watermark == start
         eventually(lambda: not list((broker.data_directory / f"{unique}-0").glob("*.deleted")))
-        return _list_offsets(client, unique, EVERY_TIME)
+        return _list_offsets(client, unique, LOOKUP_TIMESTAMPS)
 
     ours, kafka = pair.run_on_both(run)
     for requested, response in ours.items():
@@ -148,6 +158,6 @@ def test_after_compaction(pair: BrokerPair, unique: str, codec: str) -> None:
             client.append(unique, batches.build(records, codec=batches.CODECS[codec]))
         set_configs(client, unique, min_cleanable_dirty_ratio="0")
         wait_until_cleaned(broker, unique, active_base_offset(broker, unique))
-        return _list_offsets(client, unique, _around(*range(0, 820, 25)))
+        return _list_offsets(client, unique, _timestamps_around(*range(0, 820, 25)))
 
     pair.assert_same(run)

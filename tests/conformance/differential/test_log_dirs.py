@@ -79,7 +79,7 @@ def test_describe_log_dirs(three_disks: BrokerPair, unique: str, version: int) -
         requests = {
             "named": [{"topic": first, "partitions": [0, 1]}, {"topic": second, "partitions": [0]}],
             "one": [{"topic": first, "partitions": [1]}],
-            "twice": [{"topic": first, "partitions": [1, 1]}, {"topic": first, "partitions": [1]}],
+            "duplicates": [{"topic": first, "partitions": [1, 1]}, {"topic": first, "partitions": [1]}],
             "unknown topic": [{"topic": "nowhere", "partitions": [0]}],
             "unknown partition": [{"topic": first, "partitions": [9, -1]}],
             "some": [{"topic": first, "partitions": [0, 9]}, {"topic": "nowhere", "partitions": [0]}],
@@ -131,7 +131,7 @@ def test_alter_replica_log_dirs_responses(three_disks: BrokerPair, unique: str, 
         try_alter("no topic", (b, {}))
         try_alter("no partition", (b, {unique: []}))
         try_alter("the last path wins", (b, {unique: [0]}), (a, {unique: [0]}))
-        try_alter("the last path wins, though it is wrong", (b, {unique: [0]}), ("/nowhere", {unique: [0]}))
+        try_alter("the last path wins even if invalid", (b, {unique: [0]}), ("/nowhere", {unique: [0]}))
         try_alter("several at once", (a, {unique: [0]}), ("/nowhere", {unique: [1], f"{unique}-unknown": [3]}))
 
         # A move for a nonexistent partition sets its preferred directory. An invalid path does not replace it.
@@ -165,7 +165,10 @@ def test_long_names_cannot_move(three_disks: BrokerPair, unique: str, length: in
         else:
             assert list(replica_locations(client, topic)) == [current_dir]
         client.delete_topic(topic)
-        eventually(lambda: not list(broker.directory.glob(f"disk-*/{topic[:150]}*")), what="the folder is deleted")
+        eventually(
+            lambda: not list(broker.directory.glob(f"disk-*/{topic[:150]}*")),
+            what="the partition directory to be deleted",
+        )
         return rejected, responses
 
     three_disks.assert_same(run)
@@ -178,7 +181,7 @@ def test_throttled_move_reports_progress(three_disks: BrokerPair, unique: str) -
         fill(client, unique, 6)
         size = replica_locations(client, unique)[str(a)].size
         set_move_throttle(client, THROTTLE_BYTES_PER_S)
-        responses: dict[str, Any] = {"begun": move(client, b, unique)}
+        responses: dict[str, Any] = {"move started": move(client, b, unique)}
         samples = []
 
         def has_lag_decreased() -> bool:
@@ -204,8 +207,8 @@ def test_throttled_move_reports_progress(three_disks: BrokerPair, unique: str) -
         responses["redirected"] = move(client, c, unique)
         eventually(lambda: future_log_in(client, c, unique))
         responses["after the redirection"] = sorted(Path(path).name for path in replica_locations(client, unique))
-        responses["refused meanwhile"] = move(client, "/nowhere", unique)
-        responses["still to C"] = sorted(Path(path).name for path in replica_locations(client, unique))
+        responses["invalid destination during the move"] = move(client, "/nowhere", unique)
+        responses["after the invalid request"] = sorted(Path(path).name for path in replica_locations(client, unique))
         responses["cancelled"] = move(client, a, unique)
         responses["after the cancellation"] = sorted(Path(path).name for path in replica_locations(client, unique))
         eventually(lambda: not partition_dir_names(b, unique) and not partition_dir_names(c, unique))
@@ -214,7 +217,7 @@ def test_throttled_move_reports_progress(three_disks: BrokerPair, unique: str) -
         set_move_throttle(client, None)
         wait_until_only_in(client, c, unique)
         eventually(lambda: not partition_dir_names(a, unique))
-        responses["in the end"] = describe_partitions(client, unique), partition_dir_names(c, unique)
+        responses["after completion"] = describe_partitions(client, unique), partition_dir_names(c, unique)
         return responses
 
     three_disks.assert_same(run)
@@ -279,7 +282,7 @@ def test_throttle_rate_validation(three_disks: BrokerPair) -> None:
     three_disks.assert_same(run)
 
 
-def test_placement_counts_logs(three_disks: BrokerPair, unique: str) -> None:
+def test_new_partitions_are_placed_by_log_count(three_disks: BrokerPair, unique: str) -> None:
     """A new partition is placed in the directory with the fewest logs."""
 
     def count_logs(client: RawClient) -> list[int]:

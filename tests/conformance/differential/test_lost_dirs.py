@@ -40,7 +40,7 @@ def pair(tmp_path: Path) -> Iterator[BrokerPair]:
     broker_pair.close()
 
 
-def dirs_of(broker: BrokerProcess) -> tuple[Path, Path]:
+def healthy_and_failing_dirs(broker: BrokerProcess) -> tuple[Path, Path]:
     """Return the healthy directory, which holds the metadata log, and the one that fails."""
     first, second = broker.properties["log.dirs"].split(",")
     return Path(first), Path(second)
@@ -48,7 +48,7 @@ def dirs_of(broker: BrokerProcess) -> tuple[Path, Path]:
 
 def partitions_by_role(broker: BrokerProcess, topic: str, *, lost_dir: Path | None = None) -> dict[str, int]:
     """Return one partition for each role."""
-    healthy, lost = dirs_of(broker)
+    healthy, lost = healthy_and_failing_dirs(broker)
     found = {}
     for role, directory in (("kept", healthy), ("lost", lost_dir or lost)):
         found[role] = min(int(path.name.rpartition("-")[2]) for path in directory.glob(f"{topic}-?"))
@@ -82,7 +82,7 @@ def commit(client: RawClient, group: str) -> int:
 
 
 def fill(broker: BrokerProcess, client: RawClient) -> None:
-    """Create topics and groups with something in every partition."""
+    """Create the topics with one record per partition, and a group in every offsets topic partition."""
     for topic in ("t", "gone"):
         client.create_topic(topic, PARTITIONS, retention_ms="-1")
         for partition in range(PARTITIONS):
@@ -176,7 +176,7 @@ def probe_all(broker: BrokerProcess, client: RawClient, *, lost_dir: Path | None
     return observed
 
 
-def epoch_of(client: RawClient, partition: int) -> int:
+def leader_epoch(client: RawClient, partition: int) -> int:
     [row] = [row for row in client.topic("t").partitions if row.partition_index == partition]
     return row.leader_epoch
 
@@ -191,7 +191,7 @@ def change_topics(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
     """Create, expand, delete and recreate topics while the directory is offline."""
     observed: dict[str, Any] = {}
     client.create_topic("new", PARTITIONS)
-    observed["where new ones are"] = len(list(dirs_of(broker)[0].glob("new-?")))
+    observed["new partitions in the healthy directory"] = len(list(healthy_and_failing_dirs(broker)[0].glob("new-?")))
     extended = client.request(
         "create_partitions",
         3,
@@ -203,7 +203,7 @@ def change_topics(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
     client.wait_for_topic("new", PARTITIONS + 2)
     client.delete_topic("gone")
     client.create_topic("gone", PARTITIONS, retention_ms="-1")
-    observed["created anew"] = [
+    observed["recreated topic"] = [
         client.append("gone", batches.from_values("again"), index) for index in range(PARTITIONS)
     ]
     return observed
@@ -215,15 +215,15 @@ def probe_after_recovery(broker: BrokerProcess, client: RawClient) -> dict[str, 
     for partition in range(PARTITIONS):
         group = group_for_partition(partition)
         eventually(lambda group=group: commit(client, group) == 0)
-    healthy, lost = dirs_of(broker)
+    healthy, lost = healthy_and_failing_dirs(broker)
     strays = sorted(path.name.rpartition("-")[2] for path in lost.glob("gone-*"))
     in_healthy_dir = {path.name for path in healthy.iterdir() if path.name.startswith(("t-", "gone-", "new-"))}
     in_failed_dir = {path.name for path in lost.iterdir() if path.name.startswith(("t-", "gone-", "new-"))}
     return {
         "strays": strays,
-        "twice": sorted(in_healthy_dir & in_failed_dir),
+        "duplicates": sorted(in_healthy_dir & in_failed_dir),
         "ends": [client.end_offset("gone", index) for index in range(PARTITIONS)],
-        "of partitions": {
+        "partitions": {
             role: probe_partition(client, partition) for role, partition in partitions_by_role(broker, "t").items()
         },
     }
@@ -233,22 +233,22 @@ def test_directory_fails_at_runtime(pair: BrokerPair) -> None:
     def fail(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
         fill(broker, client)
         healthy, lost = partitions_by_role(broker, "t").values()
-        renamed_dir = dirs_of(broker)[1].with_suffix(".away")
-        before = epoch_of(client, healthy), epoch_of(client, lost)
+        renamed_dir = healthy_and_failing_dirs(broker)[1].with_suffix(".away")
+        before = leader_epoch(client, healthy), leader_epoch(client, lost)
         rows = [fetch_row(healthy, 1), fetch_row(lost, 1)]
         values = fetch_values([{"topic": "t", "partitions": rows}], version=11, session_id=0, session_epoch=0)
         session = client.request("fetch", 11, **values)
-        dirs_of(broker)[1].rename(renamed_dir)
+        healthy_and_failing_dirs(broker)[1].rename(renamed_dir)
         eventually(lambda: is_leaderless(client, lost), what="the failure in the metadata")
         observed = probe_all(broker, client, lost_dir=renamed_dir)
-        observed["epochs"] = epoch_of(client, healthy) - before[0], epoch_of(client, lost) - before[1]
+        observed["epochs"] = leader_epoch(client, healthy) - before[0], leader_epoch(client, lost) - before[1]
         for epoch in (1, 2):
             response = client.request(
                 "fetch", 11, **fetch_values([], version=11, session_id=session.session_id, session_epoch=epoch)
             )
             found = {row.partition_index: row.error_code for topic in response.responses for row in topic.partitions}
             observed[f"session {epoch}"] = response.error_code, found.get(lost)
-        observed["meanwhile"] = change_topics(broker, client)
+        observed["topic changes while offline"] = change_topics(broker, client)
         return observed
 
     observed = pair.assert_same(fail)
@@ -257,7 +257,7 @@ def test_directory_fails_at_runtime(pair: BrokerPair) -> None:
     assert observed["group lost"]["commit"] == NOT_COORDINATOR
     for broker in pair.brokers:
         broker.stop()
-        lost = dirs_of(broker)[1]
+        lost = healthy_and_failing_dirs(broker)[1]
         assert not (lost.with_suffix(".away") / ".kafka_cleanshutdown").exists()
         if lost.exists():
             shutil.rmtree(lost)
@@ -265,11 +265,14 @@ def test_directory_fails_at_runtime(pair: BrokerPair) -> None:
         broker.start()
     observed = pair.assert_same(probe_after_recovery)
     assert observed["strays"] == ["stray"] * 2
-    assert observed["twice"] == []
+    assert observed["duplicates"] == []
 
 
 def normalize_offline_errors(observed: Any) -> Any:
-    """Map error 56 to 6. Kafka's choice depends on whether it sees the failure or the leader first."""
+    """Replace KAFKA_STORAGE_ERROR with NOT_LEADER_OR_FOLLOWER.
+
+    Kafka returns either one, depending on whether it first processes the directory failure or the leader change.
+    """
     if isinstance(observed, dict):
         return {key: normalize_offline_errors(value) for key, value in observed.items()}
     if isinstance(observed, tuple):
@@ -281,7 +284,7 @@ def test_directory_offline_at_startup(pair: BrokerPair) -> None:
     pair.run_on_both(fill)
     renamed_dirs = {}
     for broker in pair.brokers:
-        lost = dirs_of(broker)[1]
+        lost = healthy_and_failing_dirs(broker)[1]
         broker.stop()
         renamed_dirs[broker] = lost.with_suffix(".away")
         lost.rename(renamed_dirs[broker])
@@ -290,26 +293,28 @@ def test_directory_offline_at_startup(pair: BrokerPair) -> None:
 
     def probe(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
         healthy = partitions_by_role(broker, "t", lost_dir=renamed_dirs[broker])["kept"]
-        eventually(lambda: client.list_offset("t", -1, healthy).error_code == 0, what="the other directory serves")
+        eventually(
+            lambda: client.list_offset("t", -1, healthy).error_code == 0, what="the healthy partition to be available"
+        )
         group = group_for_partition(
             partitions_by_role(broker, "__consumer_offsets", lost_dir=renamed_dirs[broker])["kept"]
         )
         eventually(lambda: commit(client, group) == 0)
         lost = partitions_by_role(broker, "t", lost_dir=renamed_dirs[broker])["lost"]
-        eventually(lambda: is_leaderless(client, lost), what="the directory is missed in the metadata")
+        eventually(lambda: is_leaderless(client, lost), what="the offline partition to lose its leader")
         observed = probe_all(broker, client, lost_dir=renamed_dirs[broker])
         observed["lost"] = normalize_offline_errors(observed["lost"])
-        observed["meanwhile"] = change_topics(broker, client)
+        observed["topic changes while offline"] = change_topics(broker, client)
         return observed
 
     pair.assert_same(probe)
     for broker in pair.brokers:
         broker.stop()
-        lost = dirs_of(broker)[1]
+        lost = healthy_and_failing_dirs(broker)[1]
         with suppress(FileNotFoundError):
             lost.unlink()
         renamed_dirs[broker].rename(lost)
         broker.start()
     observed = pair.assert_same(probe_after_recovery)
     assert observed["strays"] == ["stray"] * 2
-    assert observed["twice"] == []
+    assert observed["duplicates"] == []

@@ -18,7 +18,7 @@ from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fe
 
 pytestmark = pytest.mark.jvm
 
-TEN_WINDOWS_MS = 10_000
+TOTAL_QUOTA_WINDOW_MS = 10_000
 TOLERANCE_MS = 400
 """Allowance for a few slow requests on a loaded machine."""
 
@@ -115,7 +115,7 @@ def test_throttled_fetch_responses(pair: BrokerPair, unique: str) -> None:
     assert kafka[0] == 0 and min(kafka[1:]) > 0
 
 
-BY_PRECEDENCE: tuple[Callable[[str], Entity], ...] = (
+ENTITIES_BY_PRECEDENCE: tuple[Callable[[str], Entity], ...] = (
     lambda name: {"client-id": None},
     lambda name: {"client-id": name},
     lambda name: {"user": None},
@@ -125,31 +125,31 @@ BY_PRECEDENCE: tuple[Callable[[str], Entity], ...] = (
     lambda name: {"user": "ANONYMOUS", "client-id": None},
     lambda name: {"user": "ANONYMOUS", "client-id": name},
 )
-"""The least specific one first."""
+"""Factories for quota entities, from least to most specific."""
 
 
 def test_most_specific_quota_entity_applies(pair: BrokerPair, unique: str) -> None:
-    """Each level is set on top of those below it; its quota shows in the throttle time of one request."""
+    """Add increasingly specific quotas, and infer the effective one from a request's throttle time."""
     limits = [1_000 + 500 * level for level in range(8)]
 
     def effective_limit(broker: BrokerProcess, client_id: str | None) -> int:
         with _client(broker, client_id) as client:
             size = len(client.frame("produce", 9, **produce_values(unique, {0: _batch(80_000)}))[1]) - 4
             throttle_ms = _produce(client, unique, 80_000)
-        return round(size * 1000 / (throttle_ms + TEN_WINDOWS_MS)) if throttle_ms else 0
+        return round(size * 1000 / (throttle_ms + TOTAL_QUOTA_WINDOW_MS)) if throttle_ms else 0
 
     def run(broker: BrokerProcess, admin: RawClient) -> list[tuple[int, int]]:
         admin.create_topic(unique)
         effective_limits: list[tuple[int, int]] = []
         for with_id in (True, False):
             try:
-                for level, entity in enumerate(BY_PRECEDENCE):
+                for level, entity in enumerate(ENTITIES_BY_PRECEDENCE):
                     name = f"{unique}-{level}"
                     set_quota(admin, entity(name), producer_byte_rate=limits[level])
                     time.sleep(0.3)
                     effective_limits.append((level, effective_limit(broker, name if with_id else None)))
             finally:
-                for level, entity in enumerate(BY_PRECEDENCE):
+                for level, entity in enumerate(ENTITIES_BY_PRECEDENCE):
                     set_quota(admin, entity(f"{unique}-{level}"), producer_byte_rate=None)
         return effective_limits
 
@@ -159,7 +159,7 @@ def test_most_specific_quota_entity_applies(pair: BrokerPair, unique: str) -> No
     assert not differing, (ours, kafka)
 
 
-def _create(client: RawClient, version: int, names: dict[str, int], *, validate_only: bool = False) -> Any:
+def _create_topics(client: RawClient, version: int, names: dict[str, int], *, validate_only: bool = False) -> Any:
     response = client.request(
         "create_topics",
         version,
@@ -172,13 +172,13 @@ def _create(client: RawClient, version: int, names: dict[str, int], *, validate_
     return sorted((row.name, row.error_code, row.error_message) for row in response.topics), response.throttle_time_ms
 
 
-def _extend(client: RawClient, version: int, names: dict[str, int]) -> Any:
+def _create_partitions(client: RawClient, version: int, names: dict[str, int]) -> Any:
     topics = [{"name": name, "count": count, "assignments": None} for name, count in names.items()]
     response = client.request("create_partitions", version, topics=topics, timeout_ms=15_000, validate_only=False)
     return sorted((row.name, row.error_code, row.error_message) for row in response.results), response.throttle_time_ms
 
 
-def _delete(client: RawClient, version: int, names: list[str]) -> Any:
+def _delete_topics(client: RawClient, version: int, names: list[str]) -> Any:
     values = {"topics": [{"name": name} for name in names]} if version >= 6 else {"topic_names": names}
     response = client.request("delete_topics", version, timeout_ms=15_000, **values)
     rows = sorted((row.name, row.error_code, getattr(row, "error_message", None)) for row in response.responses)
@@ -199,16 +199,36 @@ def test_controller_mutation_quota(pair: BrokerPair, unique: str) -> None:
             return [f"{unique}.{name}" for name in names]
 
         a, b, c, d, e, f, g, h, i = named(*"abcdefghi")
-        step("fits", lambda client: _create(client, 7, {a: 11}), lambda client: _create(client, 7, {b: 4}))
-        step("refused", *(2 * [lambda client: _create(client, 6, {c: 6, d: 6, e: 2})]))
-        step("delayed", lambda client: _create(client, 5, {e: 20}), lambda client: _create(client, 5, {f: 1}))
-        step("checked", lambda client: _create(client, 7, {g: 20}, validate_only=True))
-        step("checked again", lambda client: _create(client, 7, {g: 12}), lambda client: _create(client, 7, {d: 1}))
-        step("extended", lambda client: _extend(client, 3, {a: 30}), lambda client: _extend(client, 3, {a: 31}))
-        step("extended, old", lambda client: _extend(client, 2, {b: 30}), lambda client: _extend(client, 2, {b: 31}))
-        step("deleted", lambda client: _delete(client, 6, [a]), lambda client: _delete(client, 5, [b]))
-        step("deleted, old", lambda client: _delete(client, 4, [b]), lambda client: _delete(client, 4, [c]))
-        step("mixed", lambda client: _create(client, 7, {h: 12, i: 1, a: 1, "in valid": 1}))
+        step(
+            "fits", lambda client: _create_topics(client, 7, {a: 11}), lambda client: _create_topics(client, 7, {b: 4})
+        )
+        step("refused", *(2 * [lambda client: _create_topics(client, 6, {c: 6, d: 6, e: 2})]))
+        step(
+            "delayed",
+            lambda client: _create_topics(client, 5, {e: 20}),
+            lambda client: _create_topics(client, 5, {f: 1}),
+        )
+        step("checked", lambda client: _create_topics(client, 7, {g: 20}, validate_only=True))
+        step(
+            "checked again",
+            lambda client: _create_topics(client, 7, {g: 12}),
+            lambda client: _create_topics(client, 7, {d: 1}),
+        )
+        step(
+            "extended",
+            lambda client: _create_partitions(client, 3, {a: 30}),
+            lambda client: _create_partitions(client, 3, {a: 31}),
+        )
+        step(
+            "extended, old",
+            lambda client: _create_partitions(client, 2, {b: 30}),
+            lambda client: _create_partitions(client, 2, {b: 31}),
+        )
+        step("deleted", lambda client: _delete_topics(client, 6, [a]), lambda client: _delete_topics(client, 5, [b]))
+        step(
+            "deleted, old", lambda client: _delete_topics(client, 4, [b]), lambda client: _delete_topics(client, 4, [c])
+        )
+        step("mixed", lambda client: _create_topics(client, 7, {h: 12, i: 1, a: 1, "in valid": 1}))
         _set_quotas(admin, {f"{unique}-{name}": {"controller_mutation_rate": 1} for name in steps})
         for name, calls in steps.items():
             for call in calls:

@@ -35,13 +35,13 @@ def _summarize_list(response: Struct) -> Any:
 @pytest.mark.parametrize("version", [0, 1])
 def test_reassignments(pair: BrokerPair, unique: str, version: int) -> None:
     cases: dict[str, tuple[str, int, list[int] | None]] = {
-        "as it is": (unique, 0, [1]),
+        "unchanged replicas": (unique, 0, [1]),
         "to another broker": (unique, 0, [2]),
-        "to one more": (unique, 0, [1, 2]),
-        "to nobody": (unique, 0, []),
-        "twice the same": (unique, 0, [1, 1]),
+        "additional replica": (unique, 0, [1, 2]),
+        "empty replica list": (unique, 0, []),
+        "duplicate replica": (unique, 0, [1, 1]),
         "a negative broker": (unique, 0, [-1]),
-        "cancel what is not moving": (unique, 0, None),
+        "cancel without a reassignment": (unique, 0, None),
         "unknown partition": (unique, 7, [1]),
         "cancel of an unknown partition": (unique, 7, None),
         "unknown topic": (f"{unique}-unknown", 0, [1]),

@@ -28,7 +28,7 @@ def _aged_batch(now: int, *minutes: float, size: int = 1) -> bytes:
 
 
 def _segment_sized_batch(number: int) -> bytes:
-    """Build a batch of exactly a thousand bytes that begins a segment."""
+    """Build a batch that fills exactly one segment."""
     return batches.of_size(SEGMENT_SIZE, base_timestamp=NOW + number * 10, max_timestamp=NOW + number * 10)
 
 
@@ -48,12 +48,12 @@ def _state(broker: BrokerProcess, client: RawClient, topic: str) -> dict[str, An
 AGES: dict[str, tuple[list[tuple[float, ...]], int]] = {
     # (record ages per segment, expected log start offset with 30 minutes of retention)
     "old and new": ([(60,), (50,), (40,), (20,), (10,), (0,)], 3),
-    "the largest of a segment counts": ([(60, 10), (50,), (40,)], 0),
-    "a young segment keeps the old ones after it": ([(60,), (10,), (60,), (50,)], 1),
+    "largest timestamp determines segment age": ([(60, 10), (50,), (40,)], 0),
+    "unexpired segment blocks deletion of later segments": ([(60,), (10,), (60,), (50,)], 1),
     "nothing is old": ([(20,), (10,), (0,)], 0),
     "everything is old": ([(60,), (50, 40), (35,)], 4),
     "one old segment": ([(60, 55, 50)], 3),
-    "an hour ahead": ([(60,), (-50,), (60,)], 1),
+    "future timestamp": ([(60,), (-50,), (60,)], 1),
 }
 
 
@@ -110,7 +110,10 @@ def test_delete_records(pair: BrokerPair, unique: str, offsets: tuple[int, ...])
         start = client.start_offset(unique)
         # Segments entirely below the log start offset are deleted, except for the active segment.
         expected = [f"{base:020}" for base in (0, 4, 8, 12, 16) if base + 4 > start or base == 16]
-        eventually(lambda: segment_names(broker, unique)[-len(expected) :] == expected, what="segments below gone")
+        eventually(
+            lambda: segment_names(broker, unique)[-len(expected) :] == expected,
+            what="deletion of segments below the log start offset",
+        )
         _wait_for_retention_pass(client, f"{unique}-clock")
         observed = _state(broker, client, unique)
         reached = [client.fetch(unique, offset).error_code for offset in range(22)]

@@ -28,17 +28,17 @@ def _retry_transient(send: Callable[[], Struct]) -> Struct:
         result = send()
         return None if result.error_code in RETRIABLE_TXN_ERRORS else result
 
-    return eventually(attempt, what="an answer")
+    return eventually(attempt, what="a response without a retriable error")
 
 
-def _init(client: RawClient, name: str, version: int, **fields: Any) -> Struct:
+def _init_producer_id(client: RawClient, name: str, version: int, **fields: Any) -> Struct:
     values = {"transactional_id": name, "transaction_timeout_ms": 60_000, **fields}
     if version >= 3:
         values = {"producer_id": -1, "producer_epoch": -1, **values}
     return _retry_transient(lambda: client.request("init_producer_id", version, **values))
 
 
-def _end(client: RawClient, name: str, version: int, producer: tuple[int, int], *, commit: bool) -> Struct:
+def _end_txn(client: RawClient, name: str, version: int, producer: tuple[int, int], *, commit: bool) -> Struct:
     return _retry_transient(
         lambda: client.request(
             "end_txn",
@@ -51,7 +51,7 @@ def _end(client: RawClient, name: str, version: int, producer: tuple[int, int], 
     )
 
 
-def _add(
+def _add_partitions(
     client: RawClient,
     name: str,
     version: int,
@@ -98,7 +98,7 @@ def _prepare(client: RawClient, topic: str) -> None:
 def test_init_producer_id(pair: BrokerPair, unique: str, version: int) -> None:
     def run(_: BrokerProcess, client: RawClient) -> Any:
         _prepare(client, unique)
-        first = _init(client, unique, version)
+        first = _init_producer_id(client, unique, version)
         observed: list[Any] = [(first.error_code, first.producer_epoch)]
 
         def observe(response: Struct) -> None:
@@ -106,25 +106,25 @@ def test_init_producer_id(pair: BrokerPair, unique: str, version: int) -> None:
             observed.append((response.error_code, id_delta, response.producer_epoch))
 
         for timeout_ms in (0, -1, 900_001, 900_000):
-            observe(_init(client, unique, version, transaction_timeout_ms=timeout_ms))
-        observe(_init(client, "", version))
+            observe(_init_producer_id(client, unique, version, transaction_timeout_ms=timeout_ms))
+        observe(_init_producer_id(client, "", version))
         if version >= 3:
-            identity = {"producer_id": first.producer_id, "producer_epoch": 1}
+            producer_id_and_epoch = {"producer_id": first.producer_id, "producer_epoch": 1}
             for fields in (
                 {"producer_id": 5},
                 {"producer_epoch": 5},
-                identity,
-                identity,
-                {**identity, "producer_epoch": 2},
-                {**identity, "producer_epoch": 0},
-                {**identity, "producer_epoch": 9},
-                {**identity, "producer_id": first.producer_id + 7_777},
+                producer_id_and_epoch,
+                producer_id_and_epoch,
+                {**producer_id_and_epoch, "producer_epoch": 2},
+                {**producer_id_and_epoch, "producer_epoch": 0},
+                {**producer_id_and_epoch, "producer_epoch": 9},
+                {**producer_id_and_epoch, "producer_id": first.producer_id + 7_777},
             ):
-                observe(_init(client, unique, version, **fields))
+                observe(_init_producer_id(client, unique, version, **fields))
         # An open transaction is aborted first.
-        current = _init(client, unique, version)
+        current = _init_producer_id(client, unique, version)
         producer = (current.producer_id, current.producer_epoch)
-        observed.append(_add(client, unique, 3, producer, {unique: [0]}))
+        observed.append(_add_partitions(client, unique, 3, producer, {unique: [0]}))
         first_attempt = client.request(
             "init_producer_id",
             version,
@@ -133,7 +133,7 @@ def test_init_producer_id(pair: BrokerPair, unique: str, version: int) -> None:
             **({"producer_id": -1, "producer_epoch": -1} if version >= 3 else {}),
         )
         observed.append((first_attempt.error_code, first_attempt.producer_id, first_attempt.producer_epoch))
-        observe(_init(client, unique, version))
+        observe(_init_producer_id(client, unique, version))
         return observed
 
     pair.assert_same(run)
@@ -143,31 +143,31 @@ def test_init_producer_id(pair: BrokerPair, unique: str, version: int) -> None:
 def test_add_partitions_to_txn(pair: BrokerPair, unique: str, version: int) -> None:
     def run(_: BrokerProcess, client: RawClient) -> Any:
         _prepare(client, unique)
-        result = _init(client, unique, 4)
+        result = _init_producer_id(client, unique, 4)
         good, stale, other = (
             (result.producer_id, result.producer_epoch),
             (result.producer_id, result.producer_epoch + 1),
             (result.producer_id + 7_777, result.producer_epoch),
         )
         observed = [
-            _add(client, unique, version, good, {unique: [0], "missing": [0]}),
-            _add(client, unique, version, good, {unique: [0, 2]}),
-            _add(client, unique, version, stale, {unique: [0, 1]}),
-            _add(client, unique, version, other, {unique: [0]}),
-            _add(client, "nobody-" + unique, version, good, {unique: [0]}),
-            _add(client, "", version, good, {unique: [0]}),
-            _add(client, unique, version, good, {unique: [0]}),
-            _add(client, unique, version, good, {unique: [0, 1]}),
-            _add(client, unique, version, good, {unique: [1]}),
+            _add_partitions(client, unique, version, good, {unique: [0], "missing": [0]}),
+            _add_partitions(client, unique, version, good, {unique: [0, 2]}),
+            _add_partitions(client, unique, version, stale, {unique: [0, 1]}),
+            _add_partitions(client, unique, version, other, {unique: [0]}),
+            _add_partitions(client, "unknown-" + unique, version, good, {unique: [0]}),
+            _add_partitions(client, "", version, good, {unique: [0]}),
+            _add_partitions(client, unique, version, good, {unique: [0]}),
+            _add_partitions(client, unique, version, good, {unique: [0, 1]}),
+            _add_partitions(client, unique, version, good, {unique: [1]}),
         ]
         if version >= 4:
             observed += [
-                _add(client, unique, version, good, {unique: [0, 1]}, verify_only=True),
-                _add(client, unique, version, stale, {unique: [0]}, verify_only=True),
-                _add(client, unique, version, other, {unique: [0]}, verify_only=True),
-                _add(client, "", version, good, {unique: [0]}, verify_only=True),
+                _add_partitions(client, unique, version, good, {unique: [0, 1]}, verify_only=True),
+                _add_partitions(client, unique, version, stale, {unique: [0]}, verify_only=True),
+                _add_partitions(client, unique, version, other, {unique: [0]}, verify_only=True),
+                _add_partitions(client, "", version, good, {unique: [0]}, verify_only=True),
             ]
-        observed.append([(_end(client, unique, 4, good, commit=True).error_code, 0, 0)])
+        observed.append([(_end_txn(client, unique, 4, good, commit=True).error_code, 0, 0)])
         return observed
 
     pair.assert_same(run)
@@ -177,7 +177,7 @@ def test_add_partitions_to_txn(pair: BrokerPair, unique: str, version: int) -> N
 def test_add_offsets_to_txn(pair: BrokerPair, unique: str, version: int) -> None:
     def run(_: BrokerProcess, client: RawClient) -> Any:
         _prepare(client, unique)
-        result = _init(client, unique, 4)
+        result = _init_producer_id(client, unique, 4)
 
         def add(name: str, producer_id: int, epoch: int) -> int:
             fields = {"transactional_id": name, "producer_id": producer_id, "producer_epoch": epoch, "group_id": unique}
@@ -188,7 +188,7 @@ def test_add_offsets_to_txn(pair: BrokerPair, unique: str, version: int) -> None
             add(unique, result.producer_id, result.producer_epoch),
             add(unique, result.producer_id, result.producer_epoch + 1),
             add(unique, result.producer_id + 7_777, result.producer_epoch),
-            add("nobody-" + unique, result.producer_id, result.producer_epoch),
+            add("unknown-" + unique, result.producer_id, result.producer_epoch),
             add("", result.producer_id, result.producer_epoch),
         ]
 
@@ -199,13 +199,13 @@ def test_add_offsets_to_txn(pair: BrokerPair, unique: str, version: int) -> None
 def test_end_txn(pair: BrokerPair, unique: str, version: int) -> None:
     def run(_: BrokerProcess, client: RawClient) -> Any:
         _prepare(client, unique)
-        result = _init(client, unique, 4)
+        result = _init_producer_id(client, unique, 4)
         first_id = result.producer_id
         observed: list[Any] = []
         current = [first_id, result.producer_epoch]
 
         def end(*, commit: bool, epochs_behind: int = 0, id_offset: int = 0) -> None:
-            response = _end(
+            response = _end_txn(
                 client, unique, version, (current[0] + id_offset, current[1] - epochs_behind), commit=commit
             )
             if version < 5:
@@ -219,7 +219,7 @@ def test_end_txn(pair: BrokerPair, unique: str, version: int) -> None:
         def begin() -> None:
             observed.append(_add_with_retries(client, unique, (current[0], current[1])))
 
-        for commit in (True, False):  # nothing has begun
+        for commit in (True, False):  # no transaction has started yet
             end(commit=commit, epochs_behind=1)
             end(commit=commit)
         for outcome in (True, False):
@@ -235,8 +235,8 @@ def test_end_txn(pair: BrokerPair, unique: str, version: int) -> None:
                 end(commit=commit, id_offset=7_777)
             end(commit=not outcome)
             end(commit=outcome)
-        observed.append(_end(client, "nobody-" + unique, version, (1, 1), commit=True).error_code)
-        observed.append(_end(client, "", version, (1, 1), commit=True).error_code)
+        observed.append(_end_txn(client, "unknown-" + unique, version, (1, 1), commit=True).error_code)
+        observed.append(_end_txn(client, "", version, (1, 1), commit=True).error_code)
         return observed
 
     pair.assert_same(run)
@@ -244,7 +244,7 @@ def test_end_txn(pair: BrokerPair, unique: str, version: int) -> None:
 
 def _add_with_retries(client: RawClient, topic: str, producer: tuple[int, int]) -> list[tuple[str, int, int]]:
     def attempt() -> list[tuple[str, int, int]] | None:
-        codes = _add(client, topic, 3, producer, {topic: [0]})
+        codes = _add_partitions(client, topic, 3, producer, {topic: [0]})
         return None if codes[0][2] == CONCURRENT_TRANSACTIONS else codes
 
     return eventually(attempt, what="partition added")
@@ -257,13 +257,13 @@ def test_transactions_are_described_and_listed(pair: BrokerPair, unique: str, ve
         names = [f"{unique}-{number}" for number in range(4)]
         first = None
         for number, name in enumerate(names):
-            result = _init(client, name, 4)
+            result = _init_producer_id(client, name, 4)
             producer = (result.producer_id, result.producer_epoch)
             first = result.producer_id if first is None else first
             if number:
-                _add(client, name, 3, producer, {unique: [0, 1]})
+                _add_partitions(client, name, 3, producer, {unique: [0, 1]})
             if number >= 2:
-                _end(client, name, 4, producer, commit=number == 2)
+                _end_txn(client, name, 4, producer, commit=number == 2)
         assert first is not None
 
         def describe() -> list[Any] | None:
@@ -318,15 +318,15 @@ def test_transactions_are_described_and_listed(pair: BrokerPair, unique: str, ve
 def test_stored_records_match(pair: BrokerPair, unique: str, version: int) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> Any:
         _prepare(client, unique)
-        result = _init(client, unique, 4)
+        result = _init_producer_id(client, unique, 4)
         first_id, epoch = result.producer_id, result.producer_epoch
         for commit in (True, False):
             _add_with_retries(client, unique, (first_id, epoch))
-            response = _end(client, unique, version, (first_id, epoch), commit=commit)
+            response = _end_txn(client, unique, version, (first_id, epoch), commit=commit)
             epoch = response.producer_epoch if version >= 5 else epoch
         # Start a transaction and reinitialize the producer while it is open.
         _add_with_retries(client, unique, (first_id, epoch))
-        _init(client, unique, 4)
+        _init_producer_id(client, unique, 4)
         return [
             (
                 name == unique,
@@ -339,9 +339,9 @@ def test_stored_records_match(pair: BrokerPair, unique: str, version: int) -> No
                 transaction.timeout_ms,
                 transaction.started_ms > 0,
                 transaction.client_version,
-                version_of_value,
+                value_version,
             )
-            for name, transaction, version_of_value in _read_state_records(broker)
+            for name, transaction, value_version in _read_state_records(broker)
             if name == unique
         ]
 

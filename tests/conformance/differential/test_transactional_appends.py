@@ -90,7 +90,7 @@ def test_producer_validation(pair: BrokerPair, unique: str, version: int) -> Non
         try_produce(producer.batch("a", producer_epoch=producer.epoch + 1))
         try_produce(producer.batch("a", producer_id=-1, producer_epoch=-1, base_sequence=-1))
         try_produce(producer.batch("a"))
-        try_produce(producer.batch("a"))  # the same once more
+        try_produce(producer.batch("a"))  # duplicate batch
         try_produce(producer.batch("b", sequence=2))
         try_produce(producer.batch("plain", sequence=1, attributes=0))
         try_produce(producer.batch("b", sequence=1))

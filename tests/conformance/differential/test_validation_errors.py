@@ -33,12 +33,12 @@ HOUR_MS = 3_600_000
 THREE_RECORDS = [Record(b"v%d" % number, b"k%d" % number, timestamp=NOW + number) for number in range(3)]
 
 
-def _timed(*timestamps: int, **options: Any) -> bytes:
+def _batch_with_timestamps(*timestamps: int, **options: Any) -> bytes:
     records = [Record(b"v", b"k", timestamp=timestamp) for timestamp in timestamps]
     return batches.build(records, **options)
 
 
-def _keyed(*keys: bytes | None, **options: Any) -> bytes:
+def _batch_with_keys(*keys: bytes | None, **options: Any) -> bytes:
     return batches.build([Record(b"v", key, timestamp=NOW) for key in keys], **options)
 
 
@@ -47,7 +47,7 @@ def _legacy_message(magic: int) -> bytes:
 
 
 @dataclasses.dataclass(frozen=True)
-class Attempt:
+class ProduceCase:
     """A batch to produce, with the topic configs and request versions to use."""
 
     batch: bytes
@@ -55,99 +55,115 @@ class Attempt:
     versions: tuple[int, ...] = (3, 7, 8, 9, 12)
 
 
-HOUR = {"message_timestamp_before_max_ms": str(HOUR_MS), "message_timestamp_after_max_ms": str(HOUR_MS)}
+TIMESTAMP_LIMITS = {"message_timestamp_before_max_ms": str(HOUR_MS), "message_timestamp_after_max_ms": str(HOUR_MS)}
 APPEND_TIME = {"message_timestamp_type": "LogAppendTime"}
 COMPACT = {"cleanup_policy": "compact"}
-SMALL = {"max_message_bytes": "200"}
+SMALL_MESSAGE_LIMIT = {"max_message_bytes": "200"}
 
-ATTEMPTS: dict[str, Attempt] = {
-    "good": Attempt(batches.build(THREE_RECORDS)),
+PRODUCE_CASES: dict[str, ProduceCase] = {
+    "good": ProduceCase(batches.build(THREE_RECORDS)),
     # timestamps
-    "too old": Attempt(_timed(NOW, NOW - 2 * HOUR_MS, NOW), HOUR),
-    "too old, all": Attempt(_timed(*[NOW - 2 * HOUR_MS] * 3), HOUR),
-    "too old, lz4": Attempt(_timed(NOW, NOW - 2 * HOUR_MS, NOW, codec=batches.LZ4), HOUR),
-    "too young": Attempt(_timed(NOW, NOW + 2 * HOUR_MS, NOW), HOUR),
-    "too young, gzip": Attempt(_timed(NOW, NOW + 2 * HOUR_MS, codec=batches.GZIP), HOUR),
-    "too young by default": Attempt(_timed(NOW + 2 * HOUR_MS)),
-    "no timestamp": Attempt(_timed(-1, -1), HOUR),
-    "no timestamp in the middle": Attempt(_timed(NOW, -1, NOW), HOUR),
-    "timestamp -2": Attempt(_timed(-2)),
-    "greatest timestamp": Attempt(_timed(2**63 - 1)),
-    "append time, too old": Attempt(_timed(5), HOUR | APPEND_TIME),
-    "append time bit sent to append time": Attempt(_timed(NOW, attributes=batches.LOG_APPEND_TIME), APPEND_TIME),
-    "append time bit sent to create time": Attempt(_timed(NOW, attributes=batches.LOG_APPEND_TIME)),
-    "append time bit without timestamp": Attempt(_timed(-1, attributes=batches.LOG_APPEND_TIME)),
-    # keys
-    "keyless in the middle": Attempt(_keyed(b"a", None, b"c"), COMPACT),
-    "keyless, all": Attempt(_keyed(None, None), COMPACT),
-    "keyless, zstd": Attempt(_keyed(b"a", None, b"c", codec=batches.ZSTD), COMPACT, (7, 8, 9, 12)),
-    "keyless in compact,delete": Attempt(_keyed(None), {"cleanup_policy": "compact,delete"}),
-    "empty key": Attempt(_keyed(b""), COMPACT),
-    "keyless and too old": Attempt(
-        batches.build([Record(b"v", None, timestamp=NOW), Record(b"v", b"k", timestamp=5)]), COMPACT | HOUR
+    "too old": ProduceCase(_batch_with_timestamps(NOW, NOW - 2 * HOUR_MS, NOW), TIMESTAMP_LIMITS),
+    "too old, all": ProduceCase(_batch_with_timestamps(*[NOW - 2 * HOUR_MS] * 3), TIMESTAMP_LIMITS),
+    "too old, lz4": ProduceCase(
+        _batch_with_timestamps(NOW, NOW - 2 * HOUR_MS, NOW, codec=batches.LZ4), TIMESTAMP_LIMITS
     ),
-    "more than ten bad records": Attempt(_keyed(*[None] * 15), COMPACT),
+    "timestamp too far ahead": ProduceCase(_batch_with_timestamps(NOW, NOW + 2 * HOUR_MS, NOW), TIMESTAMP_LIMITS),
+    "timestamp too far ahead, gzip": ProduceCase(
+        _batch_with_timestamps(NOW, NOW + 2 * HOUR_MS, codec=batches.GZIP), TIMESTAMP_LIMITS
+    ),
+    "timestamp too far ahead by default": ProduceCase(_batch_with_timestamps(NOW + 2 * HOUR_MS)),
+    "no timestamp": ProduceCase(_batch_with_timestamps(-1, -1), TIMESTAMP_LIMITS),
+    "no timestamp in the middle": ProduceCase(_batch_with_timestamps(NOW, -1, NOW), TIMESTAMP_LIMITS),
+    "timestamp -2": ProduceCase(_batch_with_timestamps(-2)),
+    "greatest timestamp": ProduceCase(_batch_with_timestamps(2**63 - 1)),
+    "append time, too old": ProduceCase(_batch_with_timestamps(5), TIMESTAMP_LIMITS | APPEND_TIME),
+    "append time bit sent to append time": ProduceCase(
+        _batch_with_timestamps(NOW, attributes=batches.LOG_APPEND_TIME), APPEND_TIME
+    ),
+    "append time bit sent to create time": ProduceCase(_batch_with_timestamps(NOW, attributes=batches.LOG_APPEND_TIME)),
+    "append time bit without timestamp": ProduceCase(_batch_with_timestamps(-1, attributes=batches.LOG_APPEND_TIME)),
+    # keys
+    "keyless in the middle": ProduceCase(_batch_with_keys(b"a", None, b"c"), COMPACT),
+    "keyless, all": ProduceCase(_batch_with_keys(None, None), COMPACT),
+    "keyless, zstd": ProduceCase(_batch_with_keys(b"a", None, b"c", codec=batches.ZSTD), COMPACT, (7, 8, 9, 12)),
+    "keyless in compact,delete": ProduceCase(_batch_with_keys(None), {"cleanup_policy": "compact,delete"}),
+    "empty key": ProduceCase(_batch_with_keys(b""), COMPACT),
+    "keyless and too old": ProduceCase(
+        batches.build([Record(b"v", None, timestamp=NOW), Record(b"v", b"k", timestamp=5)]), COMPACT | TIMESTAMP_LIMITS
+    ),
+    "more than ten bad records": ProduceCase(_batch_with_keys(*[None] * 15), COMPACT),
     # sizes
-    "too large by one": Attempt(batches.of_size(201), SMALL),
-    "as large as may be": Attempt(batches.of_size(200), SMALL),
-    "too large by default": Attempt(batches.of_size(1_048_589), versions=(9,)),
-    "largest by default": Attempt(batches.of_size(1_048_588), versions=(9,)),
-    "larger than a segment": Attempt(batches.of_size(301), {"internal_segment_bytes": "300"}),
-    "as large as a segment": Attempt(batches.of_size(300), {"internal_segment_bytes": "300"}),
-    "too large once decompressed": Attempt(
+    "too large by one": ProduceCase(batches.of_size(201), SMALL_MESSAGE_LIMIT),
+    "exactly max.message.bytes": ProduceCase(batches.of_size(200), SMALL_MESSAGE_LIMIT),
+    "too large by default": ProduceCase(batches.of_size(1_048_589), versions=(9,)),
+    "largest by default": ProduceCase(batches.of_size(1_048_588), versions=(9,)),
+    "larger than a segment": ProduceCase(batches.of_size(301), {"internal_segment_bytes": "300"}),
+    "as large as a segment": ProduceCase(batches.of_size(300), {"internal_segment_bytes": "300"}),
+    "too large once decompressed": ProduceCase(
         batches.build([Record(bytes(5000), b"k", timestamp=NOW)], codec=batches.GZIP),
         {"max_message_bytes": "1000", "compression_type": "uncompressed"},
     ),
-    "no message may pass": Attempt(batches.build(THREE_RECORDS), {"max_message_bytes": "0"}),
+    "zero max.message.bytes": ProduceCase(batches.build(THREE_RECORDS), {"max_message_bytes": "0"}),
     # codecs
-    "gzip of noise": Attempt(batches.build(THREE_RECORDS, codec=batches.GZIP, section=b"\x01" * 60)),
-    "snappy of noise": Attempt(batches.build(THREE_RECORDS, codec=batches.SNAPPY, section=b"\xff" * 60)),
-    "lz4 of noise": Attempt(batches.build(THREE_RECORDS, codec=batches.LZ4, section=b"\x01" * 60)),
-    "zstd of noise": Attempt(
+    "gzip with corrupt payload": ProduceCase(batches.build(THREE_RECORDS, codec=batches.GZIP, section=b"\x01" * 60)),
+    "snappy with corrupt payload": ProduceCase(
+        batches.build(THREE_RECORDS, codec=batches.SNAPPY, section=b"\xff" * 60)
+    ),
+    "lz4 with corrupt payload": ProduceCase(batches.build(THREE_RECORDS, codec=batches.LZ4, section=b"\x01" * 60)),
+    "zstd with corrupt payload": ProduceCase(
         batches.build(THREE_RECORDS, codec=batches.ZSTD, section=b"\x01" * 60), versions=(7, 9, 12)
     ),
-    "codec 5": Attempt(batches.build(THREE_RECORDS, codec=5, section=b"\x01" * 60)),
-    "codec 7": Attempt(batches.build(THREE_RECORDS, codec=7, section=b"\x01" * 60)),
-    "zstd before version 7": Attempt(batches.build(THREE_RECORDS, codec=batches.ZSTD), versions=(3, 6)),
-    "zstd to a gzip topic": Attempt(
+    "codec 5": ProduceCase(batches.build(THREE_RECORDS, codec=5, section=b"\x01" * 60)),
+    "codec 7": ProduceCase(batches.build(THREE_RECORDS, codec=7, section=b"\x01" * 60)),
+    "zstd before version 7": ProduceCase(batches.build(THREE_RECORDS, codec=batches.ZSTD), versions=(3, 6)),
+    "zstd to a gzip topic": ProduceCase(
         batches.build(THREE_RECORDS, codec=batches.ZSTD), {"compression_type": "gzip"}, (3, 7)
     ),
     # formats
-    "magic 0": Attempt(_legacy_message(0)),
-    "magic 1": Attempt(_legacy_message(1)),
-    "magic 3": Attempt(batches.build(THREE_RECORDS, magic=3)),
-    "wrong crc": Attempt(batches.build(THREE_RECORDS, crc=1)),
-    "two batches": Attempt(batches.build(THREE_RECORDS) * 2),
-    "no batch": Attempt(b""),
-    "cut short": Attempt(batches.build(THREE_RECORDS)[:-5]),
-    "count above": Attempt(batches.build(THREE_RECORDS, count=4)),
-    "count below": Attempt(batches.build(THREE_RECORDS, count=2)),
-    "count 0": Attempt(batches.build([], count=0, last_offset_delta=0)),
-    "last offset delta above": Attempt(batches.build(THREE_RECORDS, last_offset_delta=5)),
-    "base offset": Attempt(batches.build(THREE_RECORDS, base_offset=5)),
-    "control": Attempt(batches.build(THREE_RECORDS, attributes=batches.CONTROL)),
-    "producer without sequence": Attempt(batches.build(THREE_RECORDS, producer_id=7, producer_epoch=0)),
-    "largest timestamp is wrong": Attempt(batches.build(THREE_RECORDS, max_timestamp=NOW + 10 * HOUR_MS)),
+    "magic 0": ProduceCase(_legacy_message(0)),
+    "magic 1": ProduceCase(_legacy_message(1)),
+    "magic 3": ProduceCase(batches.build(THREE_RECORDS, magic=3)),
+    "wrong crc": ProduceCase(batches.build(THREE_RECORDS, crc=1)),
+    "two batches": ProduceCase(batches.build(THREE_RECORDS) * 2),
+    "no batch": ProduceCase(b""),
+    "truncated batch": ProduceCase(batches.build(THREE_RECORDS)[:-5]),
+    "record count too high": ProduceCase(batches.build(THREE_RECORDS, count=4)),
+    "record count too low": ProduceCase(batches.build(THREE_RECORDS, count=2)),
+    "count 0": ProduceCase(batches.build([], count=0, last_offset_delta=0)),
+    "last offset delta too high": ProduceCase(batches.build(THREE_RECORDS, last_offset_delta=5)),
+    "base offset": ProduceCase(batches.build(THREE_RECORDS, base_offset=5)),
+    "control": ProduceCase(batches.build(THREE_RECORDS, attributes=batches.CONTROL)),
+    "producer without sequence": ProduceCase(batches.build(THREE_RECORDS, producer_id=7, producer_epoch=0)),
+    "largest timestamp is wrong": ProduceCase(batches.build(THREE_RECORDS, max_timestamp=NOW + 10 * HOUR_MS)),
 }
 
 
 # Kafka returns UNKNOWN_SERVER_ERROR for these, which neither explains the problem nor stops retries.
 CORRUPT_MESSAGE, INVALID_RECORD, UNKNOWN_SERVER_ERROR = 2, 87, -1
 MORE_SPECIFIC_ERRORS = {
-    **dict.fromkeys(("gzip of noise", "snappy of noise", "lz4 of noise", "zstd of noise"), CORRUPT_MESSAGE),
+    **dict.fromkeys(
+        (
+            "gzip with corrupt payload",
+            "snappy with corrupt payload",
+            "lz4 with corrupt payload",
+            "zstd with corrupt payload",
+        ),
+        CORRUPT_MESSAGE,
+    ),
     **dict.fromkeys(("codec 5", "codec 7"), INVALID_RECORD),
 }
 
 
-@pytest.mark.parametrize("name", ATTEMPTS)
+@pytest.mark.parametrize("name", PRODUCE_CASES)
 def test_produce(pair: BrokerPair, unique: str, name: str) -> None:
-    attempt = ATTEMPTS[name]
+    case = PRODUCE_CASES[name]
 
     def run(broker: BrokerProcess, client: RawClient) -> Any:
-        client.create_topic(unique, **{"retention_ms": "-1"} | attempt.configs)
+        client.create_topic(unique, **{"retention_ms": "-1"} | case.configs)
         observed = []
-        for version in client.supported_versions("produce", *attempt.versions):
-            [entry] = client.request("produce", version, **produce_values(unique, {0: attempt.batch})).responses
+        for version in client.supported_versions("produce", *case.versions):
+            [entry] = client.request("produce", version, **produce_values(unique, {0: case.batch})).responses
             [row] = entry.partition_responses
             errors = [error.batch_index for error in row.record_errors] if version >= 8 else None
             observed.append((version, row.error_code, row.base_offset, errors, row.log_append_time_ms == -1))
@@ -209,7 +225,7 @@ def test_topic_config_validation(pair: BrokerPair, unique: str) -> None:
         client.create_topic(unique)
         observed: dict[str, Any] = {}
         for key, value in TOPIC_CONFIG_VALUES:
-            created = _create_code(client, key, value)
+            created = _create_topic_error_code(client, key, value)
             changed = incremental_alter_configs(client, unique, [(key, SET, value)], validate_only=True).error_code
             replaced = alter_configs(client, unique, {key: value}, validate_only=True).error_code
             observed[f"{key}={value}"] = (created, changed, replaced)
@@ -218,9 +234,9 @@ def test_topic_config_validation(pair: BrokerPair, unique: str) -> None:
     pair.assert_same(run)
 
 
-def _create_code(client: RawClient, key: str, value: str | None) -> int:
+def _create_topic_error_code(client: RawClient, key: str, value: str | None) -> int:
     topic = {
-        "name": "would-be",
+        "name": "validate-only",
         "num_partitions": 1,
         "replication_factor": 1,
         "configs": [{"name": key, "value": value}],
@@ -230,16 +246,16 @@ def _create_code(client: RawClient, key: str, value: str | None) -> int:
 
 
 CHANGES: dict[str, list[tuple[str, int, str | None]]] = {
-    "lags in conflict": [("min.compaction.lag.ms", SET, "10"), ("max.compaction.lag.ms", SET, "5")],
+    "min compaction lag above max": [("min.compaction.lag.ms", SET, "10"), ("max.compaction.lag.ms", SET, "5")],
     "the same key twice": [("retention.ms", SET, "1"), ("retention.ms", SET, "2")],
     "set and delete": [("retention.ms", SET, "1"), ("retention.ms", DELETE, None)],
     "append to a list": [("cleanup.policy", APPEND, "compact")],
-    "append what is there": [("cleanup.policy", APPEND, "delete")],
+    "append existing element": [("cleanup.policy", APPEND, "delete")],
     "subtract from a list": [("cleanup.policy", SUBTRACT, "delete")],
-    "subtract what is not there": [("cleanup.policy", SUBTRACT, "compact")],
+    "subtract missing element": [("cleanup.policy", SUBTRACT, "compact")],
     "append to a number": [("retention.ms", APPEND, "1")],
     "subtract from a number": [("retention.ms", SUBTRACT, "1")],
-    "delete what is not set": [("retention.ms", DELETE, None)],
+    "delete unset key": [("retention.ms", DELETE, None)],
     "delete an unknown key": [("no.such.key", DELETE, None)],
     "set to null": [("retention.ms", SET, None)],
     "one good, one bad": [("retention.ms", SET, "1"), ("flush.ms", SET, "x")],
@@ -271,13 +287,13 @@ RESOURCES = {
     "illegal topic": (TOPIC, "il legal", "retention.ms", "1"),
     "empty topic": (TOPIC, "", "retention.ms", "1"),
     "other broker": (BROKER, "77", "log.retention.ms", "1000"),
-    "broker without a number": (BROKER, "abc", "log.retention.ms", "1000"),
+    "non-numeric broker id": (BROKER, "abc", "log.retention.ms", "1000"),
     "read-only": (BROKER, "1", "log.retention.hours", "1"),
     "read-only minutes": (BROKER, "1", "log.retention.minutes", "1"),
     "read-only roll": (BROKER, "1", "log.roll.hours", "1"),
     "read-only jitter": (BROKER, "1", "log.roll.jitter.hours", "1"),
     "read-only directories": (BROKER, "1", "log.dirs", "/x"),
-    "read-only by default": (BROKER, "", "node.id", "3"),
+    "read-only key as cluster default": (BROKER, "", "node.id", "3"),
     "unknown key": (BROKER, "1", "no.such.key", "1"),
     "bad number": (BROKER, "1", "log.retention.ms", "abc"),
     "retention 0": (BROKER, "1", "log.retention.ms", "0"),
@@ -287,7 +303,7 @@ RESOURCES = {
     "cleaner buffer too small": (BROKER, "", "log.cleaner.dedupe.buffer.size", "1000"),
     "segment too small": (BROKER, "", "log.segment.bytes", "10"),
     "message limit below 0": (BROKER, "", "message.max.bytes", "-1"),
-    "kind 77": (77, "1", "retention.ms", "1"),
+    "unknown resource type": (77, "1", "retention.ms", "1"),
 }
 
 

@@ -36,7 +36,7 @@ def test_checkpoint_on_full_disk_takes_only_its_directory_offline(harness: DiskF
     offline_writers[0].send_many(harness.client, 1, size=10)
     eventually(lambda: f"{TOPIC} {offline_writers[0].partition} 1" in (harness.bad / HIGH_WATERMARKS).read_text())
     harness.disk.fill()
-    # fits in an allocated block, but the checkpoint needs a new one
+    # This record fits into an already allocated block, but the checkpoint that follows needs a new one.
     offline_writers[0].send_many(harness.client, 1, size=10)
     harness.assert_bad_dir_offline(offline_writers, NO_SPACE)
     harness.repair_and_restart(harness.disk.free)

@@ -22,7 +22,7 @@ def begin_move(harness: DiskFaultHarness, writer: Writer, path: object) -> None:
     )
 
 
-def finish(harness: DiskFaultHarness, writer: Writer, path: object) -> None:
+def restart_and_verify_move(harness: DiskFaultHarness, writer: Writer, path: object) -> None:
     """Restart with the repaired disk and verify that the move completes without data loss."""
     harness.restart()
     log_dirs.set_move_throttle(harness.client, None)
@@ -58,7 +58,7 @@ def test_destination_failure_aborts_move_and_keeps_partition_online(
     assert log_dirs.move(harness.client, str(harness.bad), TOPIC, writer.partition) == KAFKA_STORAGE_ERROR
     harness.stop()
     harness.disk.free() if fault == "fill" else harness.disk.repair()
-    finish(harness, writer, harness.bad)
+    restart_and_verify_move(harness, writer, harness.bad)
 
 
 def test_source_failure_takes_partition_offline_until_repaired(harness: DiskFaultHarness) -> None:
@@ -69,7 +69,7 @@ def test_source_failure_takes_partition_offline_until_repaired(harness: DiskFaul
     harness.assert_write_takes_dir_offline(offline_writers, "Input/output error")
     harness.stop()
     harness.disk.repair()
-    finish(harness, writer, harness.good)
+    restart_and_verify_move(harness, writer, harness.good)
 
 
 def test_move_frees_nearly_full_disk(harness: DiskFaultHarness) -> None:

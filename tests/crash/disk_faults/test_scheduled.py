@@ -1,4 +1,4 @@
-"""Tests that a directory failure delays its pending records without losing them or affecting others."""
+"""Tests that a directory failure delays its scheduled records without losing them or affecting others."""
 
 from __future__ import annotations
 

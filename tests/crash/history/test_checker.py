@@ -23,7 +23,7 @@ from tests.support.history.model import (
     WriteOutcome,
 )
 
-P: Partition = ("t", 0)
+PARTITION: Partition = ("t", 0)
 OTHER: Partition = ("t", 1)
 
 
@@ -35,7 +35,7 @@ def make_history(
     visible: list[tuple[int, str]] | None = None,
     reads: list[tuple[int, str]] | None = None,
     is_committed: bool = True,
-    at: float | None = None,
+    read_at: float | None = None,
 ) -> History:
     """Build a history with one partition, one session and one transaction named "x"."""
     history = History(writes=list(writes), transactions={"x": Transaction("x", outcome, commit_requested_at)})
@@ -43,18 +43,18 @@ def make_history(
         history.producers[write.producer] = Producer(write.producer, may_repeat=write.producer.startswith("plain"))
     for records, isolation in ((stored, False), (visible, True)):
         if records is not None:
-            history.logs.append(FinalLog(P, isolation, tuple(records)))
-    history.sessions["s"] = Session("s", P, is_committed)
-    history.reads = [Read("s", offset, value, at) for offset, value in reads or []]
+            history.logs.append(FinalLog(PARTITION, isolation, tuple(records)))
+    history.sessions["s"] = Session("s", PARTITION, is_committed)
+    history.reads = [Read("s", offset, value, read_at) for offset, value in reads or []]
     return history
 
 
 def acknowledged(value: str, offset: int, *, transaction: str | None = None, producer: str = "p") -> Write:
-    return Write(producer, P, value, WriteOutcome.ACKNOWLEDGED, offset, transaction)
+    return Write(producer, PARTITION, value, WriteOutcome.ACKNOWLEDGED, offset, transaction)
 
 
 def unknown(value: str, *, transaction: str | None = None, producer: str = "p") -> Write:
-    return Write(producer, P, value, WriteOutcome.UNKNOWN, None, transaction)
+    return Write(producer, PARTITION, value, WriteOutcome.UNKNOWN, None, transaction)
 
 
 def kinds(history: History) -> set[AnomalyKind]:
@@ -62,35 +62,39 @@ def kinds(history: History) -> set[AnomalyKind]:
 
 
 A, B = acknowledged("a", 0), acknowledged("b", 1)
-XA, XB = acknowledged("a", 0, transaction="x"), acknowledged("b", 1, transaction="x")
+TXN_A, TXN_B = acknowledged("a", 0, transaction="x"), acknowledged("b", 1, transaction="x")
 BOTH = [(0, "a"), (1, "b")]
-REJECTED = Write("p", P, "r", WriteOutcome.REJECTED)
+REJECTED = Write("p", PARTITION, "r", WriteOutcome.REJECTED)
 
 
 @pytest.mark.parametrize(
     ("history", "expected"),
     [
         pytest.param(
-            make_history(A, B, stored=[(0, "a")]), {AnomalyKind.LOST_WRITE}, id="an acknowledged record is gone"
+            make_history(A, B, stored=[(0, "a")]), {AnomalyKind.LOST_WRITE}, id="an acknowledged record is lost"
         ),
         pytest.param(
-            make_history(A, B, stored=BOTH, visible=[(0, "a")]), {AnomalyKind.LOST_WRITE}, id="a plain record is hidden"
+            make_history(A, B, stored=BOTH, visible=[(0, "a")]),
+            {AnomalyKind.LOST_WRITE},
+            id="a non-transactional record is invisible",
         ),
         pytest.param(
             make_history(A, unknown("b"), visible=[(0, "a")], reads=BOTH),
             {AnomalyKind.LOST_WRITE},
-            id="a record was read and is gone",
+            id="a record is lost after being read",
         ),
         pytest.param(
-            make_history(XA, XB, stored=BOTH, visible=[]), {AnomalyKind.LOST_WRITE}, id="a whole transaction is lost"
+            make_history(TXN_A, TXN_B, stored=BOTH, visible=[]),
+            {AnomalyKind.LOST_WRITE},
+            id="a whole transaction is lost",
         ),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.ABORTED, reads=BOTH),
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.ABORTED, reads=BOTH),
             {AnomalyKind.ABORTED_READ},
             id="an aborted transaction is read",
         ),
         pytest.param(
-            make_history(XA, XB, commit_requested_at=5.0, reads=BOTH, at=4.0),
+            make_history(TXN_A, TXN_B, commit_requested_at=5.0, reads=BOTH, read_at=4.0),
             {AnomalyKind.ABORTED_READ},
             id="an open transaction is read",
         ),
@@ -113,34 +117,40 @@ REJECTED = Write("p", P, "r", WriteOutcome.REJECTED)
         pytest.param(
             make_history(unknown("a"), unknown("b"), stored=[(0, "b"), (1, "a")]),
             {AnomalyKind.ORDER_INVERSION},
-            id="two records change places",
+            id="two records are reordered",
         ),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.COMMITTED, visible=[(1, "b")]),
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.COMMITTED, visible=[(1, "b")]),
             {AnomalyKind.TORN_TRANSACTION},
-            id="half is visible",
+            id="a committed transaction is partially visible",
         ),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.UNKNOWN, visible=[(1, "b")]),
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.UNKNOWN, visible=[(1, "b")]),
             {AnomalyKind.TORN_TRANSACTION},
-            id="half is visible of a commit without an answer",
+            id="a transaction with unknown outcome is partially visible",
         ),
-        pytest.param(make_history(A, stored=[(0, "a"), (1, "z")]), {AnomalyKind.NEVER_WRITTEN}, id="nobody wrote it"),
-        pytest.param(make_history(REJECTED, stored=[(0, "r")]), {AnomalyKind.NEVER_WRITTEN}, id="it was refused"),
+        pytest.param(
+            make_history(A, stored=[(0, "a"), (1, "z")]),
+            {AnomalyKind.NEVER_WRITTEN},
+            id="a stored record was never produced",
+        ),
+        pytest.param(
+            make_history(REJECTED, stored=[(0, "r")]), {AnomalyKind.NEVER_WRITTEN}, id="a rejected record is stored"
+        ),
         pytest.param(
             make_history(Write("p", OTHER, "a", WriteOutcome.UNKNOWN), stored=[(0, "a")]),
             {AnomalyKind.NEVER_WRITTEN},
-            id="it was written to another partition",
+            id="a record is stored in the wrong partition",
         ),
         pytest.param(
             make_history(A, B, stored=BOTH, visible=BOTH, reads=BOTH[::-1]),
             {AnomalyKind.NONMONOTONIC_READ},
-            id="offsets fall",
+            id="consumed offsets decrease",
         ),
         pytest.param(
             make_history(A, B, acknowledged("c", 2), visible=[*BOTH, (2, "c")], reads=[(0, "a"), (2, "c")]),
             {AnomalyKind.SKIPPED},
-            id="a record is passed over",
+            id="a record is skipped",
         ),
     ],
 )
@@ -151,37 +161,38 @@ def test_each_anomaly_is_found(history: History, expected: set[AnomalyKind]) -> 
 @pytest.mark.parametrize(
     "history",
     [
-        pytest.param(make_history(), id="nothing happened"),
-        pytest.param(make_history(A, B, stored=BOTH, visible=BOTH, reads=BOTH), id="all is well"),
-        pytest.param(make_history(A, unknown("b"), stored=[(0, "a")]), id="an unanswered write is not there"),
-        pytest.param(make_history(A, unknown("b"), stored=BOTH), id="an unanswered write is there"),
-        pytest.param(make_history(REJECTED, stored=[]), id="a refused write is not there"),
+        pytest.param(make_history(), id="empty history"),
+        pytest.param(make_history(A, B, stored=BOTH, visible=BOTH, reads=BOTH), id="all records are stored and read"),
+        pytest.param(make_history(A, unknown("b"), stored=[(0, "a")]), id="an unacknowledged write is not stored"),
+        pytest.param(make_history(A, unknown("b"), stored=BOTH), id="an unacknowledged write is stored"),
+        pytest.param(make_history(REJECTED, stored=[]), id="a rejected write is not stored"),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.UNKNOWN, stored=BOTH, visible=[]),
-            id="a commit may have failed",
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.UNKNOWN, stored=BOTH, visible=[]),
+            id="a transaction with unknown outcome is invisible",
         ),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.UNKNOWN, stored=BOTH, visible=BOTH),
-            id="a commit may have worked",
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.UNKNOWN, stored=BOTH, visible=BOTH),
+            id="a transaction with unknown outcome is visible",
         ),
         pytest.param(
-            make_history(XA, unknown("b", transaction="x"), visible=[(0, "a")]),
-            id="a commit without its unanswered write",
+            make_history(TXN_A, unknown("b", transaction="x"), visible=[(0, "a")]),
+            id="a committed transaction lacks an unacknowledged write",
         ),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.ABORTED, stored=BOTH, visible=[]),
-            id="an abort leaves its records",
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.ABORTED, stored=BOTH, visible=[]),
+            id="aborted records are stored but invisible",
         ),
         pytest.param(
-            make_history(XA, XB, outcome=TransactionOutcome.ABORTED, reads=BOTH, is_committed=False),
-            id="read_uncommitted reads an abort",
+            make_history(TXN_A, TXN_B, outcome=TransactionOutcome.ABORTED, reads=BOTH, is_committed=False),
+            id="read_uncommitted reads aborted records",
         ),
         pytest.param(
-            make_history(XA, XB, commit_requested_at=5.0, reads=BOTH, at=6.0), id="a commit is read before its answer"
+            make_history(TXN_A, TXN_B, commit_requested_at=5.0, reads=BOTH, read_at=6.0),
+            id="records are read before the commit response",
         ),
         pytest.param(
             make_history(unknown("a", producer="plain"), stored=[(0, "a"), (1, "a")]),
-            id="a plain producer repeats itself",
+            id="a non-idempotent producer writes a duplicate",
         ),
         pytest.param(
             make_history(A, acknowledged("b", 2), visible=[(0, "a"), (2, "b")], reads=[(0, "a"), (2, "b")]),

@@ -22,7 +22,7 @@ PROPERTIES = {
     "group.consumer.session.timeout.ms": "2000",
 }
 
-KINDS = (
+SCENARIOS = (
     TransformScenario("confluent"),
     TransformScenario("confluent", "consumer"),
     TransformScenario("confluent", "consumer", is_static=True),
@@ -42,17 +42,17 @@ def fault_schedule(rng: random.Random) -> list[tuple[str, str]]:
 
 
 @pytest.mark.timeout(120 + 20 * ROUNDS)
-@pytest.mark.parametrize("kind", KINDS, ids=str)
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_each_input_is_processed_exactly_once(
-    broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, kind: TransformScenario
+    broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, scenario: TransformScenario
 ) -> None:
-    loop = TransformDriver(broker_factory(PROPERTIES), tmp_path, kind, rng)
-    loop.start()
+    driver = TransformDriver(broker_factory(PROPERTIES), tmp_path, scenario, rng)
+    driver.start()
     try:
         for victim, phase in itertools.islice(itertools.cycle(fault_schedule(rng)), ROUNDS):
-            loop.run_round(victim, phase)
-        loop.finish()
+            driver.run_round(victim, phase)
+        driver.finish()
     finally:
-        loop.close()
-    loop.check()
-    print(kind, loop.stats)
+        driver.close()
+    driver.check()
+    print(scenario, driver.stats)

@@ -63,12 +63,12 @@ def random_properties(rng: random.Random) -> dict[str, str]:
 
 
 @pytest.mark.timeout(400 + 10 * FAULT_COUNT)
-@pytest.mark.parametrize("cast", CONSUMER_SETS)
+@pytest.mark.parametrize("consumer_set", CONSUMER_SETS)
 def test_random_workload_with_faults_has_no_anomalies(
-    broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, cast: str
+    broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, consumer_set: str
 ) -> None:
     broker = broker_factory({**SHORT_GROUP_TIMEOUTS, **random_properties(rng)})
-    workload = Workload(broker, tmp_path, [*PRODUCERS, *CONSUMER_SETS[cast]], TOPICS, rng)
+    workload = Workload(broker, tmp_path, [*PRODUCERS, *CONSUMER_SETS[consumer_set]], TOPICS, rng)
     workload.start()
     try:
         for _ in range(FAULT_COUNT):
@@ -77,4 +77,4 @@ def test_random_workload_with_faults_has_no_anomalies(
     finally:
         workload.close()
     workload.check()
-    print(cast, dict(workload.stats))
+    print(consumer_set, dict(workload.stats))

@@ -130,7 +130,9 @@ def test_image_is_precompiled_and_has_no_build_tools(make_container: ContainerFa
     loaded = container.run(
         "sh", "-c", "python -v -c 'import odradek.broker.server.main' 2>&1 | grep '^# code object from'"
     )
-    assert [line for line in loaded.splitlines() if not line.endswith(".pyc'")] == [], "each start would compile it"
+    assert [line for line in loaded.splitlines() if not line.endswith(".pyc'")] == [], (
+        "these modules have no precompiled bytecode"
+    )
 
 
 def test_standard_clients_work_and_data_survives_container(
@@ -144,7 +146,7 @@ def test_standard_clients_work_and_data_survives_container(
     container.wait_ready()
     pid = container.broker_pid()
     cpu_s, running_s = container_image.cpu_seconds(pid), container_image.uptime_seconds(pid)
-    print(f"ready after {running_s:.2f} s, {cpu_s:.2f} s of them on a processor")
+    print(f"ready after {running_s:.2f} s, {cpu_s:.2f} s of CPU time")
     assert cpu_s <= MAX_START_CPU_S
     assert os.stat(f"/proc/{pid}").st_uid == container_image.USER_ID
 
@@ -159,7 +161,7 @@ def test_standard_clients_work_and_data_survives_container(
 
     assert container.stop(timeout_s=10) == 0
     assert container_image.changed_files(container.root, since=start_time) == [], (
-        "the root file system may be read-only"
+        "the broker must not write to the root file system, which may be read-only"
     )
     assert (data / ".kafka_cleanshutdown").exists()
     restarted = make_container()

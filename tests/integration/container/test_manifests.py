@@ -91,7 +91,9 @@ def test_kubernetes_grace_period_and_volumes(manifests: dict[str, Any], pod: Any
     claims = {claim["metadata"]["name"] for claim in manifests["StatefulSet"]["spec"]["volumeClaimTemplates"]}
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
     assert claims == {"data"} and mounts.keys() == claims | volumes
-    assert all(path.startswith(mounts["data"] + "/") for path in config.log_dirs), "its root holds lost+found"
+    assert all(path.startswith(mounts["data"] + "/") for path in config.log_dirs), (
+        "log.dirs must be a subdirectory, because the volume root contains lost+found"
+    )
     assert mounts["config"] == "/mnt/shared/config"
 
 

@@ -48,7 +48,7 @@ def strip_for_clauses(rules: Path, directory: Path) -> Path:
     """Copy a rule file without its `for` clauses, so that alerts fire immediately."""
     text, count = re.subn(r"^ +for: .*\n", "", rules.read_text(encoding="utf-8"), flags=re.MULTILINE)
     assert count
-    copy = directory / f"impatient-{rules.name}"
+    copy = directory / f"immediate-{rules.name}"
     copy.write_text(text, encoding="utf-8")
     return copy
 
@@ -125,7 +125,7 @@ class Traffic:
 def monitored_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredBroker]:
     """A broker under traffic that has been scraped often enough to compute rates."""
     if is_reference_run():
-        pytest.skip("scrapes the HTTP page")
+        pytest.skip("requires Odradek's metrics endpoint")
     require_tool("prometheus")
     directory = tmp_path_factory.mktemp("observed")
     broker = BrokerProcess(directory / "broker", PROPERTIES)

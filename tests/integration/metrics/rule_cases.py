@@ -55,7 +55,7 @@ LAG_SECONDS = series("odradek_consumer_group_max_lag_seconds", GROUP)
 COMMITTED = series("kafka_consumergroup_current_offset_sum", f'{GROUP}, topic="t"')
 OLDEST = series("kafka_topic_partition_oldest_offset", 'topic="t", partition="0"')
 MEMBERS = series("kafka_consumergroup_members", GROUP)
-NEXT = series("odradek_delivery_next_timestamp_seconds", 'topic="t", partition="0"')
+NEXT_DELIVERY_TIME = series("odradek_delivery_next_timestamp_seconds", 'topic="t", partition="0"')
 USABLE = series("odradek_log_dir_usable_bytes", DIRECTORY)
 
 
@@ -106,7 +106,7 @@ HEALTHY: Mapping[str, str] = {
     series("odradek_coordinator_partitions", 'coordinator="group", state="failed"'): constant(0),
     series("odradek_transaction_markers_waiting"): constant(0),
     series("odradek_delivery_pending_records", 'topic="t", partition="0"'): constant(5),
-    NEXT: f"600+60x{DURATION_MINUTES}",
+    NEXT_DELIVERY_TIME: f"600+60x{DURATION_MINUTES}",
     **buckets(LATENESS, "", growing(60), growing(60)),
     series("odradek_network_failed_requests_total", PRODUCE): constant(3),
     **buckets(REQUEST, PRODUCE, growing(60_000), growing(60_000)),
@@ -182,9 +182,9 @@ CASES = (
     Case("OdradekMarkersWait", 20, {series("odradek_transaction_markers_waiting"): step_change(10, 0, 1)}),
     Case("OdradekDeliveryLate", 20, buckets(LATENESS, "", growing_from(10, 60), growing_from(10, 120))),
     # First case: the next due time is unknown. Second case: it passed at minute 10.
-    Case("OdradekDeliveryStuck", 15, {NEXT: "600+60x9 stale"}),
-    Case("OdradekDeliveryStuck", 17, {NEXT: constant(600)}),
-    Case("OdradekDeliveryBlocked", 20, {NEXT: step_change(10, 600, 1e7)}),
+    Case("OdradekDeliveryStuck", 15, {NEXT_DELIVERY_TIME: "600+60x9 stale"}),
+    Case("OdradekDeliveryStuck", 17, {NEXT_DELIVERY_TIME: constant(600)}),
+    Case("OdradekDeliveryBlocked", 20, {NEXT_DELIVERY_TIME: step_change(10, 600, 1e7)}),
     Case("OdradekRequestsFail", 15, {series("odradek_network_failed_requests_total", PRODUCE): growing_from(10, 1)}),
     Case(
         "OdradekServerErrors",

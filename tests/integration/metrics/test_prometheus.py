@@ -18,7 +18,10 @@ from tests.support.log_dirs import create_in, log_dirs, new_directories
 from tests.support.prometheus_server import Prometheus, promtool
 from tests.support.raw_client import RawClient
 
-pytestmark = [pytest.mark.external, pytest.mark.skipif(is_reference_run(), reason="scrapes the HTTP page")]
+pytestmark = [
+    pytest.mark.external,
+    pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint"),
+]
 
 RATE_S = 5
 VALUES = {"__rate_interval": f"{RATE_S}s", "instance": ".+", "topic": ".+", "group": ".+", "request": ".+"}
@@ -70,7 +73,7 @@ def test_every_variable_has_values(monitored_broker: MonitoredBroker) -> None:
 
 def test_every_rule_is_evaluated_and_none_fires_on_a_healthy_broker(monitored_broker: MonitoredBroker) -> None:
     prometheus = monitored_broker.prometheus
-    prometheus.wait_until(lambda: "unknown" not in prometheus.alerts().values(), what="all rules are evaluated")
+    prometheus.wait_until(lambda: "unknown" not in prometheus.alerts().values(), what="all rules to be evaluated")
     states = prometheus.alerts()
     assert {name for name, state in states.items() if state != "inactive"} <= HOST_DEPENDENT_ALERTS
     assert states.keys() >= HOST_DEPENDENT_ALERTS
@@ -127,7 +130,7 @@ def test_alerts_fire_for_offline_log_dir_and_killed_broker(tmp_path: Path) -> No
         with RawClient((broker.host, broker.port)) as client:
             create_in(client, "t", healthy, lost)
         prometheus.start()
-        prometheus.wait_until(lambda: prometheus.query("up == 1") != [], what="the broker is scraped")
+        prometheus.wait_until(lambda: prometheus.query("up == 1") != [], what="the broker to be scraped")
         wait_for()
         broker.stop()
         lost.rename(tmp_path / "away")

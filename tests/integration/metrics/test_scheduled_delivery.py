@@ -19,8 +19,8 @@ pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no schedul
 TOPIC = "reminders"
 HOUR_MS = 3_600_000
 WATERMARK, PENDING = "odradek_delivery_watermark", "odradek_delivery_pending_records"
-NEXT = "odradek_delivery_next_timestamp_seconds"
-LATE = "odradek_delivery_activation_lateness_seconds_count"
+NEXT_DELIVERY_TIME = "odradek_delivery_next_timestamp_seconds"
+DELIVERY_DELAY_COUNT = "odradek_delivery_activation_lateness_seconds_count"
 CLOCK_UNCERTAINTY_MS = 50
 
 
@@ -48,12 +48,12 @@ def append(broker: BrokerProcess, *times_ms: int) -> None:
 def delivery_values(broker: BrokerProcess) -> tuple[float | None, float | None, float | None]:
     scraped = scrape(broker)
     labels = frozenset({("topic", TOPIC), ("partition", "0")})
-    watermark, pending, due = (scraped.get(name, {}).get(labels) for name in (WATERMARK, PENDING, NEXT))
+    watermark, pending, due = (scraped.get(name, {}).get(labels) for name in (WATERMARK, PENDING, NEXT_DELIVERY_TIME))
     return watermark, pending, due
 
 
-def lateness(broker: BrokerProcess) -> float:
-    return scrape(broker)[LATE][frozenset()]
+def count_delivery_delay_samples(broker: BrokerProcess) -> float:
+    return scrape(broker)[DELIVERY_DELAY_COUNT][frozenset()]
 
 
 def test_delivery_series_lifecycle(broker: BrokerProcess, clock: ShiftedClock) -> None:
@@ -65,18 +65,18 @@ def test_delivery_series_lifecycle(broker: BrokerProcess, clock: ShiftedClock) -
         lambda: delivery_values(broker) == (1, 2, (now_ms + HOUR_MS + CLOCK_UNCERTAINTY_MS) / 1000),
         what="the first record",
     )
-    assert lateness(broker) == 0
+    assert count_delivery_delay_samples(broker) == 0
     clock.set(2 * HOUR_MS / 1000)
     due_s = (now_ms + 3 * HOUR_MS + CLOCK_UNCERTAINTY_MS) / 1000
     eventually(lambda: delivery_values(broker) == (2, 1, due_s), what="the second record")
-    assert lateness(broker) == 1
+    assert count_delivery_delay_samples(broker) == 1
     # The watermark is restored soon after a clean or unclean restart, even without client activity.
     broker.restart()
-    eventually(lambda: delivery_values(broker) == (2, 1, due_s), what="the watermark after a stop")
+    eventually(lambda: delivery_values(broker) == (2, 1, due_s), what="the delivery watermark after a clean restart")
     broker.kill()
     broker.start()
     eventually(lambda: delivery_values(broker) == (2, 1, due_s), what="the watermark after a crash")
-    assert lateness(broker) == 0  # batches already due at startup do not count as late
+    assert count_delivery_delay_samples(broker) == 0  # batches already due at startup do not count as late
     with RawClient((broker.host, broker.port)) as client:
         client.delete_topic(TOPIC)
     assert delivery_values(broker) == (None, None, None)

@@ -16,16 +16,16 @@ from kafka.errors import KafkaError
 
 from tests.support.history.actors import ACTORS, ActorOptions
 from tests.support.history.clients.base import FatalClientError
-from tests.support.history.gate import Gate, emit
+from tests.support.history.gate import Breakpoints, emit
 
 
 def main() -> None:
     """Run the client until it is stopped or fails."""
     faulthandler.register(signal.SIGUSR1)
     options = ActorOptions(**json.loads(sys.argv[2]))
-    gate = Gate()
+    breakpoints = Breakpoints()
     try:
-        ACTORS[sys.argv[1]](options, gate).run()
+        ACTORS[sys.argv[1]](options, breakpoints).run()
     except (FatalClientError, KafkaError) as failure:
         emit("error", repr(failure))
         os._exit(3)  # Exit even if a client thread hangs.

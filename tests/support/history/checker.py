@@ -2,6 +2,9 @@
 
 An operation with an unknown outcome may have succeeded or failed, but consistently: a transaction counts as committed
 if any of its records was visible to read_committed. A record with an unknown outcome may be present or absent.
+
+A history is the record of all client writes, transactions and reads in a test run. A session is one consumer's
+sequential read of one partition. The final log is the content of a partition as read after the workload has ended.
 """
 
 from __future__ import annotations

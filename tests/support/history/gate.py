@@ -15,7 +15,7 @@ def emit(*fields: object) -> None:
     print(*fields, flush=True)
 
 
-class Gate:
+class Breakpoints:
     """Client side of the breakpoint protocol."""
 
     def __init__(self) -> None:

@@ -1,4 +1,7 @@
-"""Generates valid synthetic histories and injects anomalies into them, to test the checker."""
+"""Generates valid synthetic histories and injects anomalies into them, to test the checker.
+
+A history is the record of all client writes, transactions and reads in a test run; see `model`.
+"""
 
 from __future__ import annotations
 
@@ -46,8 +49,8 @@ def generate_valid_history(rng: random.Random) -> History:
     """Generate a random history that a correct broker could produce."""
     history, broker = History(), _Broker()
     for number in range(3):
-        for kind in ("plain", "once", "transactional"):
-            history.producers[f"{kind}-{number}"] = Producer(f"{kind}-{number}", may_repeat=kind == "plain")
+        for kind in ("non-idempotent", "idempotent", "transactional"):
+            history.producers[f"{kind}-{number}"] = Producer(f"{kind}-{number}", may_repeat=kind == "non-idempotent")
     open_transactions: dict[str, str] = {}
     for step in range(rng.randint(20, 80)):
         producer = rng.choice(list(history.producers))
@@ -157,8 +160,8 @@ def inject_aborted_read(history: History, rng: random.Random) -> bool:
     if not aborted:
         return False
     write = rng.choice(aborted)
-    history.sessions["planted"] = Session("planted", write.partition, True)
-    history.reads.append(Read("planted", stored[write.value], write.value, 1000.0))
+    history.sessions["injected"] = Session("injected", write.partition, True)
+    history.reads.append(Read("injected", stored[write.value], write.value, 1000.0))
     return True
 
 
@@ -171,8 +174,8 @@ def inject_inconsistent_offset(history: History, rng: random.Random) -> bool:
     (offset, _), (_, other) = rng.sample(log.records, 2)
     if dict(log.records)[offset] == other:
         return False
-    history.sessions["planted"] = Session("planted", log.partition, False)
-    history.reads.append(Read("planted", offset, other, 1000.0))
+    history.sessions["injected"] = Session("injected", log.partition, False)
+    history.reads.append(Read("injected", offset, other, 1000.0))
     return True
 
 
@@ -250,7 +253,7 @@ def inject_never_written(history: History, rng: random.Random) -> bool:
         for entry in history.writes
         if (entry.outcome, entry.partition) == (WriteOutcome.REJECTED, partition)
     ]
-    value = rng.choice([*rejected, "from nowhere"])
+    value = rng.choice([*rejected, "never-written"])
     _edit(history, index, lambda records: records.append((records[-1][0] + 1 if records else 0, value)))
     return True
 

@@ -54,7 +54,7 @@ class Journal:
 
     def record_rejection(self, value: str) -> None:
         """Record that a write definitely failed."""
-        self._append("refused", value=value)
+        self._append("rejected", value=value)
 
     def record_begin(self, transaction: str) -> None:
         """Record the start of a transaction."""
@@ -98,7 +98,7 @@ def load_history(journals: Iterable[Path]) -> History:
 
 def _replay(history: History, events: list[dict[str, Any]]) -> None:
     """Add one journal's events. Operations without a response have an unknown outcome."""
-    responses = {entry["value"]: entry for entry in events if entry["event"] in ("written", "refused")}
+    responses = {entry["value"]: entry for entry in events if entry["event"] in ("written", "rejected")}
     commit_times = {entry["transaction"]: entry["at"] for entry in reversed(events) if entry["event"] == "committing"}
     outcomes = {entry["transaction"]: entry["event"] for entry in events if entry["event"] in ("committed", "aborted")}
     for entry in events:
@@ -109,7 +109,7 @@ def _replay(history: History, events: list[dict[str, Any]]) -> None:
             response = responses.get(entry["value"], {"event": "unknown"})
             outcome_by_event = {
                 "written": WriteOutcome.ACKNOWLEDGED,
-                "refused": WriteOutcome.REJECTED,
+                "rejected": WriteOutcome.REJECTED,
                 "unknown": WriteOutcome.UNKNOWN,
             }
             partition = (entry["partition"][0], entry["partition"][1])

@@ -34,7 +34,7 @@ def _read_to_the_end(broker: BrokerProcess, partitions: list[Partition], *, is_c
     consumer = Consumer(
         {
             "bootstrap.servers": broker.bootstrap,
-            "group.id": "whole-logs",
+            "group.id": "final-log-reader",
             "isolation.level": "read_committed" if is_committed else "read_uncommitted",
             "enable.auto.commit": False,
             "enable.partition.eof": True,

@@ -16,7 +16,7 @@ class WriteOutcome(Enum):
     """The outcome of a write as seen by its producer."""
 
     ACKNOWLEDGED = "acknowledged"
-    REJECTED = "refused"  # The error guarantees that nothing was stored.
+    REJECTED = "rejected"  # The error guarantees that nothing was stored.
     UNKNOWN = "unknown"  # No response, or an ambiguous error.
 
 
@@ -43,7 +43,7 @@ class Write(NamedTuple):
     partition: Partition
     value: str
     outcome: WriteOutcome
-    offset: int | None = None  # as acknowledged
+    offset: int | None = None  # The offset in the acknowledgement, or None if there was none.
     transaction: str | None = None
 
 
@@ -73,7 +73,10 @@ class Read(NamedTuple):
 
 
 class FinalLog(NamedTuple):
-    """The full contents of a partition, read after the workload."""
+    """The full contents of a partition, read after the workload.
+
+    `is_committed` is True if it was read with isolation.level=read_committed.
+    """
 
     partition: Partition
     is_committed: bool

@@ -33,7 +33,7 @@ class ClientProcess:
             )
         self.committed = 0
         self.errors: list[str] = []
-        self._arrivals: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._reached_phases: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -45,7 +45,7 @@ class ClientProcess:
                 if verb == "committed":
                     self.committed += 1
                 elif verb == "at":
-                    self._arrivals.put(rest)
+                    self._reached_phases.put(rest)
                 else:
                     self.errors.append(line.strip())
 
@@ -70,7 +70,7 @@ class ClientProcess:
     def wait_for_phase(self, timeout_s: float) -> bool:
         """Wait until the client reaches the armed phase. Return False on timeout."""
         try:
-            self._arrivals.get(timeout=timeout_s)
+            self._reached_phases.get(timeout=timeout_s)
         except queue.Empty:
             return False
         return True

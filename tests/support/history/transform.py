@@ -26,7 +26,7 @@ from tests.support.history.clients import (
     TransformClient,
     TransformOptions,
 )
-from tests.support.history.gate import Gate, emit
+from tests.support.history.gate import Breakpoints, emit
 from tests.support.history.journal import Journal
 from tests.support.history.model import Partition
 
@@ -38,10 +38,10 @@ ABORT_PROBABILITY = 0.1
 class Transformer:
     """The consume-transform-produce loop of one process."""
 
-    def __init__(self, client: TransformClient, options: TransformOptions, gate: Gate) -> None:
+    def __init__(self, client: TransformClient, options: TransformOptions, breakpoints: Breakpoints) -> None:
         self._client = client
         self._options = options
-        self._gate = gate
+        self._breakpoints = breakpoints
         self._journal = Journal(Path(options.journal), options.incarnation)
         self._journal.record_producer(options.incarnation)
         self._rng = random.Random(options.incarnation)
@@ -56,7 +56,7 @@ class Transformer:
 
     def run(self) -> None:
         """Transform records until a stop is requested."""
-        while not self._gate.stop_requested.is_set():
+        while not self._breakpoints.stop_requested.is_set():
             records = self._client.poll(self._rng.randint(1, MAX_TRANSACTION_RECORDS))
             for record in records:
                 partition = (self._options.source, record.partition)
@@ -72,19 +72,19 @@ class Transformer:
         self._journal.record_begin(name)
         try:
             self._client.begin()
-            self._gate.reach("begun")
+            self._breakpoints.reach("begun")
             self._send(name, records)
-            self._gate.reach("produced")
+            self._breakpoints.reach("produced")
             self._client.send_offsets({record.partition: record.offset + 1 for record in records})
-            self._gate.reach("offsets")
+            self._breakpoints.reach("offsets")
             if self._rng.random() < ABORT_PROBABILITY:
                 raise AbortableError("random abort")
             self._journal.record_commit_request(name)
-            self._gate.reach("committing")
+            self._breakpoints.reach("committing")
             self._client.commit()
             self._journal.record_commit(name)
             emit("committed")
-            self._gate.reach("committed")
+            self._breakpoints.reach("committed")
         except AbortableError:
             self._client.abort()
             self._journal.record_abort(name)
@@ -108,10 +108,10 @@ def main() -> None:
     """Run the loop until it is stopped or fails."""
     options = TransformOptions(**json.loads(sys.argv[2]))
     faulthandler.register(signal.SIGUSR1)
-    gate = Gate()
+    breakpoints = Breakpoints()
     try:
         client = CLIENTS[sys.argv[1]](options)
-        Transformer(client, options, gate).run()
+        Transformer(client, options, breakpoints).run()
         client.close()
     # kafka-python raises KafkaError if it is constructed while the broker is down.
     except (FatalClientError, KafkaError) as failure:

@@ -24,10 +24,10 @@ from tests.support.raw_client import RawClient, eventually
 PROGRAM = Path(__file__).with_name("transform.py")
 PARTITIONS = 4
 BREAKPOINT_PHASES = ("begun", "produced", "offsets", "committed")
-# Records per feed, enough for several transactions per worker.
+# Number of input records produced at a time, enough for several transactions per worker.
 ROUND_INPUTS = 24
 PROGRESS_TIMEOUT_S = 60.0
-# Spans from just before a commit request until shortly after its response.
+# A random delay of up to this length makes the kill land before, during or shortly after a commit request.
 MAX_COMMIT_KILL_DELAY_S = 0.03
 MAX_RANDOM_KILL_DELAY_S = 0.5
 
@@ -162,8 +162,8 @@ class TransformDriver:
             self.stats.client_kills += 1
         if victim == "pause":
             self._pause(worker)
-        is_early = self._rng.random() < 0.5  # The client resumes while the broker is still down.
-        if is_early and victim == "broker":
+        resumes_early = self._rng.random() < 0.5  # The client resumes while the broker is still down.
+        if resumes_early and victim == "broker":
             self._workers[worker].release()
         if victim in ("broker", "both"):
             self._broker.start()
@@ -284,11 +284,15 @@ class TransformDriver:
 
 def exactly_once_violations(history: History, inputs: int) -> dict[str, int]:
     """Return the committed output count of each input that does not have exactly one output."""
-    effects = Counter(
+    output_counts = Counter(
         value.split(">")[0]
         for log in history.logs
         if log.is_committed and log.partition[0] == "target"
         for _, value in log.records
     )
     expected = {str(number): 1 for number in range(inputs)}
-    return {item: effects[item] for item in expected.keys() | effects.keys() if effects[item] != expected.get(item, 0)}
+    return {
+        item: output_counts[item]
+        for item in expected.keys() | output_counts.keys()
+        if output_counts[item] != expected.get(item, 0)
+    }

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from tests.support import batches
 from tests.support.batches import Record
-from tests.support.history.clients.base import TRANSACTION_MS
+from tests.support.history.clients.base import TRANSACTION_TIMEOUT_MS
 from tests.support.history.model import Partition
 from tests.support.raw_client import ConnectionClosed, RawClient
 from tests.support.transactional_producer import RETRIABLE_TXN_ERRORS, RawProducer
@@ -67,8 +67,10 @@ class TxnV2Producer:
         """Send FindCoordinator, which creates the transaction topic, then InitProducerId."""
         if client.request("find_coordinator", 1, key=self._id, key_type=1).error_code != 0:
             return None
-        identity = {"transactional_id": self._id, "producer_id": -1, "producer_epoch": -1}
-        response = client.request("init_producer_id", 5, transaction_timeout_ms=TRANSACTION_MS, **identity)
+        producer_fields = {"transactional_id": self._id, "producer_id": -1, "producer_epoch": -1}
+        response = client.request(
+            "init_producer_id", 5, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS, **producer_fields
+        )
         assert response.error_code in (0, *RETRIABLE_TXN_ERRORS), response
         return (response.producer_id, response.producer_epoch) if response.error_code == 0 else None
 

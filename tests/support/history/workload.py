@@ -154,7 +154,7 @@ class Workload:
         if code not in (0, 3):
             raise RuntimeError(f"{name} exited with {code}: {self._diagnostics()}")
         if code == 3:
-            self.stats[f"gave up: {self._specs[name].kind}"] += 1
+            self.stats[f"fatal errors: {self._specs[name].kind}"] += 1
             print(name, self._processes[name].errors)
 
     def _diagnostics(self) -> str:

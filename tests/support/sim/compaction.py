@@ -1,4 +1,4 @@
-"""Helpers that compact a log in-process: plan, rewrite as the cleaner process would, and install."""
+"""Helpers that compact a log synchronously, without the broker's separate cleaner process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def run_cleaning(
 def clean(
     log: PartitionLog, fs, clock, checkpoint: int | None = None, cleaner: CleanerConfig = SMALL_CLEANER_CONFIG
 ) -> CleaningResult | None:
-    """Run and install one cleaning pass, or return None if there is nothing to clean."""
+    """Compact the log once and swap in the cleaned segments. Return None if there is nothing to clean."""
     task = plan_cleaning(log, clock.now_ms(), checkpoint, cleaner)
     if task is None:
         return None

@@ -237,7 +237,7 @@ class GroupRig:
             time_source=self.time,
             config=self.config,
             internal_topics=InternalTopicCreator(self._exists, self._create),
-            verifier=self.verifier,  # type: ignore[arg-type]  # all that is asked of it
+            verifier=self.verifier,  # type: ignore[arg-type]  # only verify() is called
             now_ms=self.time.wall_ms,
             new_uuid=lambda: f"uuid{next(self._uuids)}",
             to_error_code=error_code_of,

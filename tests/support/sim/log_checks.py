@@ -1,4 +1,8 @@
-"""Checks a log against its model: reads, producer state, timestamp lookups, epochs and files."""
+"""Checks a log against its model: reads, producer state, timestamp lookups, epochs and files.
+
+The model is the list-based reference implementation in `log_model`. The randomized log simulation runs these checks
+after each operation.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +48,8 @@ def _check_producers(sim: LogSimulation, replayed) -> None:
             continue
         expected = replayed.producers[producer_id]
         actual = (entry.producer_epoch, entry.last_sequence, entry.last_offset)
-        # Rebuilt producer state reflects the last surviving batch. Compaction may keep only the newest one, so nothing
-        # may remain after truncation.
+        # Rebuilt producer state reflects the producer's last batch that is still in the log. Compaction may have
+        # removed all but its newest batch, so no batch may be left if that one is then truncated.
         if expected.last_offset in stored or (entry.last_offset >= 0 and not sim.may_lose_producer_state):
             assert actual == (expected.epoch, expected.last_sequence, expected.last_offset), (entry, expected)
         first = entry.current_txn_first_offset

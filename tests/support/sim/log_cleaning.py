@@ -1,4 +1,7 @@
-"""The compaction step of the log simulation, interleaved with other steps."""
+"""Log compaction as a step (one random operation) of the model-based log simulation.
+
+Other steps run between the phases of the compaction, as they could in the broker.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from tests.support.sim.logs import TP
 def clean(sim: LogSimulation) -> None:
     if "compact" not in sim.config.cleanup_policy:
         return
-    sim.finish_removal()
+    sim.finish_deletion()
     checkpoint = sim.manager.cleaner_checkpoint(TP)
     task = plan_cleaning(sim.log, sim.clock.now, checkpoint, SMALL_CLEANER_CONFIG._replace(dedupe_buffer_size=24 * 40))
     if task is None:
@@ -35,7 +38,7 @@ def clean(sim: LogSimulation) -> None:
     result = run_cleaning(task, sim.fs, sim.clock)
     if sim.rng.random() < 0.5:
         sim.maybe_interleave((append, roll, apply_retention, truncate, delete_records, change_config, flush))
-        sim.finish_removal()
+        sim.finish_deletion()
     if _install(sim, result):
         sim.manager.set_cleaner_checkpoint(TP, result.end_offset)
         sim.manager.checkpoint_cleaner_offsets()

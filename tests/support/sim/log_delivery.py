@@ -1,8 +1,12 @@
 """A log simulation that checks record visibility under scheduled delivery.
 
-The model tracks two offsets. `releasable` is the highest permitted watermark. It advances over due batches and moves
-back only on truncation or restart. `released` is the highest observed watermark. A watermark between the two is late
-but never early, and after a complete search it must be at the next pending batch.
+With delivery.mode=scheduled, a batch is pending until the clock passes its timestamp, and is then due. Consumers can
+read only below the delivery watermark; releasing a batch means advancing the watermark past it.
+
+The reference model tracks two offsets. `releasable` is the highest permitted watermark. It advances over due batches
+and moves back only on truncation or restart. `released` is the highest watermark observed so far. The actual watermark
+must lie between the two, so records may be released late but never early. After a complete search of the log for due
+batches, it must be at the first pending batch.
 """
 
 from __future__ import annotations
@@ -19,9 +23,9 @@ from tests.support.sim.log_model import ModelConsumer, stored_batches
 from tests.support.sim.log_moves import CONCURRENT_STEPS, MovingLogSimulation
 from tests.support.sim.log_simulation import CONFIG_CHOICES, Rows, Step, read_bytes
 
-EXCLUDED = ("cleanup_policy", "message_timestamp_type")  # restricted on scheduled topics
+RESTRICTED_CONFIG_FIELDS = ("cleanup_policy", "message_timestamp_type")  # restricted on scheduled topics
 SCHEDULED_CONFIG_CHOICES: dict[str, Sequence[object]] = {
-    **{name: values for name, values in CONFIG_CHOICES.items() if name not in EXCLUDED},
+    **{name: values for name, values in CONFIG_CHOICES.items() if name not in RESTRICTED_CONFIG_FIELDS},
     "segment_bytes": (600, 1300, 2500),
     "retention_bytes": (-1, 0, 1000, 3000),
     "cleanup_policy": (frozenset({"delete"}), frozenset({"delete"}), frozenset()),
@@ -97,7 +101,7 @@ class ScheduledLogSimulation(MovingLogSimulation):
             self.in_flight_append = None
             assert self.log.log_end_offset == before
             return
-        raise AssertionError(f"{max(times) - self.clock.now} ms ahead was not rejected")
+        raise AssertionError(f"a delivery time {max(times) - self.clock.now} ms in the future was not rejected")
 
     def _should_reject(self, timestamp: int) -> bool:
         config = self.config

@@ -1,4 +1,8 @@
-"""Simulation steps for scheduled delivery: consuming, clock jumps and config changes."""
+"""Simulation steps for scheduled delivery: consuming, clock jumps and config changes.
+
+A step is one random operation of the log simulation. With scheduled delivery, a record becomes due when the clock
+passes its timestamp, and is then released, that is, made visible to consumers.
+"""
 
 from __future__ import annotations
 

@@ -156,7 +156,8 @@ class LogModel:
         self.end = 0
         self.high_watermark = 0
         self.durable = 0  # end offset of the last completed flush
-        # Scheduled delivery: the highest permitted and the highest observed watermark.
+        # With scheduled delivery, consumers can read only below the delivery watermark. These are the highest value
+        # that the watermark may have and the highest value observed so far.
         self.releasable = 0
         self.released = 0
         self.readers: list[ModelConsumer] = []

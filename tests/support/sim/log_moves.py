@@ -1,7 +1,8 @@
-"""Log directory move steps for the log simulation.
+"""Steps (random operations) of the log simulation that move the log between log directories.
 
-They follow the broker's order of operations, without an event loop, and other steps are interleaved between and within
-them. The future log has no model of its own and is verified after promotion.
+They follow the broker's order of operations for AlterReplicaLogDirs, without an event loop, and other steps are
+interleaved between and within them. The future log has no reference model of its own. It is verified after promotion,
+when it replaces the current log.
 """
 
 from __future__ import annotations
@@ -99,14 +100,14 @@ def begin_move(sim: MovingLogSimulation) -> None:
     sim.copy = LogCopier(sim.log, future.log)
 
 
-def copy(sim: MovingLogSimulation, *, is_flushed: bool | None = None) -> None:
-    """Run one copy step with other steps interleaved."""
+def copy(sim: MovingLogSimulation, *, should_flush: bool | None = None) -> None:
+    """Copy a random number of bytes to the future log, with other steps interleaved."""
     if sim.copy is None:
         return
     log_copy, future = sim.copy, sim.manager.future_logs[TP]
-    if is_flushed is None:
-        is_flushed = sim.rng.random() < 0.2
-    step = log_copy.plan(sim.rng.choice((1, 300, 1500, 1 << 20)), should_flush=is_flushed)
+    if should_flush is None:
+        should_flush = sim.rng.random() < 0.2
+    step = log_copy.plan(sim.rng.choice((1, 300, 1500, 1 << 20)), should_flush=should_flush)
     future.begin_step()
     sim.maybe_interleave((*CONCURRENT_STEPS, truncate, cancel))
     while step.run_chunk():
@@ -125,11 +126,11 @@ def cancel(sim: MovingLogSimulation) -> None:
         sim.manager.drop_future(TP, delay_ms=sim.rng.choice((0, 5000)))
 
 
-def swap(sim: MovingLogSimulation) -> None:
+def promote_future_log(sim: MovingLogSimulation) -> None:
     """Replace the current log with the future log, as the broker does."""
     if sim.copy is None or sim.is_writing:
         return
-    sim.finish_removal()
+    sim.finish_deletion()
     sim.flush()
     future = sim.manager.future_logs[TP]
     while not sim.copy.is_caught_up:
@@ -198,7 +199,7 @@ def finish(sim: MovingLogSimulation) -> None:
     if sim.is_writing:
         return
     begin_move(sim)
-    swap(sim)
+    promote_future_log(sim)
     sim.clock.now += 1_000_000
     advance_time(sim)
     purge(sim)

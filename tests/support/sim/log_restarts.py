@@ -1,6 +1,7 @@
 """Restart steps for the log simulation: clean shutdown, process kill and machine crash.
 
-The recovered contents are verified and then adopted by the model.
+A step is one random operation of the simulation. After each restart, the recovered log is checked against the reference
+model. The model is then updated to match the log, because unflushed data may have been lost.
 """
 
 from __future__ import annotations
@@ -48,7 +49,11 @@ def crash(sim: LogSimulation) -> None:
 
 
 def _verify_recovery(sim: LogSimulation, durable: int, *, expect_exact: bool) -> None:
-    """Check that recovery kept everything below `durable` and invented nothing, then update the model."""
+    """Check the recovered log, then update the model to match it.
+
+    The log must contain only batches that were appended. With `expect_exact`, it must also contain every undeleted
+    batch below the offset `durable`.
+    """
     model, log = sim.model, sim.log
     recovered = sim.read_segments()
     known = [batch.data for batch in model.stored]

@@ -1,4 +1,4 @@
-"""Runs seeded log simulations."""
+"""Runs seeded log simulations: weighted random operations (steps), checked against a reference model."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ MOVING_WEIGHTS: dict[Callable[[Any], None], float] = {
     log_moves.begin_move: 5,
     log_moves.copy: 20,
     log_moves.cancel: 2,
-    log_moves.swap: 4,
+    log_moves.promote_future_log: 4,
     log_moves.purge: 3,
     log_moves.finish: 1,
 }

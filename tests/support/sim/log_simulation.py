@@ -1,7 +1,8 @@
 """State and primitives for randomized, model-based log simulations.
 
-All randomness comes from one generator, so a seed reproduces a run. See log_steps, log_cleaning and log_restarts for
-the steps, log_checks for the assertions and log_runner for the main loop.
+A step is one random operation that is applied to both a real log and its reference model. All randomness comes from one
+generator, so a seed reproduces a run. See log_steps, log_cleaning and log_restarts for the steps, log_checks for the
+assertions and log_runner for the main loop.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class LogSimulation:
         self.epochs_valid_from = 0  # deleted records that reappear after a crash may have no epoch entry
         self.cleaned_end_offset = 0
         self.may_lose_producer_state = False  # producer state may lag behind the latest batch
-        self.window_is_full = False
+        self.is_writeback_due = False
         self.is_writing = False
         self.is_flushing = False
         self.fs = self.new_fs()
@@ -152,22 +153,22 @@ class LogSimulation:
 
     def _attach_log(self) -> None:
         self.is_writing = self.is_flushing = False
-        self.pending_removal: tuple[SegmentDeletion, bool] | None = None
+        self.pending_deletion: tuple[SegmentDeletion, bool] | None = None
         if self.defers_direct_writes:
             self.log.direct_writes.enable_deferred_writes()
-        self.log.durability.set_callbacks(on_rolled=lambda: None, on_writeback_due=self._on_window_full)
+        self.log.durability.set_callbacks(on_rolled=lambda: None, on_writeback_due=self._on_writeback_due)
 
-    def _on_window_full(self) -> None:
-        self.window_is_full = True
+    def _on_writeback_due(self) -> None:
+        self.is_writeback_due = True
 
     def has_producer(self, producer_id: int) -> bool:
         return producer_id in {entry.producer_id for entry in self.log.active_producers()}
 
-    def finish_removal(self) -> None:
-        if self.pending_removal is not None:
-            (removal, _), self.pending_removal = self.pending_removal, None
-            removal.rename()
-            self.log.complete_deletion(removal)
+    def finish_deletion(self) -> None:
+        if self.pending_deletion is not None:
+            (deletion, _), self.pending_deletion = self.pending_deletion, None
+            deletion.rename()
+            self.log.complete_deletion(deletion)
             self.acked_log_start = max(self.acked_log_start, self.segment_base_offsets()[0])
 
     def maybe_interleave(self, steps: Sequence[Step]) -> None:

@@ -1,4 +1,7 @@
-"""Basic steps of the log simulation. Each applies the same operation to the log and to its model."""
+"""Basic steps of the randomized log simulation.
+
+A step applies one operation to both the real log and its reference model.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +117,7 @@ def append_invalid(sim: LogSimulation) -> None:
         sim.log.append(batch, leader_epoch=sim.epoch)
     except expected:
         return
-    raise AssertionError(f"no {expected.__name__}")
+    raise AssertionError(f"the append did not raise {expected.__name__}")
 
 
 def roll(sim: LogSimulation) -> None:
@@ -134,7 +137,7 @@ def flush(sim: LogSimulation) -> None:
 
 
 def flush_in_background(sim: LogSimulation) -> None:
-    """Flush with other steps interleaved between planning, running and completion."""
+    """Flush as the broker does in an executor, with other steps running before and after the fsync."""
     while (write := sim.log.direct_writes.plan()) is not None:
         write.run()
         sim.log.direct_writes.on_write_completed(write)
@@ -152,6 +155,7 @@ def flush_in_background(sim: LogSimulation) -> None:
 
 
 def write(sim: LogSimulation) -> None:
+    """Perform any deferred direct I/O write and any due writeback, with other steps interleaved."""
     write = sim.log.direct_writes.plan()
     if write is not None:
         sim.is_writing = True
@@ -159,8 +163,8 @@ def write(sim: LogSimulation) -> None:
         write.run()
         sim.log.direct_writes.on_write_completed(write)
         sim.is_writing = False
-    if sim.window_is_full:
-        sim.window_is_full = False
+    if sim.is_writeback_due:
+        sim.is_writeback_due = False
         plan = sim.log.durability.plan_writeback()
         if plan is not None:
             sim.maybe_interleave((append, roll))
@@ -188,7 +192,7 @@ def change_config(sim: LogSimulation) -> None:
 
 
 def apply_retention(sim: LogSimulation) -> None:
-    sim.finish_removal()
+    sim.finish_deletion()
     model = sim.model
     while True:
         sim.before_retention()
@@ -199,17 +203,17 @@ def apply_retention(sim: LogSimulation) -> None:
         ]
         first_retained = model.first_retained_offset(segments, sim.config, sim.clock.now)
         sim.requested_log_start = max(sim.requested_log_start, first_retained)
-        removal = sim.log.delete_old_segments(sim.clock.now)
-        if removal is None:
+        deletion = sim.log.delete_old_segments(sim.clock.now)
+        if deletion is None:
             assert first_retained == segments[0].base, (first_retained, segments)
             return
         model.start = max(model.start, sim.log.log_start_offset)
-        assert sim.segment_base_offsets()[0] <= first_retained and removal.segment_count <= len(segments)
-        sim.pending_removal = (removal, sim.segment_base_offsets()[0] < first_retained)
+        assert sim.segment_base_offsets()[0] <= first_retained and deletion.segment_count <= len(segments)
+        sim.pending_deletion = (deletion, sim.segment_base_offsets()[0] < first_retained)
         model.drop_below(sim.segment_base_offsets()[0])
         sim.maybe_interleave((append, roll, checkpoint))
         if sim.rng.random() < 0.8:
-            sim.finish_removal()
+            sim.finish_deletion()
         else:
             return
 
@@ -232,7 +236,7 @@ def checkpoint(sim: LogSimulation) -> None:
 
 
 def truncate(sim: LogSimulation) -> None:
-    sim.finish_removal()
+    sim.finish_deletion()
     model = sim.model
     offset = sim.rng.choice((model.high_watermark, sim.rng.randint(model.start, model.end)))
     model.durable = min(model.durable, offset)
@@ -250,7 +254,7 @@ def truncate(sim: LogSimulation) -> None:
 
 
 def truncate_fully(sim: LogSimulation) -> None:
-    sim.finish_removal()
+    sim.finish_deletion()
     offset = sim.model.end + sim.rng.choice((0, 7))
     # a crash that leaves no files restarts the log at 0
     sim.requested_log_start, sim.acked_log_start, sim.epochs_valid_from = offset, 0, 0

@@ -69,13 +69,16 @@ def fill(log: PartitionLog, timestamps: Iterable[int]) -> None:
 
 
 def delivery_state(log: PartitionLog) -> tuple[int, int | None]:
-    """Return the delivery watermark and the timestamp of the first pending batch."""
+    """Return a scheduled log's delivery watermark and the timestamp of its first batch that is not due.
+
+    The delivery watermark is the offset below which consumers may read.
+    """
     assert log.delivery is not None
     return log.delivery.watermark, log.delivery.pending_timestamp
 
 
 def search_until_caught_up(log: PartitionLog, now_ms: int) -> int:
-    """Run delivery searches until the watermark is up to date, and return their count."""
+    """Search a scheduled log until all due batches are visible, and return the number of searches."""
     count = 0
     delivery = log.delivery
     assert delivery is not None
@@ -90,8 +93,8 @@ def search_until_caught_up(log: PartitionLog, now_ms: int) -> int:
 def run_retention(log: PartitionLog, now_ms: int) -> int:
     """Apply retention until nothing more is deleted, and return the number of deleted segments."""
     count = 0
-    while (removal := log.delete_old_segments(now_ms)) is not None:
-        removal.rename()
-        log.complete_deletion(removal)
-        count += removal.segment_count
+    while (deletion := log.delete_old_segments(now_ms)) is not None:
+        deletion.rename()
+        log.complete_deletion(deletion)
+        count += deletion.segment_count
     return count

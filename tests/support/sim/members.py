@@ -90,7 +90,7 @@ def leave_request(member_id: str, *, group_id: str = "g", instance_id: str | Non
 
 
 class SimMember:
-    """A consumer that follows the protocol."""
+    """A simulated consumer that runs the classic JoinGroup, SyncGroup and Heartbeat loop."""
 
     def __init__(self, rig: GroupRig, *, instance_id: str | None = None, session_timeout_ms: int = 10_000) -> None:
         self.rig = rig
@@ -126,7 +126,7 @@ class SimMember:
             if not await self._rejoin():
                 continue
             while await self._heartbeat():
-                await self._pause(HEARTBEAT_MS)
+                await self._sleep(HEARTBEAT_MS)
 
     async def _rejoin(self) -> bool:
         self.owned = None
@@ -139,7 +139,7 @@ class SimMember:
             ),
             9,
         )
-        if not self._accept(join_response.error_code, join_response.member_id):
+        if not self._handle_response(join_response.error_code, join_response.member_id):
             return False
         self.generation_id = join_response.generation_id
         self.generations.append(join_response.generation_id)
@@ -152,7 +152,7 @@ class SimMember:
         sync_response = await self.rig.call(
             sync_request(self.generation_id, self.member_id, assignments, instance_id=self.instance_id), 5
         )
-        if not self._accept(sync_response.error_code, self.member_id):
+        if not self._handle_response(sync_response.error_code, self.member_id):
             return False
         self.owned = frozenset(int(part) for part in sync_response.assignment.split(b",") if part)
         return True
@@ -161,9 +161,9 @@ class SimMember:
         response = await self.rig.call(
             heartbeat_request(self.generation_id, self.member_id, instance_id=self.instance_id), 4
         )
-        return self._accept(response.error_code, self.member_id)
+        return self._handle_response(response.error_code, self.member_id)
 
-    def _accept(self, code: int, member_id: str) -> bool:
+    def _handle_response(self, code: int, member_id: str) -> bool:
         if code == ErrorCode.NONE:
             self.member_id = member_id
             return True
@@ -177,7 +177,7 @@ class SimMember:
             self.is_fenced = True
         return False
 
-    async def _pause(self, duration_ms: int) -> None:
+    async def _sleep(self, duration_ms: int) -> None:
         done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         call = self.rig.time.call_later(duration_ms, lambda: done.done() or done.set_result(None))
         try:

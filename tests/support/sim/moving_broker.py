@@ -1,7 +1,7 @@
 """A broker simulation without networking, for crash tests of log directory moves.
 
-It uses the real move and storage code on a CrashFS. A run ends when its scenario completes or the disk crashes, and the
-next run starts from the surviving state.
+It runs the real AlterReplicaLogDirs and storage code on CrashFS, a file system that simulates power failures. A run
+ends when its scenario completes or the disk crashes, and the next run starts from the surviving state.
 """
 
 from __future__ import annotations
@@ -158,9 +158,9 @@ class MovingBroker(LogDirMoveHarness):
         """Delete the segments below the log start offset."""
         partition = self.partition
         await self.run_until(lambda: partition.durability.has_append_capacity)
-        while (removal := partition.log.delete_old_segments(self.clock.now_ms())) is not None:
-            removal.rename()
-            partition.log.complete_deletion(removal)
+        while (deletion := partition.log.delete_old_segments(self.clock.now_ms())) is not None:
+            deletion.rename()
+            partition.log.complete_deletion(deletion)
 
     # --- running ---
 

@@ -1,7 +1,10 @@
-"""A seeded, virtual-time broker simulation of scheduled topics, moves and waiting consumers.
+"""A seeded broker simulation of scheduled topics, log directory moves and waiting consumers.
 
-Each topic is compared with a list model. No record may become visible before it is due, and no consumer may keep
-waiting while it has records to read.
+In a scheduled topic, a record is pending until the simulated clock passes its timestamp, and is then due. Consumers can
+read only below the delivery watermark, which advances over due records.
+
+Each topic is compared with a reference model, a plain list of batches. No record may become visible before it is due,
+and no consumer may keep waiting while it has records to read.
 """
 
 from __future__ import annotations
@@ -190,7 +193,7 @@ class ScheduledBroker(LogDirMoveHarness):
             await self.run_loop(300)
             self.update_releasable()
             self.host.timers.advance_ms(MAX_SLEEP_MS + 1)
-            await self.consume()  # while searches are still running
+            await self.consume()  # Fetch while the background searches for due batches are still running.
             await self.run_loop(300)
         self.update_releasable()
         stuck = [item for item in self.consumers if item.has_missed_wakeup(self.due_limit_ms)]
@@ -202,7 +205,7 @@ class ScheduledBroker(LogDirMoveHarness):
         self._append_to(self.rng.choice(self.topics))
 
     async def append_many(self) -> None:
-        """Append more batches than one inline scan covers."""
+        """Append so many batches that the search for due ones has to continue in the background."""
         topic = self.rng.choice(self.topics)
         for _ in range(30):
             self._append_to(topic)
@@ -282,10 +285,10 @@ class ScheduledBroker(LogDirMoveHarness):
         partition = self.rng.choice(self.topics).partition
         while (
             partition.durability.has_append_capacity
-            and (removal := partition.log.delete_old_segments(self.clock.now_ms())) is not None
+            and (deletion := partition.log.delete_old_segments(self.clock.now_ms())) is not None
         ):
-            removal.rename()
-            partition.log.complete_deletion(removal)
+            deletion.rename()
+            partition.log.complete_deletion(deletion)
 
     async def list_latest_offset(self) -> None:
         """Wait for the exact watermark like ListOffsets, with other events interleaved."""
@@ -325,7 +328,7 @@ class ScheduledBroker(LogDirMoveHarness):
                 self.consumers = [item for item in self.consumers if item.topic is not topic]
 
     async def finish(self) -> None:
-        """Make everything due and consume it, then check that the timer stops with no scheduled topics."""
+        """Make all records due and consume them, then check that disabling scheduling stops the timer."""
         await self.run_until(lambda: not self.moves.active_moves())
         for topic in self.topics:
             self._end_transaction(topic)

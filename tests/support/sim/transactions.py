@@ -87,7 +87,7 @@ class FakePartitions:
             raise self.failures[tp]
         known_epoch = self._epoch(tp, producer_id)
         if producer_epoch <= known_epoch if transaction_version >= 2 else producer_epoch < known_epoch:
-            raise InvalidProducerEpoch("the partition knows a later epoch")
+            raise InvalidProducerEpoch("the producer epoch of the marker is stale")
         marker = WrittenMarker(producer_id, producer_epoch, is_commit, coordinator_epoch)
         self.logs.setdefault(tp, []).append(marker)
 

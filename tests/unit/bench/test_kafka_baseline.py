@@ -7,7 +7,7 @@ from tests.bench.load import Result
 
 
 def test_each_ratio_pairs_broker_and_baseline_samples() -> None:
-    found = [
+    results = [
         Result("small requests", "req/s", [1.0]),
         Result("one", "MB/s", [2.0, 3.0]),
         Result("  bare", "MB/s", [4.0, 6.0]),
@@ -16,7 +16,7 @@ def test_each_ratio_pairs_broker_and_baseline_samples() -> None:
         Result("  bare", "MB/s", [10.0]),
         Result("  ratio", "%", [50.0]),
     ]
-    keys = baseline.extract_pairs("produce", found).keys
+    keys = baseline.extract_pairs("produce", results).keys
     assert {key: measured.samples for key, measured in keys.items()} == {
         "bare-produce-1": {ODRADEK: [2.0, 3.0], BASELINE: [4.0, 6.0]},
         "bare-produce-2": {ODRADEK: [5.0], BASELINE: [10.0]},

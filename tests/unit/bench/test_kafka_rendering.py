@@ -7,29 +7,29 @@ from tests.bench.kafka.brokers import KAFKA, ODRADEK
 from tests.bench.kafka.results import Results
 from tests.bench.kafka.rows import SECTIONS, Row
 
-MORE = Row("more", "more", "records/s", False, 1.0, 1.3)
-LESS = Row("less", "less", "MB", True, 1 / 6, 1 / 10)
+HIGHER_IS_BETTER = Row("more", "more", "records/s", False, 1.0, 1.3)
+LOWER_IS_BETTER = Row("less", "less", "MB", True, 1 / 6, 1 / 10)
 
 
 def _build_complete_results(commit: str = "abc") -> Results:
-    results = Results(facts={"kernel": "Linux"})
+    results = Results(environment={"kernel": "Linux"})
     for section in SECTIONS:
         for row in section.rows:
             for side in (ODRADEK, row.compared_with):
                 results.add_sample(row.key, side, 1.0)
-    results.stamp(commit=commit, date="2026-01-01", command="make bench-kafka")
+    results.set_provenance(commit=commit, date="2026-01-01", command="make bench-kafka")
     return results
 
 
 @pytest.mark.parametrize(
     ("row", "ratio", "expected"),
     [
-        (MORE, 1.3, "stretch met"),
-        (MORE, 1.29, "met"),
-        (MORE, 0.99, "**missed**"),
-        (LESS, 0.1, "stretch met"),
-        (LESS, 0.12, "met"),
-        (LESS, 0.2, "**missed**"),
+        (HIGHER_IS_BETTER, 1.3, "stretch met"),
+        (HIGHER_IS_BETTER, 1.29, "met"),
+        (HIGHER_IS_BETTER, 0.99, "**missed**"),
+        (LOWER_IS_BETTER, 0.1, "stretch met"),
+        (LOWER_IS_BETTER, 0.12, "met"),
+        (LOWER_IS_BETTER, 0.2, "**missed**"),
         (Row("plain", "", ""), 1.04, "even"),
         (Row("plain", "", ""), 1.2, "ahead"),
         (Row("plain", "", ""), 0.8, "behind"),
@@ -41,8 +41,8 @@ def test_verdict_reflects_goal(row: Row, ratio: float, expected: str) -> None:
 
 
 def test_verdict_without_samples_reports_failure() -> None:
-    assert render.verdict(MORE, None) == "-"
-    assert render.verdict(MORE, None, ["odradek: broken"]) == "**failed**"
+    assert render.verdict(HIGHER_IS_BETTER, None) == "-"
+    assert render.verdict(HIGHER_IS_BETTER, None, ["odradek: broken"]) == "**failed**"
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_rows_from_other_commits_are_listed() -> None:
     later = Results()
     for side in (ODRADEK, KAFKA):
         later.add_sample("compaction", side, 2.0)
-    later.stamp(commit="def", date="2026-02-02", command="make bench-kafka ARGS=x")
+    later.set_provenance(commit="def", date="2026-02-02", command="make bench-kafka ARGS=x")
     results.merge(later)
     text = render.document(results)
     assert "- measured 2026-01-01 at commit abc by `make bench-kafka`, 1 rounds: all other rows" in text

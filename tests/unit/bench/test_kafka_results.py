@@ -11,13 +11,13 @@ from tests.bench.kafka.results import Measurement, Results
 
 
 def _run(commit: str, **samples: tuple[list[float], list[float]]) -> Results:
-    run = Results(facts={"kernel": commit})
-    for key, (ours, theirs) in samples.items():
-        for value in ours:
+    run = Results(environment={"kernel": commit})
+    for key, (odradek_samples, kafka_samples) in samples.items():
+        for value in odradek_samples:
             run.add_sample(key, ODRADEK, value)
-        for value in theirs:
+        for value in kafka_samples:
             run.add_sample(key, KAFKA, value)
-    run.stamp(commit=commit, date="2026-01-01", command="make bench-kafka")
+    run.set_provenance(commit=commit, date="2026-01-01", command="make bench-kafka")
     return run
 
 
@@ -28,18 +28,21 @@ def test_ratio_uses_medians() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "ratio"), [([1.0], [], None), ([0.0], [0.0], 1.0), ([1.0], [0.0], math.inf), ([0.0], [1.0], 0.0)]
+    ("odradek_samples", "kafka_samples", "ratio"),
+    [([1.0], [], None), ([0.0], [0.0], 1.0), ([1.0], [0.0], math.inf), ([0.0], [1.0], 0.0)],
 )
-def test_ratio_with_zero_or_missing_samples(ours: list[float], theirs: list[float], ratio: float | None) -> None:
-    assert Measurement({ODRADEK: ours, KAFKA: theirs}).ratio(ODRADEK, KAFKA) == ratio
+def test_ratio_with_zero_or_missing_samples(
+    odradek_samples: list[float], kafka_samples: list[float], ratio: float | None
+) -> None:
+    assert Measurement({ODRADEK: odradek_samples, KAFKA: kafka_samples}).ratio(ODRADEK, KAFKA) == ratio
 
 
 def test_merge_replaces_only_remeasured_rows() -> None:
-    everything = _run("a", one=([1.0], [1.0]), other=([2.0], [2.0]))
-    everything.merge(_run("b", one=([5.0], [6.0])))
-    assert everything.keys["one"].samples == {ODRADEK: [5.0], KAFKA: [6.0]}
-    assert everything.keys["one"].commit == "b"
-    assert everything.keys["other"].commit == "a"
+    merged = _run("a", one=([1.0], [1.0]), other=([2.0], [2.0]))
+    merged.merge(_run("b", one=([5.0], [6.0])))
+    assert merged.keys["one"].samples == {ODRADEK: [5.0], KAFKA: [6.0]}
+    assert merged.keys["one"].commit == "b"
+    assert merged.keys["other"].commit == "a"
 
 
 def test_extend_accumulates_sessions() -> None:
@@ -57,9 +60,9 @@ def test_save_and_load_round_trip(tmp_path: Path) -> None:
     run = _run("a", row=([1.5], [2.5]))
     run.fail("row", "once")
     results.save(tmp_path / "deep" / "file.json", run)
-    found = results.load(tmp_path / "deep" / "file.json")
-    assert found.keys == run.keys
-    assert found.environment == run.environment
+    loaded = results.load(tmp_path / "deep" / "file.json")
+    assert loaded.keys == run.keys
+    assert loaded.environment == run.environment
 
 
 def test_missing_file_loads_as_empty(tmp_path: Path) -> None:

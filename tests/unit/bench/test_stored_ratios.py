@@ -25,7 +25,7 @@ def test_spread_reports_min_median_and_max() -> None:
 
 
 @pytest.mark.parametrize(
-    ("now", "then", "fell"),
+    ("current", "stored", "is_regression"),
     [
         (Spread(69, 70, 71), Spread(79, 80, 81), True),
         (Spread(77, 78, 79), Spread(79, 80, 81), False),  # within the spread
@@ -34,9 +34,9 @@ def test_spread_reports_min_median_and_max() -> None:
         (Spread(99, 100, 101), Spread(79, 80, 81), False),
     ],
 )
-def test_regression_requires_drop_larger_than_spread(now: Spread, then: Spread, fell: bool) -> None:
-    assert has_regressed(now, then) is fell
-    assert format_comparison("name", now, then).endswith("REGRESSED") is fell
+def test_regression_requires_drop_larger_than_spread(current: Spread, stored: Spread, is_regression: bool) -> None:
+    assert has_regressed(current, stored) is is_regression
+    assert format_comparison("name", current, stored).endswith("REGRESSED") is is_regression
 
 
 def test_unstored_ratio_is_reported_as_new() -> None:

@@ -13,38 +13,38 @@ from odradek.config.views import ListenerConfig
 KRAFT_MAP = "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SSL:SSL,INTERNAL:PLAINTEXT"
 
 
-def network(host_name="host.example", **static):
+def make_network_config(host_name="host.example", **static):
     configured = {name.replace("_", "."): SourcedValue(text, "test") for name, text in static.items()}
     return build_network_config(ConfigResolver(configured), get_host_name=lambda: host_name)
 
 
 def validation_error(**static):
     with pytest.raises(InvalidConfig) as exc_info:
-        network(**static)
+        make_network_config(**static)
     assert "\n" not in exc_info.value.message
     return exc_info.value.message
 
 
 def test_advertised_address_defaults_to_bind_address():
-    assert network(listeners="PLAINTEXT://127.0.0.1:9092").listeners == (
+    assert make_network_config(listeners="PLAINTEXT://127.0.0.1:9092").listeners == (
         ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092),
     )
 
 
 def test_lower_case_scheme():
-    assert network(listeners="plaintext://127.0.0.1:9092").listeners[0].name == "PLAINTEXT"
+    assert make_network_config(listeners="plaintext://127.0.0.1:9092").listeners[0].name == "PLAINTEXT"
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "", "[::]"])
 def test_wildcard_advertises_the_host_name(host):
-    listener = network(listeners=f"PLAINTEXT://{host}:9092").listeners[0]
+    listener = make_network_config(listeners=f"PLAINTEXT://{host}:9092").listeners[0]
     assert listener.host == host.strip("[]")
     assert (listener.advertised_host, listener.advertised_port) == ("host.example", 9092)
 
 
 def test_wildcard_is_rejected_if_host_name_does_not_resolve():
     with pytest.raises(InvalidConfig, match=r"set advertised\.listeners"):
-        network(host_name=None, listeners="PLAINTEXT://0.0.0.0:9092")
+        make_network_config(host_name=None, listeners="PLAINTEXT://0.0.0.0:9092")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "", "[::]"])
@@ -54,12 +54,12 @@ def test_wildcard_is_never_advertised(host):
 
 
 def test_ipv6_and_port_zero():
-    listener = network(listeners="PLAINTEXT://[::1]:0").listeners[0]
+    listener = make_network_config(listeners="PLAINTEXT://[::1]:0").listeners[0]
     assert (listener.host, listener.port, listener.advertised_host, listener.advertised_port) == ("::1", 0, "::1", 0)
 
 
 def test_controller_listeners_are_not_advertised_to_clients():
-    config = network(
+    config = make_network_config(
         listeners="PLAINTEXT://:9092,CONTROLLER://:9093",
         advertised_listeners="PLAINTEXT://localhost:9092,CONTROLLER://localhost:9093",
         controller_listener_names="CONTROLLER",
@@ -70,7 +70,7 @@ def test_controller_listeners_are_not_advertised_to_clients():
 
 
 def test_controller_listener_defaults_to_plaintext_on_localhost():
-    config = network(
+    config = make_network_config(
         host_name=None, listeners="PLAINTEXT://127.0.0.1:1,QUORUM://:2", controller_listener_names="QUORUM"
     )
     assert config.controller_listeners == (ListenerConfig("QUORUM", "PLAINTEXT", "", 2, "localhost", 2),)
@@ -86,7 +86,7 @@ def test_controller_listener_missing_from_protocol_map_is_rejected():
 
 
 def test_several_named_listeners():
-    config = network(
+    config = make_network_config(
         listeners="PLAINTEXT://10.0.0.1:9092,INTERNAL://10.0.0.1:9094",
         advertised_listeners="INTERNAL://inside:9094,PLAINTEXT://outside:19092",
         inter_broker_listener_name="internal",
@@ -114,7 +114,7 @@ def test_duplicate_port_is_rejected(listeners):
 
 def test_ipv4_and_ipv6_can_share_port():
     both = "PLAINTEXT://127.0.0.1:9092,INTERNAL://[::1]:9092"
-    assert len(network(listeners=both, listener_security_protocol_map=KRAFT_MAP).listeners) == 2
+    assert len(make_network_config(listeners=both, listener_security_protocol_map=KRAFT_MAP).listeners) == 2
 
 
 def test_duplicate_name_is_rejected():

@@ -1,4 +1,4 @@
-"""Configs for log directory moves and cordoned log directories."""
+"""Configs for moving replicas between log directories, and for cordoned log directories."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from odradek.config.sources import SourcedValue
 from odradek.config.validation import filter_valid_configs, validate_broker_configs
 from odradek.config.views import LONG_MAX, AlterLogDirsConfig
 
-RATE, KIP_RATE = "replica.alter.log.dirs.io.max.bytes.per.second", "intra.broker.throttled.rate"
-THREADS, KIP_THREADS = "num.replica.alter.log.dirs.threads", "num.replica.alter.movelog.dirs.threads"
+RATE, RATE_ALIAS = "replica.alter.log.dirs.io.max.bytes.per.second", "intra.broker.throttled.rate"
+THREADS, THREADS_ALIAS = "num.replica.alter.log.dirs.threads", "num.replica.alter.movelog.dirs.threads"
 CORDONED = "cordoned.log.dirs"
 DIRS = {"log.dirs": "/d1,/d2"}
 
@@ -32,7 +32,7 @@ def test_moves_default_to_one_thread_per_directory_and_no_throttle():
 
 @pytest.mark.parametrize(
     ("static", "threads"),
-    [({THREADS: "5"}, 5), ({KIP_THREADS: "4"}, 4), ({KIP_THREADS: "4", THREADS: "5"}, 5), ({THREADS: "0"}, 1)],
+    [({THREADS: "5"}, 5), ({THREADS_ALIAS: "4"}, 4), ({THREADS_ALIAS: "4", THREADS: "5"}, 5), ({THREADS: "0"}, 1)],
 )
 def test_thread_count_key_takes_precedence_over_alias(static, threads):
     assert build_alter_log_dirs_config(resolver(static)).threads == threads
@@ -43,10 +43,10 @@ def test_thread_count_key_takes_precedence_over_alias(static, threads):
     [
         ({RATE: "5"}, {RATE: "6"}, 5),
         ({}, {RATE: "6"}, 6),
-        ({KIP_RATE: "7"}, {}, 7),
-        ({}, {KIP_RATE: "8"}, 8),
-        ({KIP_RATE: "7", RATE: "5"}, {}, 5),
-        ({KIP_RATE: "7"}, {RATE: "6"}, 7),
+        ({RATE_ALIAS: "7"}, {}, 7),
+        ({}, {RATE_ALIAS: "8"}, 8),
+        ({RATE_ALIAS: "7", RATE: "5"}, {}, 5),
+        ({RATE_ALIAS: "7"}, {RATE: "6"}, 7),
         ({RATE: "0"}, {}, 0),
     ],
 )
@@ -55,31 +55,31 @@ def test_move_throttle_precedence(broker_layer, default_layer, rate):
 
 
 def test_described_throttle_lists_alias_as_synonym():
-    [entry] = describe_broker(resolver({}, {KIP_RATE: "7", RATE: "5"}, {KIP_RATE: "9"}), [RATE])
+    [entry] = describe_broker(resolver({}, {RATE_ALIAS: "7", RATE: "5"}, {RATE_ALIAS: "9"}), [RATE])
     assert (entry.value, entry.source, entry.read_only) == ("5", ConfigSource.DYNAMIC_BROKER, False)
     assert [(synonym.name, synonym.text) for synonym in entry.synonyms] == [
         (RATE, "5"),
-        (KIP_RATE, "7"),
-        (KIP_RATE, "9"),
+        (RATE_ALIAS, "7"),
+        (RATE_ALIAS, "9"),
     ]
-    [other] = describe_broker(resolver({}, {KIP_RATE: "7"}), [RATE, KIP_RATE])
-    assert (other.name, other.value) == (KIP_RATE, "7")
-    assert [(synonym.name, synonym.text) for synonym in other.synonyms] == [(KIP_RATE, "7")]
+    [other] = describe_broker(resolver({}, {RATE_ALIAS: "7"}), [RATE, RATE_ALIAS])
+    assert (other.name, other.value) == (RATE_ALIAS, "7")
+    assert [(synonym.name, synonym.text) for synonym in other.synonyms] == [(RATE_ALIAS, "7")]
 
 
 def test_internal_keys_are_not_described_unless_set():
     names = {entry.name for entry in describe_broker(resolver())}
     assert THREADS in names
-    assert not names & {RATE, KIP_RATE, KIP_THREADS}
+    assert not names & {RATE, RATE_ALIAS, THREADS_ALIAS}
 
 
 def test_static_throttles_are_ignored_with_warning():
-    loaded = load_config(None, {}, [f"{RATE}=5", f"{KIP_RATE}=6", "leader.replication.throttled.rate=7"])
+    loaded = load_config(None, {}, [f"{RATE}=5", f"{RATE_ALIAS}=6", "leader.replication.throttled.rate=7"])
     assert build_alter_log_dirs_config(loaded.resolver).max_bytes_per_second == LONG_MAX
-    assert [line.split(" ")[0] for line in loaded.warnings] == [RATE, KIP_RATE, "leader.replication.throttled.rate"]
+    assert [line.split(" ")[0] for line in loaded.warnings] == [RATE, RATE_ALIAS, "leader.replication.throttled.rate"]
 
 
-@pytest.mark.parametrize("name", [RATE, KIP_RATE, "leader.replication.throttled.rate"])
+@pytest.mark.parametrize("name", [RATE, RATE_ALIAS, "leader.replication.throttled.rate"])
 @pytest.mark.parametrize("is_default", [True, False])
 def test_throttles_can_be_set_per_broker_and_cluster_wide(name, is_default):
     assert validate_broker_configs({name: "5"}, resolver(), is_default=is_default) == {name: "5"}
@@ -160,7 +160,7 @@ def test_stale_cordoned_dir_does_not_block_other_updates(caplog):
     stale = {CORDONED: "/gone"}
     with caplog.at_level(logging.WARNING):
         assert filter_valid_configs(stale, is_default=False) == stale
-    now = resolver({}, stale)
-    assert validate_broker_configs({**stale, "background.threads": "11"}, now, is_default=False)
+    current = resolver({}, stale)
+    assert validate_broker_configs({**stale, "background.threads": "11"}, current, is_default=False)
     with pytest.raises(InvalidConfig, match="Missing entries : /gone, /too"):
-        validate_broker_configs({CORDONED: "/gone,/too"}, now, is_default=False)
+        validate_broker_configs({CORDONED: "/gone,/too"}, current, is_default=False)

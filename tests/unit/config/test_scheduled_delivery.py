@@ -108,9 +108,11 @@ def test_broker_update_conflicting_with_scheduled_topic_is_rejected():
     unaffected = [("immediate", {}), ("own-policy", {**SCHEDULED, "cleanup.policy": "delete"})]
     check_scheduled_topics(unaffected, EMPTY, proposed)
     with pytest.raises(InvalidConfig) as exc_info:
-        check_scheduled_topics([*unaffected, ("heir", SCHEDULED)], EMPTY, proposed)
-    assert exc_info.value.message.startswith("Topic heir would inherit this: delivery.mode=scheduled is unsupported")
+        check_scheduled_topics([*unaffected, ("t", SCHEDULED)], EMPTY, proposed)
+    assert exc_info.value.message.startswith(
+        "Topic t would inherit a conflicting config: delivery.mode=scheduled is unsupported"
+    )
 
 
 def test_existing_conflict_does_not_block_broker_updates():
-    check_scheduled_topics([("heir", SCHEDULED)], COMPACTED, COMPACTED)
+    check_scheduled_topics([("t", SCHEDULED)], COMPACTED, COMPACTED)

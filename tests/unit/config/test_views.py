@@ -102,13 +102,13 @@ def test_listener_limits_default_to_broker_limits():
     assert limits.for_listener("OUTER") == ListenerLimits(2, 7)
     assert limits.for_listener("inner") == ListenerLimits(3, 9)
     assert limits.for_listener("other") == ListenerLimits(3, 7)
-    live = resolver.with_layers(
+    updated = resolver.with_layers(
         {
             ConfigSource.DYNAMIC_BROKER: {"listener.name.outer.max.connections": "many"},
             ConfigSource.DYNAMIC_DEFAULT_BROKER: {"listener.name.outer.max.connection.creation.rate": "5"},
         }
     )
-    assert build_connection_limits(live).for_listener("outer") == ListenerLimits(2, 5)
+    assert build_connection_limits(updated).for_listener("outer") == ListenerLimits(2, 5)
 
 
 def test_quota_windows():

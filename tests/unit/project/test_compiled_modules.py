@@ -17,11 +17,11 @@ from odradek._compiled import MODULES, PURE_VARIABLE, source_path
 from tests.support.broker import ROOT, BrokerProcess
 from tests.support.prerequisites import is_ci
 
-PRINT_FORM_AND_SUFFIXES = """
+PRINT_BUILD_TYPE_AND_SUFFIXES = """
 from importlib import import_module
 from odradek import _compiled
 suffixes = {import_module(module).__file__.rpartition(".")[2] for module in _compiled.MODULES}
-print(_compiled.form(), *suffixes)
+print(_compiled.build_type(), *suffixes)
 """
 
 
@@ -29,12 +29,12 @@ print(_compiled.form(), *suffixes)
 def site(tmp_path: Path) -> Path:
     """A directory with a copy of the compiled package."""
     if not _compiled.is_compiled():
-        pytest.skip(_compiled.description())
+        pytest.skip(_compiled.describe_build())
     shutil.copytree(Path(_compiled.ROOT, "odradek"), tmp_path / "odradek")
     return tmp_path
 
 
-def run(site: Path, code: str = PRINT_FORM_AND_SUFFIXES, *, pure: str = "") -> str:
+def run(site: Path, code: str = PRINT_BUILD_TYPE_AND_SUFFIXES, *, pure: str = "") -> str:
     environment = {**os.environ, "PYTHONPATH": str(site), PURE_VARIABLE: pure}
     return subprocess.check_output([sys.executable, "-P", "-c", code], env=environment, text=True).strip()
 
@@ -57,7 +57,7 @@ def test_no_function_binds_two_exception_types_to_one_name(module: str) -> None:
 
 
 def test_files_omitted_from_pure_run_import_no_compiled_module() -> None:
-    (paths,) = re.findall(r"^SAME_IN_BOTH_FORMS := (.+)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    (paths,) = re.findall(r"^PURE_RUN_EXCLUDES := (.+)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
     modules = ", ".join(path.removesuffix(".py").replace("/", ".") for path in paths.split())
     assert run(ROOT, f"import sys, {modules}; print(*sys.modules.keys() & {MODULES})", pure="1") == ""
 
@@ -73,7 +73,7 @@ def test_editing_or_deleting_one_source_disables_all_extensions(site: Path, modu
     source.write_text(source.read_text() + "\nEDITED = True\n")
     assert run(site) == "pure py"
     source.unlink()
-    assert run(site, "from odradek import _compiled; print(_compiled.form())") == "pure"
+    assert run(site, "from odradek import _compiled; print(_compiled.build_type())") == "pure"
 
 
 def test_extensions_for_another_python_version_are_ignored(site: Path) -> None:
@@ -91,14 +91,14 @@ def test_corrupt_or_incomplete_build_is_ignored(site: Path, name: str) -> None:
     assert run(site) == "pure py"
 
 
-def test_broker_logs_its_form_at_startup(shared_broker: BrokerProcess, is_reference: bool) -> None:
+def test_broker_logs_build_type_at_startup(shared_broker: BrokerProcess, is_reference: bool) -> None:
     if is_reference:
         pytest.skip("not applicable to Apache Kafka")
     (line,) = [line for line in shared_broker.log_text().splitlines() if "Kafka Server started" in line]
-    assert f" form={_compiled.form()} " in line
+    assert f" form={_compiled.build_type()} " in line
 
 
 @pytest.mark.skipif(not is_ci(), reason="only CI requires a compiler")
 def test_ci_runs_an_up_to_date_build() -> None:
-    assert _compiled.is_compiled() or _compiled.is_disabled(), _compiled.description()
+    assert _compiled.is_compiled() or _compiled.is_disabled(), _compiled.describe_build()
     assert subprocess.run(["make", "--question", "compile"], cwd=ROOT).returncode == 0, "make would compile again"

@@ -22,4 +22,5 @@ def test_workers_get_disjoint_ports(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_serial_run_uses_whole_port_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert len({port % 3 for port in allocate_ports(None, 100, monkeypatch)}) == 3  # some ports are taken by others
+    # Compare remainders instead of exact ports, because other processes may be using some ports.
+    assert len({port % 3 for port in allocate_ports(None, 100, monkeypatch)}) == 3

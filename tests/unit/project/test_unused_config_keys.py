@@ -21,7 +21,7 @@ SOURCE_TEXT = "\n".join(
     for path in sorted((ROOT / package).rglob("*.py"))
     if not any(path.is_relative_to(ROOT / tools) for tools in TOOLS)
 )
-VIEWS = (
+CONFIG_CLASSES = (
     "LogConfig",
     "CleanerConfig",
     "LogManagerConfig",
@@ -34,12 +34,12 @@ VIEWS = (
     "TransactionConfig",
     "VerificationConfig",
 )
-# Read through methods of the view rather than by field name.
+# Fields that are read only through methods of their config class.
 READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "zstd")} | {
     "delivery_mode",
     "max_compaction_lag_ms",
 }
-# Read through another view.
+# Keys that are read through a different config class.
 READ_ELSEWHERE = {"message.max.bytes"}
 # These keys end with the field name of an unrelated key.
 AMBIGUOUS_KEYS = {"offsets.retention.check.interval.ms", "delete.retention.ms"}
@@ -58,7 +58,7 @@ def is_referenced(field: str) -> bool:
     return field in READ_VIA_METHODS or re.search(rf"\.{field}\b", SOURCE_TEXT) is not None
 
 
-@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("view", CONFIG_CLASSES)
 def test_unread_keys_are_marked_as_having_no_effect(view: str) -> None:
     used = {name for _, name in find_implemented_keys()} - READ_ELSEWHERE - AMBIGUOUS_KEYS
     marked_wrongly = {
@@ -72,7 +72,7 @@ def test_unread_keys_are_marked_as_having_no_effect(view: str) -> None:
 
 
 def test_marked_keys_are_not_read() -> None:
-    fields = {field for view in VIEWS for field in field_names(view)}
+    fields = {field for view in CONFIG_CLASSES for field in field_names(view)}
     referenced = {field for field in fields if is_referenced(field)}
     for scope, names in UNIMPLEMENTED_KEYS.items():
         definitions = TOPIC_KEYS if scope == "topic" else BROKER_KEYS

@@ -1,3 +1,5 @@
+"""Fixtures for storage tests: a real file system, a settable clock and functions that open logs."""
+
 from collections.abc import Callable
 
 import pytest

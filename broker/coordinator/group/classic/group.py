@@ -1,8 +1,8 @@
 """State of a classic group and its members.
 
 A group moves from Empty through PreparingRebalance and CompletingRebalance to Stable, and back to PreparingRebalance.
-Dead is reachable from every state. A "simple" group has no protocol type or members and only stores offsets. The
-manager schedules timeouts and writes records.
+Dead is reachable from every state. A "simple" group has no protocol type or members and only stores offsets.
+`ClassicGroupManager` schedules timeouts and writes records.
 
 Invariant: `awaiting_join_count` equals the number of members with a pending JoinGroup.
 
@@ -47,6 +47,11 @@ class ClassicGroupMember:
 
     The member id, instance id and protocol type never change. JoinGroup updates the timeouts and protocols, and the
     leader's SyncGroup sets the assignment.
+
+    Args:
+        member_id: Id that the coordinator generated for the member.
+        request: The JoinGroup request, which supplies the client details, timeouts and protocols.
+        session_timer: A timer that removes the member when it fires. The caller starts it.
     """
 
     __slots__ = (
@@ -100,7 +105,11 @@ class ClassicGroupMember:
         self.session_timer.start(self.session_timeout_ms)
 
     def metadata(self, protocol_name: str | None) -> bytes:
-        """Return the member's metadata for a protocol, or empty bytes if it is unsupported."""
+        """Return the member's metadata for a protocol, or empty bytes if it is unsupported.
+
+        Args:
+            protocol_name: A protocol such as "range", or None if the group has not selected one yet.
+        """
         for name, metadata in self.protocols:
             if name == protocol_name:
                 return metadata
@@ -143,7 +152,16 @@ class InitialRebalanceDelay(NamedTuple):
 
 
 class ClassicGroup:
-    """A group that uses the classic protocol. Its methods keep the derived counts consistent."""
+    """A group that uses the classic protocol. A new instance is in the Empty state.
+
+    Change the membership only through the methods, which also update `supported_protocols` and `awaiting_join_count`.
+
+    Args:
+        group_id: The group's id.
+        now_ms: Creation time in epoch milliseconds.
+        join_timer: Timer that ends the join phase of a rebalance.
+        sync_timer: Timer that removes the members that did not send SyncGroup in time.
+    """
 
     group_type: ClassVar[str] = "classic"
 
@@ -173,7 +191,8 @@ class ClassicGroup:
         self.join_timer = join_timer
         self.sync_timer = sync_timer
         self.state = ClassicGroupState.EMPTY
-        # Epoch milliseconds, or None if the record predates the field. Offset retention of an empty group starts here.
+        # Time of the last state change in epoch milliseconds, or None if the group was loaded from an old record
+        # without this field. The offset retention period of an empty group starts at this time.
         self.state_timestamp_ms: int | None = now_ms
         self.generation_id = 0
         self.protocol_type: str | None = None
@@ -224,8 +243,8 @@ class ClassicGroup:
         return self.protocol_type is None and self.is_empty and not self.pending_members
 
     @property
-    def uses_consumer_protocol(self) -> bool:
-        """Whether member metadata uses the embedded consumer protocol."""
+    def has_consumer_protocol_type(self) -> bool:
+        """Whether the protocol type is "consumer", so that member metadata contains topic subscriptions."""
         return self.protocol_type == CONSUMER_PROTOCOL_TYPE
 
     @property
@@ -374,7 +393,7 @@ class ClassicGroup:
 
     def compute_subscribed_topics(self) -> frozenset[str] | None:
         """Return the union of the members' subscriptions, or None if it cannot be determined."""
-        if not self.uses_consumer_protocol:
+        if not self.has_consumer_protocol_type:
             return None
         topics: set[str] = set()
         for member in self.members.values():
@@ -387,7 +406,7 @@ class ClassicGroup:
     def is_subscribed_to(self, topic: str) -> bool:
         """Return whether a member subscribes to the topic; True if consumer subscriptions are unknown."""
         if self.subscribed_topics is None:
-            return self.uses_consumer_protocol
+            return self.has_consumer_protocol_type
         return topic in self.subscribed_topics
 
     def _update_protocol_counts(self, member: ClassicGroupMember, delta: int) -> None:
@@ -399,7 +418,7 @@ class ClassicGroup:
     # -- pending requests --
 
     def set_awaiting_join(self, member: ClassicGroupMember, respond: JoinCallback | None) -> None:
-        """Register a pending JoinGroup. An earlier one, from an abandoned connection, is told to retry."""
+        """Register a pending JoinGroup. An earlier one fails with REBALANCE_IN_PROGRESS."""
         self.complete_join(member, JoinResult(ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
         member.awaiting_join = respond
         if respond is not None:

@@ -1,8 +1,10 @@
 """JoinGroup, SyncGroup, Heartbeat and LeaveGroup handling and rebalances for classic groups.
 
-Each handler is one shard command. It validates the request in the same order as Kafka, updates the group and returns
-the records to write; no other command runs until they are written. Join and sync responses are delivered through a
-callback, either immediately or when the rebalance phase completes.
+A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
+runtime runs on a shard, one at a time; it returns the records to write and a response. Each request handler is one
+command. It validates the request in the same order as Kafka, updates the group and returns the records to write; no
+other command runs until they are written. Join and sync responses are delivered through a callback, either immediately
+or when the rebalance phase completes.
 
 Mirrors the classic group methods of Kafka's GroupMetadataManager (KIP-134, KIP-345, KIP-394, KIP-559, KIP-814).
 """
@@ -189,13 +191,13 @@ class Rebalancer:
         """Clear all assignments and fail the pending SyncGroup requests."""
         for member in group.members.values():
             member.assignment = b""
-        self._propagate(group, error)
+        self._send_sync_responses(group, error)
 
     def propagate_assignment(self, group: ClassicGroup) -> None:
         """Complete each pending SyncGroup with the member's assignment."""
-        self._propagate(group, ErrorCode.NONE)
+        self._send_sync_responses(group, ErrorCode.NONE)
 
-    def _propagate(self, group: ClassicGroup, error: ErrorCode) -> None:
+    def _send_sync_responses(self, group: ClassicGroup, error: ErrorCode) -> None:
         for member in group.members.values():
             if member.awaiting_sync is None:
                 continue
@@ -238,7 +240,7 @@ class Rebalancer:
         member = group.members.get(member_id)
         if member is None or member.has_satisfied_heartbeat:
             return CoordinatorResult(None)
-        logger.info("group member failed group=%s member=%s", group_id, member_id)
+        logger.info("group member session expired group=%s member=%s", group_id, member_id)
         return self.remove_member(group, member, f"removing member {member_id} on heartbeat expiration")
 
     def remove_member(self, group: ClassicGroup, member: ClassicGroupMember, reason: str) -> CoordinatorResult[None]:
@@ -386,8 +388,9 @@ class ClassicGroupManager:
             return _reject_join(respond, ErrorCode.UNKNOWN_MEMBER_ID, request.member_id)
         has_same_metadata = member.protocols == request.protocols
         is_leader = group.leader_id == member.member_id
-        # Unchanged metadata means a lost response (CompletingRebalance) or a redundant follower join (Stable), so
-        # return the current generation. A leader rejoins a Stable group to trigger a new assignment.
+        # A member that rejoins with unchanged metadata has either lost its JoinGroup response (CompletingRebalance) or
+        # is a follower that needs no rebalance (Stable), so return the current generation. The leader of a Stable group
+        # is excluded, because it rejoins in order to trigger a new assignment.
         if has_same_metadata and (
             group.state is ClassicGroupState.COMPLETING_REBALANCE
             or (group.state is ClassicGroupState.STABLE and not is_leader)
@@ -396,7 +399,7 @@ class ClassicGroupManager:
             return CoordinatorResult(None)
         group.update_member(member, request, respond)
         return self._rebalancer.maybe_prepare_rebalance(
-            group, f"member {member.member_id} rejoined in {group.state.value}; client reason: {request.reason}"
+            group, f"member {member.member_id} rejoined in state {group.state.value}; client reason: {request.reason}"
         )
 
     # -- static member replacement --
@@ -413,10 +416,13 @@ class ClassicGroupManager:
         member.refresh_session()
         group.set_awaiting_join(member, respond)
         logger.info(
-            "static member replaced group=%s instance=%s old=%s new=%s",
+            "static member replaced group=%s instance_id=%s old_member=%s new_member=%s",
             group.group_id, request.group_instance_id, old.member_id, member_id,
         )  # fmt: skip
-        reason = f"static member {member_id} took over in {group.state.value}; client reason: {request.reason}"
+        reason = (
+            f"static member {member_id} replaced its previous instance in state {group.state.value}; client reason: "
+            f"{request.reason}"
+        )
         if group.state is ClassicGroupState.STABLE:
             if group.select_protocol() != group.protocol_name:
                 return self._rebalancer.maybe_prepare_rebalance(group, reason)
@@ -461,7 +467,9 @@ class ClassicGroupManager:
         except CoordinatorError as error:
             respond(SyncResult(self._to_error_code(error)))
             return CoordinatorResult(None)
-        if _differs(request.protocol_type, group.protocol_type) or _differs(request.protocol_name, group.protocol_name):
+        if _is_protocol_mismatch(request.protocol_type, group.protocol_type) or _is_protocol_mismatch(
+            request.protocol_name, group.protocol_name
+        ):
             respond(SyncResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL))
         elif group.state is ClassicGroupState.PREPARING_REBALANCE:
             respond(SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
@@ -580,8 +588,8 @@ def _reject_join(respond: JoinCallback, error: ErrorCode, member_id: str) -> Coo
     return CoordinatorResult(None)
 
 
-def _differs(claimed: str | None, actual: str | None) -> bool:
-    return claimed is not None and actual is not None and claimed != actual
+def _is_protocol_mismatch(requested: str | None, actual: str | None) -> bool:
+    return requested is not None and actual is not None and requested != actual
 
 
 def _leave_result(entry: LeavingMember, error: ErrorCode) -> LeaveResult:

@@ -30,7 +30,10 @@ class AssignmentMemberSpec(NamedTuple):
 
 
 Assignor = Callable[[Sequence[AssignmentMemberSpec], Mapping[bytes, int]], dict[str, MemberAssignment]]
-"""Maps members and partition counts to targets. Members without partitions may be omitted."""
+"""Computes target assignments by member id from the members and the partition count of each topic.
+
+Members that get no partitions may be omitted from the result.
+"""
 
 
 class SubscriptionIndex:
@@ -210,35 +213,39 @@ class _HeterogeneousAssignmentBuilder:
     """Builds a uniform assignment for members with different subscriptions."""
 
     def __init__(self, members: Sequence[AssignmentMemberSpec], partition_counts: Mapping[bytes, int]) -> None:
-        self._counts = partition_counts
+        self._partition_counts = partition_counts
         self._members = members
         subscriptions = SubscriptionIndex(members)
-        self._subscribers = subscriptions.by_topic
+        self._subscriptions_by_topic = subscriptions.by_topic
         self._loads = _MemberLoads(subscriptions, len(members))
         # Topic id -> member index -> partitions. Popped from the end, so the highest partitions move first.
-        self._owners: dict[bytes, dict[int, list[int]]] = {topic_id: {} for topic_id in self._subscribers}
+        self._owners: dict[bytes, dict[int, list[int]]] = {topic_id: {} for topic_id in self._subscriptions_by_topic}
         # Start with the most constrained topics: those with the most partitions per subscriber.
         counts = {
             subscription_ids: subscriptions.count(subscription_ids)
-            for subscription_ids in set(self._subscribers.values())
+            for subscription_ids in set(self._subscriptions_by_topic.values())
         }
 
         def sort_key(topic_id: bytes) -> tuple[float, int, bytes]:
-            count = counts[self._subscribers[topic_id]]
+            count = counts[self._subscriptions_by_topic[topic_id]]
             return -partition_counts[topic_id] / count, count, topic_id
 
-        self._topics = sorted(self._subscribers, key=sort_key)
+        self._topics = sorted(self._subscriptions_by_topic, key=sort_key)
 
     def assign(self) -> dict[str, MemberAssignment]:
         """Retain previous partitions, assign the remaining ones, then balance."""
         unassigned: dict[TopicIdPartition, None] = {
-            (topic_id, partition): None for topic_id in self._topics for partition in range(self._counts[topic_id])
+            (topic_id, partition): None
+            for topic_id in self._topics
+            for partition in range(self._partition_counts[topic_id])
         }
         for index, member in enumerate(self._members):
             for topic_id, partition in _retain_previous(member, unassigned):
                 self._assign_partition(index, topic_id, partition)
         for topic_id, partition in unassigned:
-            self._assign_partition(self._loads.least_loaded(self._subscribers[topic_id])[1], topic_id, partition)
+            self._assign_partition(
+                self._loads.least_loaded(self._subscriptions_by_topic[topic_id])[1], topic_id, partition
+            )
         for _ in range(MAX_BALANCING_PASSES):
             if not sum(self._balance(topic_id) for topic_id in self._topics):
                 break
@@ -255,7 +262,7 @@ class _HeterogeneousAssignmentBuilder:
 
     def _balance(self, topic_id: bytes) -> int:
         """Move a topic's partitions to less loaded subscribers and return the number moved."""
-        owners, loads, subscribers = self._owners[topic_id], self._loads, self._subscribers[topic_id]
+        owners, loads, subscribers = self._owners[topic_id], self._loads, self._subscriptions_by_topic[topic_id]
         max_heap = [(-loads.counts[index], index) for index, partitions in owners.items() if partitions]
         heapq.heapify(max_heap)
         moved = 0

@@ -36,9 +36,10 @@ class ConsumerGroupContext:
         self.new_uuid = new_uuid
         self.topic_hashes = TopicHashCache()
         self.stats = GroupCoordinatorMetrics()
-        # Metadata version of the latest topic creation. Regexes resolved before it are stale.
-        self.new_topics_version = -1
+        # Metadata log offset of the latest image in which a topic was created. Regexes that were resolved against an
+        # earlier image may miss topics and must be resolved again.
+        self.last_topic_creation_offset = -1
 
-    def metadata_version(self) -> int:
+    def metadata_offset(self) -> int:
         """Return the offset of the last record in the current metadata image."""
         return self.image().end_offset - 1

@@ -2,7 +2,8 @@
 
 The group epoch is bumped when membership, subscriptions or topic metadata change. The assignment epoch is the group
 epoch that the target assignment was computed for. A member epoch is the assignment epoch that the member has reconciled
-to. Except for `refreshed_epoch`, state changes only during replay; commands handle timers and records.
+to. Except for `refreshed_epoch`, the state changes only when records are replayed. The request handlers in `manager`
+create those records and schedule the timeouts.
 
 Mirrors Kafka's ConsumerGroup and ModernGroup.
 """
@@ -49,7 +50,10 @@ class ConsumerGroupState(Enum):
 
 
 class ResolvedRegex(NamedTuple):
-    """The topics that a regex matched, with the metadata version and time of the resolution."""
+    """The topics that a regex matched.
+
+    `version` is the metadata log offset of the image that was searched, and `timestamp_ms` is the time of the search.
+    """
 
     topics: frozenset[str] = frozenset()
     version: int = 0
@@ -60,7 +64,11 @@ EMPTY_RESOLVED_REGEX = ResolvedRegex()
 
 
 class ConsumerGroup:
-    """A group that uses the consumer protocol (KIP-848)."""
+    """A group that uses the consumer protocol (KIP-848).
+
+    Args:
+        group_id: The group's id. The new group has no members and is at INITIAL_GROUP_EPOCH.
+    """
 
     protocol_type: ClassVar[str] = CONSUMER_PROTOCOL_TYPE
     group_type: ClassVar[str] = "consumer"
@@ -248,7 +256,7 @@ class ConsumerGroup:
         topics = image.topics_by_name
         cache_key = names, member.topic_regex
         entry = self._topic_id_cache.get(cache_key)
-        # Images share unchanged objects, so an identity check is sufficient.
+        # A new metadata image reuses the objects that did not change, so comparing with `is` detects a stale entry.
         if entry is None or entry[0] is not topics or entry[1] is not resolved:
             cache = self._topic_id_cache
             if (

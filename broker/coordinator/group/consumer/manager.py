@@ -1,7 +1,10 @@
 """Consumer group membership: joins, heartbeats, leaves and fencing for members of both protocols.
 
-Each handler is one shard command. It validates the request in the same order as Kafka and returns records and a
-response. Persistent state changes when the records are replayed; timers are in memory and are set immediately.
+A consumer group can contain both KIP-848 and classic members. A shard is the in-memory state for one partition of
+`__consumer_offsets`. A command is a function that the coordinator runtime runs on a shard, one at a time; it returns
+the records to write and a response. Each request handler is one command. It validates the request in the same order as
+Kafka and returns records and a response. Persistent state changes when the records are replayed; timers are in memory
+and are set immediately.
 
 Mirrors Kafka's GroupMetadataManager.consumerGroupHeartbeat, consumerGroupLeave and consumerGroupFenceMembers.
 """
@@ -117,7 +120,7 @@ class MemberUpdate:
         self.records = records
         self.epoch = group.epoch
 
-    def write_metadata(self) -> bool:
+    def maybe_add_metadata_record(self) -> bool:
         """Append a member metadata record if needed. Return whether the subscribed topic names changed."""
         if self.new == self.old:
             return False
@@ -260,7 +263,7 @@ class ConsumerMembershipHandler:
         update = MemberUpdate(
             self._context, self.timers, self.assignment_manager, group, old, _apply_heartbeat(old, request), records
         )
-        names_changed = update.write_metadata()
+        names_changed = update.maybe_add_metadata_record()
         regex_change = self._regex_resolver.update_subscription(group, old, update.new, records)
         update.maybe_bump_group_epoch(has_changed=names_changed or regex_change is RegexChange.RESOLVED)
         reconciled_member = update.reconcile(
@@ -272,7 +275,9 @@ class ConsumerMembershipHandler:
         config = self._context.get_group_config(group.group_id)
         self.timers.schedule_session_timeout(group.group_id, member_id, config.session_timeout_ms)
         include_assignment = (
-            request.epoch == JOIN_GROUP_MEMBER_EPOCH or request.is_full or reconciled_member.assigned != old.assigned
+            request.epoch == JOIN_GROUP_MEMBER_EPOCH
+            or request.is_full_request
+            or reconciled_member.assigned != old.assigned
         )
         return CoordinatorResult(
             ConsumerHeartbeatResult(
@@ -352,7 +357,8 @@ class ConsumerMembershipHandler:
         """Return the joining static member, replacing any previous member with its instance id.
 
         Raises:
-            UnreleasedInstanceId: Both use the consumer protocol and the previous member has not left.
+            UnreleasedInstanceId: The previous member has not left, and neither it nor the joining member uses the
+                classic protocol.
         """
         static_member = group.static_member(instance_id)
         if static_member is None:
@@ -369,7 +375,7 @@ class ConsumerMembershipHandler:
         records.append(target_assignment_record(group_id, member_id, group.target_assignment(static_member)))
         records.append(current_assignment_record(group_id, joining_member))
         logger.info(
-            "static member replaced group=%s instance=%s old=%s new=%s",
+            "static member replaced group=%s instance_id=%s old_member=%s new_member=%s",
             group_id, instance_id, static_member.member_id, member_id,
         )  # fmt: skip
         return joining_member
@@ -474,7 +480,7 @@ def _validate_member_epoch(member: ConsumerGroupMember, epoch: int, owned: Membe
     """Raise FencedMemberEpoch unless the epoch is current or the member missed the last epoch bump."""
     if epoch == member.epoch:
         return
-    if epoch < member.epoch and epoch == member.previous_epoch and member.owns_all(owned):
+    if epoch < member.epoch and epoch == member.previous_epoch and member.is_assigned_all(owned):
         return
     order = "greater" if epoch > member.epoch else "smaller"
     raise FencedMemberEpoch(
@@ -564,7 +570,7 @@ class ClassicMemberHandler:
             _apply_join_request(old, request, subscription),
             records,
         )
-        names_changed = update.write_metadata()
+        names_changed = update.maybe_add_metadata_record()
         has_changed = (
             self._regex_resolver.update_subscription(group, old, update.new, records) is not RegexChange.NONE
             or names_changed
@@ -603,7 +609,7 @@ class ClassicMemberHandler:
         *,
         has_changed: bool,
     ) -> CoordinatorResult[None]:
-        """Replace the last consumer protocol member by instance id and downgrade the group."""
+        """Let a classic static member replace the last KIP-848 member, and downgrade the group."""
         is_stale = group.assignment_epoch < update.epoch
         reconciled_member = update.new
         if not is_stale:
@@ -724,7 +730,7 @@ class ClassicMemberHandler:
 
 
 def _parse_join_subscription(request: JoinRequest) -> ConsumerProtocolSubscription:
-    """Decode the subscription that all protocols share, or raise InconsistentGroupProtocol."""
+    """Decode the subscription of the member's first protocol, or raise InconsistentGroupProtocol."""
     try:
         return parse_subscription(request.protocols[0][1])
     except ProtocolError:
@@ -781,4 +787,4 @@ class ConsumerGroupManager:
             migrator=migrator,
             assignment_manager=assignment_manager,
         )
-        self.classic_members = ClassicMemberHandler(self.membership, context, regex_resolver, migrator)
+        self.classic_member_handler = ClassicMemberHandler(self.membership, context, regex_resolver, migrator)

@@ -1,11 +1,12 @@
 """Consumer group members and their reconciliation with the target assignment.
 
-Members are immutable. A command computes the next value and writes records, from which replay rebuilds the same value.
+Members are immutable. A request handler computes an updated copy and writes it as records. Replaying those records
+stores the copy in the group.
 
 A partition is assigned to a new owner only after the previous owner has revoked it, left or been fenced. A member that
 must revoke partitions keeps its epoch in state UNREVOKED_PARTITIONS until it acknowledges the revocation. It then moves
-to the target epoch and receives the partitions that have no owner. It stays in UNRELEASED_PARTITIONS until later
-heartbeats deliver the rest, and is then STABLE.
+to the target epoch and receives the partitions that have no owner. It stays in UNRELEASED_PARTITIONS until the other
+members have revoked the rest of its target, and is then STABLE.
 
 Mirrors Kafka's ConsumerGroupMember, MemberState and CurrentAssignmentBuilder.
 """
@@ -104,7 +105,11 @@ class ConsumerGroupMember(NamedTuple):
         )
 
     def with_static_leave(self) -> ConsumerGroupMember:
-        """Return a copy that has left temporarily. Its replacement may commit offsets for its partitions."""
+        """Return a copy of this static member that is marked as having left temporarily.
+
+        The assignment epochs are reset to 0, so that the member that rejoins with the same instance id can commit
+        offsets for these partitions.
+        """
         return self._replace(
             epoch=LEAVE_GROUP_STATIC_MEMBER_EPOCH,
             assigned=with_epoch(without_epochs(self.assigned), 0),
@@ -119,7 +124,7 @@ class ConsumerGroupMember(NamedTuple):
                 return epoch
         return None
 
-    def owns_all(self, owned: MemberAssignment | None) -> bool:
+    def is_assigned_all(self, owned: MemberAssignment | None) -> bool:
         """Return whether the reported partitions are a subset of the assignment; False for None."""
         if owned is None:
             return False
@@ -140,7 +145,11 @@ def with_epoch(target: MemberAssignment, epoch: int) -> AssignmentWithEpochs:
 
 
 def merge_assignments(assignments: Iterable[AssignmentWithEpochs]) -> MemberAssignment:
-    """Return the union of several assignments, without epochs."""
+    """Return the union of several assignments, without epochs.
+
+    Args:
+        assignments: The assignments to merge, such as a member's assigned partitions and those pending revocation.
+    """
     union: dict[bytes, frozenset[int]] = {}
     for assignment in assignments:
         for topic_id, epochs in assignment.items():
@@ -176,7 +185,7 @@ def reconcile_member(
         The updated member, or the same member if it cannot advance.
 
     Raises:
-        FencedMemberEpoch: The member's state was written by a newer release and is unknown.
+        FencedMemberEpoch: The member's state was written by a newer broker version and is unknown.
     """
     if member.state is MemberState.STABLE:
         if member.epoch != target.epoch:

@@ -1,8 +1,8 @@
 """Hash of a group's subscribed topic metadata. A change triggers a new target assignment.
 
 The hash is persisted with the group epoch, so it must match Kafka's: XXH3 over each topic's id, name and partitions,
-then over the topic hashes in name order. Strings are hashed as UTF-16 code units followed by their length. The only
-rack is this broker's.
+then over the topic hashes in name order. Strings are hashed as UTF-16 code units followed by their length. The hash of
+a partition includes the racks of its replicas, which here is at most this broker's rack.
 
 Mirrors Kafka's Utils.computeTopicHash and computeGroupHash (KIP-1101).
 """
@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 
-_HEAD = Struct("<bqq")
+_VERSION_AND_TOPIC_ID = Struct("<bqq")
 _INT = Struct("<i")
 _UUID = Struct(">qq")
 
@@ -28,7 +28,10 @@ MAX_CACHED_NAMES = 50_000
 
 
 class _GroupHashCache:
-    """Group hashes by subscription, for one version of the topics. Executor threads may add entries."""
+    """Caches group hashes by set of topic names. It is valid only for the given `topics` and `racks`.
+
+    Executor threads may add entries.
+    """
 
     __slots__ = ("_by_names", "_name_count", "racks", "topics")
 
@@ -57,7 +60,8 @@ class TopicHashCache:
     """Computes topic and group hashes and caches them until the topics change."""
 
     def __init__(self) -> None:
-        # By topic name. Entries are validated by identity, since images share unchanged topics.
+        # Keyed by topic name. A new metadata image reuses unchanged TopicImage objects, so comparing with `is` detects
+        # a stale entry.
         self._topic_hashes: dict[str, tuple[TopicImage, dict[int, str | None], int]] = {}
         # Replaced whenever the topic metadata changes.
         self._group_hashes = _GroupHashCache({}, {})
@@ -101,7 +105,7 @@ class TopicHashCache:
 def topic_hash(topic: TopicImage, racks: dict[int, str | None]) -> int:
     """Compute the hash of one topic."""
     parts = [
-        _HEAD.pack(_VERSION, *_UUID.unpack(topic.topic_id)),
+        _VERSION_AND_TOPIC_ID.pack(_VERSION, *_UUID.unpack(topic.topic_id)),
         _encode_string(topic.name),
         _INT.pack(len(topic.partitions)),
     ]

@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 
 class GroupMigrator:
-    """Upgrades and downgrades the groups of one shard."""
+    """Upgrades and downgrades the groups stored in one partition of `__consumer_offsets`."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class GroupMigrator:
 
         if not config.allows_upgrade:
             raise upgrade_error("online upgrade is disabled")
-        if not classic_group.uses_consumer_protocol:
+        if not classic_group.has_consumer_protocol_type:
             raise upgrade_error("the group does not use the consumer embedded protocol")
         if len(classic_group.members) > config.max_size:
             raise upgrade_error("the group size exceeds the consumer group maximum size")
@@ -229,8 +229,8 @@ class GroupMigrator:
                 protocol_type=CONSUMER_PROTOCOL_TYPE,
                 protocols=member.classic.protocols,
             )
-            session = self._rebalancer.create_session_timer(group.group_id, member.member_id)
-            classic_group.add(ClassicGroupMember(member.member_id, request, session), None)
+            session_timer = self._rebalancer.create_session_timer(group.group_id, member.member_id)
+            classic_group.add(ClassicGroupMember(member.member_id, request, session_timer), None)
         classic_group.state = ClassicGroupState.STABLE
         classic_group.protocol_name = classic_group.select_protocol()
         classic_group.subscribed_topics = classic_group.compute_subscribed_topics()

@@ -92,7 +92,7 @@ ParsedConsumerRecord = ParsedTargetAssignment | ParsedCurrentAssignment | Parsed
 
 
 def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
-    """Build the record for a member's identity and subscription."""
+    """Build the record for a member's client details and subscription."""
     classic = member.classic
     value = ConsumerGroupMemberMetadataValue(
         instance_id=member.instance_id,
@@ -165,7 +165,10 @@ def regex_tombstone(group_id: str, expression: str) -> CoordinatorRecord:
 
 
 def partition_metadata_tombstone(group_id: str) -> CoordinatorRecord:
-    """Build the tombstone for the partition metadata record, which the hash replaced in Kafka 4.1."""
+    """Build the tombstone for a legacy partition metadata record.
+
+    Kafka 4.1 replaced this record with the metadata hash in the group epoch record.
+    """
     return _tombstone(ConsumerGroupPartitionMetadataKey(group_id=group_id))
 
 
@@ -288,7 +291,7 @@ def _from_topic_partitions(entries: Iterable[TopicPartitions], member_epoch: int
 
 
 class ConsumerGroupReplayer:
-    """Applies records to one shard's consumer groups. All persistent state changes go through here.
+    """Applies records to the consumer groups stored in one partition of `__consumer_offsets`.
 
     Compaction can leave a group's records in any order, so each record creates its group and member if they are
     missing.

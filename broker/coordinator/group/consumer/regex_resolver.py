@@ -4,8 +4,11 @@ Matching runs in an executor. The result is submitted as a command, which stores
 topics changed. A heartbeat triggers a refresh if a regex is new, topics were created or the refresh interval has
 elapsed. Each group runs one refresh at a time, at most every ten seconds.
 
+A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
+runtime runs on a shard, one at a time; it returns the records to write and a response.
+
 Mirrors Kafka's TopicRegexResolver and GroupMetadataManager.maybeUpdateRegularExpressions and
-handleRegularExpressionsResult. See also ADR 10.
+handleRegularExpressionsResult. See also docs/design/adr/0010-re2-for-client-patterns.md.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class TopicRegexResolver:
         self._context = context
         self._spawn = spawn
         self._submit = submit
-        self._running: set[str] = set()
+        self._resolving_group_ids: set[str] = set()
 
     def update_subscription(
         self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, records: list[CoordinatorRecord]
@@ -103,7 +106,7 @@ class TopicRegexResolver:
     def _resolve_if_due(
         self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, *, is_new: bool
     ) -> None:
-        if group.group_id in self._running:
+        if group.group_id in self._resolving_group_ids:
             return
         expressions = group.regex_counts.copy()
         expressions.subtract([old.topic_regex] if old.topic_regex else [])
@@ -118,16 +121,16 @@ class TopicRegexResolver:
             or last is None
             or age_ms is None
             or len(subscribed) != len(group.resolved_regexes)
-            or last.version < self._context.new_topics_version
+            or last.version < self._context.last_topic_creation_offset
             or not 0 <= age_ms <= self._context.config.regex_refresh_interval_ms
         ):
-            self._running.add(group.group_id)
+            self._resolving_group_ids.add(group.group_id)
             self._spawn(f"regexes-{group.group_id}", self._resolve(group.group_id, subscribed))
 
     async def _resolve(self, group_id: str, expressions: Iterable[str]) -> None:
         image = self._context.image()
         topics = tuple(image.topics_by_name)
-        version, now_ms = self._context.metadata_version(), self._context.now_ms()
+        version, now_ms = self._context.metadata_offset(), self._context.now_ms()
 
         def compute() -> list[CoordinatorRecord]:
             matches = match_topics(expressions, topics)
@@ -140,11 +143,11 @@ class TopicRegexResolver:
 
         try:
             records = await self._context.run_in_executor(compute)
-        except Exception:  # Job boundary: the next heartbeat retries.
+        except Exception:  # The next heartbeat retries the resolution.
             logger.exception("failed to resolve regular expressions group=%s", group_id)
             return
         finally:
-            self._running.discard(group_id)
+            self._resolving_group_ids.discard(group_id)
         self._submit(lambda: self.store(group_id, records))
 
     def store(self, group_id: str, resolved: Sequence[CoordinatorRecord]) -> CoordinatorResult[None]:

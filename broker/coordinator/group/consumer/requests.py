@@ -33,8 +33,11 @@ class ConsumerHeartbeatRequest(NamedTuple):
     client_host: str = ""
 
     @property
-    def is_full(self) -> bool:
-        """Whether this is a full request, which a member sends after a lost response."""
+    def is_full_request(self) -> bool:
+        """Whether the rebalance timeout, subscription and owned partitions are all present.
+
+        A member sends all of them when it joins and after an error or a lost response.
+        """
         is_subscribing = self.topic_names is not None or self.topic_regex is not None
         return self.rebalance_timeout_ms is not None and is_subscribing and self.owned is not None
 

@@ -4,6 +4,9 @@ An executor result is submitted as a command and stored with the group epoch it 
 the meantime are not included, but they bumped the group epoch, so the next heartbeat triggers another assignment.
 Members follow the previous target until the new one is stored.
 
+A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
+runtime runs on a shard, one at a time; it returns the records to write and a response.
+
 See Kafka's TargetAssignmentBuilder and group.consumer.assignor.offload.enable.
 """
 
@@ -83,18 +86,18 @@ class TargetAssignmentManager:
         self._context = context
         self._spawn = spawn
         self._submit = submit
-        self._running: set[str] = set()
+        self._computing_group_ids: set[str] = set()
 
     def is_running(self, group_id: str) -> bool:
         """Return whether the group's assignment is being computed in an executor."""
-        return group_id in self._running
+        return group_id in self._computing_group_ids
 
     def assign_or_offload(
         self, job: AssignmentJob, records: list[CoordinatorRecord]
     ) -> Mapping[str, MemberAssignment] | None:
         """Return the new targets and append their records, or offload a large job and return None."""
         if job.cost > MAX_INLINE_COST:
-            self._running.add(job.group_id)
+            self._computing_group_ids.add(job.group_id)
             self._spawn(f"assign-{job.group_id}", self._compute(job))
             return None
         result = job.compute()
@@ -105,15 +108,15 @@ class TargetAssignmentManager:
     async def _compute(self, job: AssignmentJob) -> None:
         try:
             result: TargetAssignmentResult = await self._context.run_in_executor(job.compute)
-        except Exception:  # Job boundary: the next heartbeat retries.
+        except Exception:  # The next heartbeat retries the computation.
             logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.epoch)
-            self._running.discard(job.group_id)
+            self._computing_group_ids.discard(job.group_id)
             return
         self._submit(lambda: self.store(job, result))
 
     def store(self, job: AssignmentJob, result: TargetAssignmentResult) -> CoordinatorResult[None]:
         """Store the targets of members that are still in the group, unless the result is outdated."""
-        self._running.discard(job.group_id)
+        self._computing_group_ids.discard(job.group_id)
         group = self._groups.get(job.group_id)
         if group is None or not group.assignment_epoch < job.epoch <= group.epoch:
             return CoordinatorResult(None)
@@ -139,7 +142,7 @@ class TargetAssignmentManager:
 
     def _epoch_record(self, job: AssignmentJob, changed_count: int) -> CoordinatorRecord:
         logger.info(
-            "computed target assignment group=%s epoch=%d assignor=%s members=%d changed=%d",
+            "computed target assignment group=%s epoch=%d assignor=%s members=%d changed_members=%d",
             job.group_id, job.epoch, job.assignor, len(job.members), changed_count,
         )  # fmt: skip
         return assignment_epoch_record(job.group_id, job.epoch, self._context.now_ms())

@@ -1,4 +1,4 @@
-"""Consumer group member timeouts. They are not persisted and restart after a load.
+"""Consumer group member timeouts. They restart when the coordinator loads the group.
 
 A member is fenced when one of these expires:
 
@@ -7,6 +7,9 @@ A member is fenced when one of these expires:
 - join, sync: a classic member did not rejoin or sync within its rebalance timeout.
 
 A timer never modifies the group directly. It submits a command that rechecks the member.
+
+A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
+runtime runs on a shard, one at a time; it returns the records to write and a response.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ _JOIN_TIMEOUT_REASON = "failed to join within the rebalance timeout"
 _SYNC_TIMEOUT_REASON = "failed to sync within the rebalance timeout"
 
 
-class _Deadlines:
+class _MemberTimerSet:
     """The timers of one member, each created on first use."""
 
     __slots__ = ("join", "rebalance", "rebalance_epoch", "session", "sync")
@@ -47,7 +50,7 @@ class MemberTimers:
         self._timers = timers
         self._submit = submit
         self._fence = fence
-        self._deadlines: dict[tuple[str, str], _Deadlines] = {}
+        self._timers_by_member: dict[tuple[str, str], _MemberTimerSet] = {}
 
     def schedule_session_timeout(self, group_id: str, member_id: str, timeout_ms: int) -> None:
         """Start or restart a member's session timeout."""
@@ -55,66 +58,68 @@ class MemberTimers:
 
     def schedule_rebalance_timeout(self, group_id: str, member: ConsumerGroupMember) -> None:
         """Start the timeout for a member to revoke its partitions."""
-        deadlines = self._get_or_create(group_id, member.member_id)
-        if deadlines.rebalance is None:
-            deadlines.rebalance = self._timers.create_timer(partial(self._expire_rebalance, group_id, member.member_id))
-        deadlines.rebalance_epoch = member.epoch
-        deadlines.rebalance.start(member.rebalance_timeout_ms)
+        member_timers = self._get_or_create(group_id, member.member_id)
+        if member_timers.rebalance is None:
+            member_timers.rebalance = self._timers.create_timer(
+                partial(self._expire_rebalance, group_id, member.member_id)
+            )
+        member_timers.rebalance_epoch = member.epoch
+        member_timers.rebalance.start(member.rebalance_timeout_ms)
 
     def cancel_rebalance_timeout(self, group_id: str, member_id: str) -> None:
         """Cancel the rebalance timeout after a member has revoked its partitions."""
-        deadlines = self._deadlines.get((group_id, member_id))
-        if deadlines is not None and deadlines.rebalance is not None:
-            deadlines.rebalance.cancel()
+        member_timers = self._timers_by_member.get((group_id, member_id))
+        if member_timers is not None and member_timers.rebalance is not None:
+            member_timers.rebalance.cancel()
 
     def schedule_join_timeout_if_absent(self, group_id: str, member: ConsumerGroupMember) -> None:
         """Start a classic member's join timeout unless it is already running."""
-        deadlines = self._get_or_create(group_id, member.member_id)
-        if deadlines.join is None:
-            deadlines.join = self._create_fence_timer(group_id, member.member_id, _JOIN_TIMEOUT_REASON)
-        if deadlines.join.deadline_ms is None:
-            deadlines.join.start(member.rebalance_timeout_ms)
+        member_timers = self._get_or_create(group_id, member.member_id)
+        if member_timers.join is None:
+            member_timers.join = self._create_fence_timer(group_id, member.member_id, _JOIN_TIMEOUT_REASON)
+        if member_timers.join.deadline_ms is None:
+            member_timers.join.start(member.rebalance_timeout_ms)
 
     def schedule_sync_timeout(self, group_id: str, member_id: str, timeout_ms: int) -> None:
         """Cancel a classic member's join timeout and start its sync timeout."""
-        deadlines = self._get_or_create(group_id, member_id)
-        if deadlines.join is not None:
-            deadlines.join.cancel()
-        if deadlines.sync is None:
-            deadlines.sync = self._create_fence_timer(group_id, member_id, _SYNC_TIMEOUT_REASON)
-        deadlines.sync.start(timeout_ms)
+        member_timers = self._get_or_create(group_id, member_id)
+        if member_timers.join is not None:
+            member_timers.join.cancel()
+        if member_timers.sync is None:
+            member_timers.sync = self._create_fence_timer(group_id, member_id, _SYNC_TIMEOUT_REASON)
+        member_timers.sync.start(timeout_ms)
 
     def cancel_sync_timeout(self, group_id: str, member_id: str) -> None:
         """Cancel a classic member's sync timeout."""
-        deadlines = self._deadlines.get((group_id, member_id))
-        if deadlines is not None and deadlines.sync is not None:
-            deadlines.sync.cancel()
+        member_timers = self._timers_by_member.get((group_id, member_id))
+        if member_timers is not None and member_timers.sync is not None:
+            member_timers.sync.cancel()
 
     def cancel_member(self, group_id: str, member_id: str) -> None:
         """Cancel and remove all timers of a member."""
-        deadlines = self._deadlines.pop((group_id, member_id), None)
-        if deadlines is not None:
-            for timer in (deadlines.session, deadlines.rebalance, deadlines.join, deadlines.sync):
+        member_timers = self._timers_by_member.pop((group_id, member_id), None)
+        if member_timers is not None:
+            for timer in (member_timers.session, member_timers.rebalance, member_timers.join, member_timers.sync):
                 if timer is not None:
                     timer.cancel()
 
     def cancel_all(self) -> None:
         """Cancel and remove the timers of all members."""
-        for group_id, member_id in list(self._deadlines):
+        for group_id, member_id in list(self._timers_by_member):
             self.cancel_member(group_id, member_id)
 
-    def _get_or_create(self, group_id: str, member_id: str) -> _Deadlines:
-        deadlines = self._deadlines.get((group_id, member_id))
-        if deadlines is None:
+    def _get_or_create(self, group_id: str, member_id: str) -> _MemberTimerSet:
+        member_timers = self._timers_by_member.get((group_id, member_id))
+        if member_timers is None:
             session = self._create_fence_timer(group_id, member_id, _SESSION_TIMEOUT_REASON)
-            deadlines = self._deadlines[group_id, member_id] = _Deadlines(session)
-        return deadlines
+            member_timers = self._timers_by_member[group_id, member_id] = _MemberTimerSet(session)
+        return member_timers
 
     def _create_fence_timer(self, group_id: str, member_id: str, reason: str) -> Timer:
         return self._timers.create_timer(partial(self._submit, partial(self._fence, group_id, member_id, reason, None)))
 
     def _expire_rebalance(self, group_id: str, member_id: str) -> None:
-        deadlines = self._deadlines.get((group_id, member_id))
-        if deadlines is not None:
-            epoch = deadlines.rebalance_epoch
+        member_timers = self._timers_by_member.get((group_id, member_id))
+        if member_timers is not None:
+            epoch = member_timers.rebalance_epoch
             self._submit(partial(self._fence, group_id, member_id, _REBALANCE_TIMEOUT_REASON, epoch))

@@ -1,4 +1,12 @@
-"""The `odradek_*` family: metrics with no Kafka MBean equivalent, and Prometheus histograms."""
+"""The `odradek_*` family: metrics with no Kafka MBean equivalent, and Prometheus histograms.
+
+Some metrics describe features that Kafka does not have:
+
+- Writeback is a background fdatasync that starts after every `odradek.log.writeback.window.bytes` appended bytes.
+- The page cache budget (`odradek.log.page.cache.budget.bytes`) limits how much written log data stays cached.
+- Scheduled delivery (`delivery.mode=scheduled`) hides a record from consumers until the time in its timestamp.
+  The delivery watermark is the first hidden offset, and the records from there on are called pending.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +48,7 @@ DIR_USABLE = _metric(
     "Space available to the broker on the log directory's file system, sampled every 2 s",
     ("dir",),
 )
-SYNC_SECONDS = _metric(
+FSYNC_SECONDS = _metric(
     "odradek_log_dir_sync_seconds",
     MetricType.HISTOGRAM,
     "Duration of fsync and fdatasync calls in the log directory, excluding those of log cleaner processes",
@@ -60,19 +68,25 @@ DIRECT_WRITE_SECONDS = _metric(
 WRITEBACK_SECONDS = _metric(
     "odradek_log_writeback_seconds",
     MetricType.HISTOGRAM,
-    "Duration of the fdatasync issued when a write-back window fills",
+    "Duration of the background fdatasync (writeback) after every odradek.log.writeback.window.bytes appended",
 )
-WRITEBACKS_RUNNING = _metric("odradek_log_writebacks_running", MetricType.GAUGE, "Write-backs in progress")
+WRITEBACKS_RUNNING = _metric(
+    "odradek_log_writebacks_running", MetricType.GAUGE, "Background fdatasync calls (writebacks) in progress"
+)
 WRITEBACK_WAITS = _metric(
-    "odradek_log_writeback_waits", MetricType.COUNTER, "Number of times appends to a partition stalled on write-back"
+    "odradek_log_writeback_waits",
+    MetricType.COUNTER,
+    "Number of times appends to a partition waited for a background fdatasync",
 )
 WRITEBACK_WAIT_SECONDS = _metric(
     "odradek_log_writeback_wait_seconds",
     MetricType.COUNTER,
-    "Total time that appends stalled on write-back, summed over partitions",
+    "Total time that appends waited for a background fdatasync, summed over partitions",
 )
 PAGE_CACHE_BYTES = _metric(
-    "odradek_log_page_cache_bytes", MetricType.GAUGE, "Flushed log bytes that count towards the page cache budget"
+    "odradek_log_page_cache_bytes",
+    MetricType.GAUGE,
+    "Flushed log bytes kept in the page cache; limited by odradek.log.page.cache.budget.bytes",
 )
 PAGE_CACHE_DROPPED = _metric(
     "odradek_log_page_cache_dropped_bytes",
@@ -229,7 +243,8 @@ MOVE_REMAINING_SECONDS = _metric(
 CLIENT_METRIC = _metric(
     "odradek_client_metric",
     MetricType.GAUGE,
-    "Latest value of a metric pushed by a client, with sums accumulated; limited to 2,000 series",
+    "Latest value of a metric pushed by a client (KIP-714), or the running total of a delta sum; limited to "
+    "2,000 series",
     ("client_instance_id", "client_id", "metric", "attributes"),
 )
 CLIENT_METRICS_CLIENTS = _metric("odradek_client_metrics_clients", MetricType.GAUGE, "Clients with stored telemetry")
@@ -242,10 +257,11 @@ CLIENT_METRICS_DROPPED = _metric(
     "Client telemetry data points dropped because a limit was reached",
 )
 _QUOTA_LABELS = ("kind", "user", "client_id")
-QUOTA_LEVEL = _metric(
+QUOTA_USAGE = _metric(
     "odradek_quota_level",
     MetricType.GAUGE,
-    "Quota usage in bytes per second or percent of broker time; for controller mutations, the remaining partition "
+    "Current usage (not the configured limit) in bytes per second or percent of broker time; for controller "
+    "mutations, the remaining partition "
     "mutations. Limited to the 200 most throttled entities per quota type",
     _QUOTA_LABELS,
 )
@@ -267,7 +283,7 @@ QUOTA_ENTITIES = _metric(
 CONNECTION_THROTTLE_SECONDS = _metric(
     "odradek_connection_throttle_seconds",
     MetricType.COUNTER,
-    "Total time that new connections were delayed, or held before being closed, by the rate limit that caused it",
+    "Total time that new connections were throttled; the cause label names the connection rate limit",
     ("listener", "cause"),
 )
 
@@ -283,7 +299,7 @@ SCRAPE_LONGEST_SLICE_SECONDS = _metric(
 REQUEST_SECONDS = _metric(
     "odradek_network_request_seconds",
     MetricType.HISTOGRAM,
-    "Request latency from full receipt to response, including any delay",
+    "Time from receiving the complete request to responding, including time in purgatory",
     ("request",),
 )
 REQUEST_BYTES = _metric("odradek_network_request_bytes", MetricType.COUNTER, "Bytes of requests received", ("request",))
@@ -324,7 +340,7 @@ NETWORK_ERRORS = _metric(
     ("request", "error"),
 )
 DELAYED_REQUESTS = _metric(
-    "odradek_network_waiting_requests", MetricType.GAUGE, "Requests that are currently delayed", ("request",)
+    "odradek_network_waiting_requests", MetricType.GAUGE, "Requests currently waiting in purgatory", ("request",)
 )
 BUFFERED_REQUEST_BYTES = _metric(
     "odradek_network_received_bytes_held",
@@ -344,7 +360,7 @@ UNSENT_BYTES = _metric(
 BUILD_INFO = _metric(
     "odradek_build_info",
     MetricType.GAUGE,
-    "Always 1; the labels give the broker version, build form (compiled or pure) and Python version",
+    "Always 1; the labels give the broker version, build type (compiled with mypyc, or pure Python) and Python version",
     ("version", "form", "python"),
 )
 LOOP_LAG = _metric(
@@ -363,7 +379,8 @@ MEMORY_LIMIT = _metric(
 PAGE_CACHE_BUDGET = _metric(
     "odradek_log_page_cache_budget_bytes",
     MetricType.GAUGE,
-    "Page cache budget for logs that do not override it; -1 means unlimited",
+    "Default limit on written log data kept in the page cache (odradek.log.page.cache.budget.bytes); -1 means "
+    "unlimited",
 )
 
 # --- scheduled delivery ---
@@ -373,7 +390,7 @@ _PARTITION_LABELS = ("topic", "partition")
 DELIVERY_WATERMARK = _metric(
     "odradek_delivery_watermark",
     MetricType.GAUGE,
-    "First pending offset of a partition with scheduled delivery, or the log end offset if nothing is pending",
+    "First offset that scheduled delivery still hides from consumers, or the log end offset if there is none",
     _PARTITION_LABELS,
 )
 DELIVERY_PENDING_RECORDS = _metric(
@@ -391,13 +408,13 @@ DELIVERY_NEXT_DUE_TIMESTAMP = _metric(
 DELIVERY_LATENESS = _metric(
     "odradek_delivery_activation_lateness_seconds",
     MetricType.HISTOGRAM,
-    "Delay between a pending batch's delivery time (plus clock uncertainty) and its becoming visible",
+    "How long after it was due (its timestamp plus the clock uncertainty) a scheduled batch became visible",
 )
 DELIVERY_WAKEUPS = _metric("odradek_delivery_scheduler_wakeups", MetricType.COUNTER, "Runs of the delivery scheduler")
 DELIVERY_CLOCK_UNCERTAINTY = _metric(
     "odradek_delivery_clock_uncertainty_seconds",
     MetricType.GAUGE,
-    "Minimum delay after its delivery time before a batch is visible (odradek.log.delivery.clock.uncertainty.ms)",
+    "Safety margin for clock error that is added to every delivery time (odradek.log.delivery.clock.uncertainty.ms)",
 )
 
 # --- consumer groups ---
@@ -443,6 +460,6 @@ GROUP_LAST_COMMIT = _metric(
 GROUP_OMITTED_SERIES = _metric(
     "odradek_consumer_group_series_left_out",
     MetricType.GAUGE,
-    "Series omitted because of the limits of 5,000 groups, 20,000 group topics and 20,000 group partitions",
+    "Series omitted because of the limits of 5,000 groups, 20,000 (group, topic) and 20,000 (group, partition) pairs",
     ("of",),
 )

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class MetricFamily(Enum):
-    """A naming scheme that is enabled as a whole. The values are those of odradek.metrics.families."""
+    """A set of metrics with a common naming scheme, which `odradek.metrics.families` enables as a whole."""
 
     ODRADEK = "odradek"
     JMX = "jmx"

@@ -127,12 +127,12 @@ UNCLEANABLE_BYTES = _metric(
     "Total size of uncleanable partitions in bytes",
     ("logDirectory",),
 )
-MOVES_MAX_LAG = _metric(
+LOG_DIR_MOVES_MAX_LAG = _metric(
     "kafka_server_replicaalterlogdirsmanager_maxlag",
     MetricType.GAUGE,
     "Maximum offset lag of a future log during log directory moves",
 )
-MOVES_FAILING = _metric(
+LOG_DIR_MOVES_FAILING = _metric(
     "kafka_server_replicaalterlogdirsmanager_failedpartitionscount",
     MetricType.GAUGE,
     "Log directory moves whose last attempt failed and will be retried",

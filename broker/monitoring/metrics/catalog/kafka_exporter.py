@@ -24,7 +24,8 @@ TOPIC_PARTITIONS = _metric("kafka_topic_partitions", MetricType.GAUGE, "Number o
 CURRENT_OFFSET = _metric(
     "kafka_topic_partition_current_offset",
     MetricType.GAUGE,
-    "End offset visible to consumers: the high watermark or, with scheduled delivery, the delivery watermark if lower",
+    "End offset visible to consumers: the high watermark or, with delivery.mode=scheduled, the first offset that is "
+    "not yet due",
     _PARTITION_LABELS,
 )
 OLDEST_OFFSET = _metric(

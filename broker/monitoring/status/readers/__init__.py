@@ -1,1 +1,1 @@
-"""Builds the status model from broker state. Runs on the event loop in 1 ms time slices."""
+"""Builds the status page's data from broker state. Long scans yield to the event loop every millisecond."""

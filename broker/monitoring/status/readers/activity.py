@@ -19,13 +19,13 @@ _SERIES = (
 )
 """The TrafficSample field, display name and unit of each chart."""
 
-MAX_MOVES = 20
-MAX_PASSES = 5
+MAX_SHOWN_LOG_DIR_MOVES = 20
+MAX_SHOWN_CLEANER_PASSES = 5
 
 
-def read_traffic(context: MonitoredComponents) -> tuple[TimeSeries, ...]:
+def read_traffic(components: MonitoredComponents) -> tuple[TimeSeries, ...]:
     """Return the recent traffic history as one time series per measurement."""
-    samples = tuple(context.sampler.history)
+    samples = tuple(components.sampler.history)
     return tuple(
         TimeSeries(
             name=name,
@@ -37,9 +37,9 @@ def read_traffic(context: MonitoredComponents) -> tuple[TimeSeries, ...]:
     )
 
 
-def read_moves(context: MonitoredComponents) -> tuple[LogDirMoveRow, ...]:
-    """List up to MAX_MOVES log directory moves in progress, oldest first."""
-    moves = context.log_dir_moves
+def read_log_dir_moves(components: MonitoredComponents) -> tuple[LogDirMoveRow, ...]:
+    """List the replicas being moved between log directories, oldest first, up to MAX_SHOWN_LOG_DIR_MOVES."""
+    moves = components.log_dir_moves
     now_ns = moves.now_ns()
     return tuple(
         LogDirMoveRow(
@@ -52,55 +52,50 @@ def read_moves(context: MonitoredComponents) -> tuple[LogDirMoveRow, ...]:
             remaining_seconds=move.remaining_seconds(now_ns),
             last_error=move.last_error,
         )
-        for move in sorted(moves.active_moves(), key=lambda move: move.started_ns)[:MAX_MOVES]
+        for move in sorted(moves.active_moves(), key=lambda move: move.started_ns)[:MAX_SHOWN_LOG_DIR_MOVES]
     )
 
 
-def read_jobs(context: MonitoredComponents) -> tuple[BackgroundJobRow, ...]:
+def read_jobs(components: MonitoredComponents) -> tuple[BackgroundJobRow, ...]:
     """List the background jobs with their state and progress."""
     return (
-        *_log_loading_jobs(context),
-        *_cleaner_jobs(context),
-        _log_dir_move_job(context),
-        _retention_job(context),
-        _flush_job(context),
-        _writeback_job(context),
+        *_log_loading_jobs(components),
+        *_cleaner_jobs(components),
+        _log_dir_move_job(components),
+        _retention_job(components),
+        _flush_job(components),
+        _writeback_job(components),
     )
 
 
-def _log_loading_jobs(context: MonitoredComponents) -> Iterator[BackgroundJobRow]:
+def _log_loading_jobs(components: MonitoredComponents) -> Iterator[BackgroundJobRow]:
     """Yield a row per log directory that is still loading, or one summary row once all have loaded."""
-    recovery = context.recovery
-    directories = recovery.loaders
-    for directory in directories:
-        if directory.remaining_log_count:
-            done = directory.log_count - directory.remaining_log_count
+    recovery = components.recovery
+    loaders = recovery.loaders
+    for loader in loaders:
+        if loader.remaining_log_count:
+            loaded_count = loader.log_count - loader.remaining_log_count
             fraction = (
-                directory.scanned_bytes / directory.bytes_to_scan
-                if directory.bytes_to_scan
-                else done / directory.log_count
+                loader.scanned_bytes / loader.bytes_to_scan if loader.bytes_to_scan else loaded_count / loader.log_count
             )
-            detail = f"{directory.log_dir.path}: {done:,} of {directory.log_count:,} logs"
+            detail = f"{loader.log_dir.path}: {loaded_count:,} of {loader.log_count:,} logs"
             yield BackgroundJobRow(name="Loading logs", state="running", detail=detail, progress=min(fraction, 1.0))
-    if directories and not any(directory.remaining_log_count for directory in directories):
+    if loaders and not any(loader.remaining_log_count for loader in loaders):
         scanned, truncated = (
-            sum(directory.scanned_bytes for directory in directories),
-            sum(directory.truncated_bytes for directory in directories),
+            sum(loader.scanned_bytes for loader in loaders),
+            sum(loader.truncated_bytes for loader in loaders),
         )
-        detail = (
-            f"{sum(directory.log_count for directory in directories):,} logs in "
-            f"{format_elapsed(recovery.elapsed_seconds)}"
-        )
+        detail = f"{sum(loader.log_count for loader in loaders):,} logs in {format_elapsed(recovery.elapsed_seconds)}"
         detail += f", {scanned:,} bytes checked" if scanned else ""
         yield BackgroundJobRow(
             name="Loading logs", state="done", detail=detail + (f", {truncated:,} bytes truncated" if truncated else "")
         )
 
 
-def _cleaner_jobs(context: MonitoredComponents) -> Iterator[BackgroundJobRow]:
-    cleaner = context.cleaner
+def _cleaner_jobs(components: MonitoredComponents) -> Iterator[BackgroundJobRow]:
+    cleaner = components.cleaner
     passes = list(cleaner.active_passes())
-    for cleaner_pass in passes[:MAX_PASSES]:
+    for cleaner_pass in passes[:MAX_SHOWN_CLEANER_PASSES]:
         progress = cleaner_pass.progress
         fraction = progress.bytes_read / max(progress.bytes_to_read, 1) if progress is not None else 0.0
         yield BackgroundJobRow(
@@ -113,8 +108,8 @@ def _cleaner_jobs(context: MonitoredComponents) -> Iterator[BackgroundJobRow]:
     yield BackgroundJobRow(name="Compaction", state=_format_state(len(passes)), detail=detail)
 
 
-def _log_dir_move_job(context: MonitoredComponents) -> BackgroundJobRow:
-    moves = context.log_dir_moves
+def _log_dir_move_job(components: MonitoredComponents) -> BackgroundJobRow:
+    moves = components.log_dir_moves
     return BackgroundJobRow(
         name="Log directory moves",
         state=_format_state(len(moves.active_moves())),
@@ -122,9 +117,9 @@ def _log_dir_move_job(context: MonitoredComponents) -> BackgroundJobRow:
     )
 
 
-def _retention_job(context: MonitoredComponents) -> BackgroundJobRow:
-    retention = context.retention
-    detail = f"{sum(context.log_manager.stats.deleted_segments.values()):,} segments deleted"
+def _retention_job(components: MonitoredComponents) -> BackgroundJobRow:
+    retention = components.retention
+    detail = f"{sum(components.log_manager.stats.deleted_segments.values()):,} segments deleted"
     checked, total = retention.checked_count, retention.total_count
     if checked < total:
         return BackgroundJobRow(name="Retention", state="running", detail=detail, progress=checked / total)
@@ -135,15 +130,16 @@ def _retention_job(context: MonitoredComponents) -> BackgroundJobRow:
     )
 
 
-def _flush_job(context: MonitoredComponents) -> BackgroundJobRow:
-    flushes = context.disk_io.flusher
+def _flush_job(components: MonitoredComponents) -> BackgroundJobRow:
+    flusher = components.durability.flusher
     return BackgroundJobRow(
-        name="Flushes", state=_format_state(flushes.running_count), detail=_format_latency(flushes.latency_seconds)
+        name="Flushes", state=_format_state(flusher.running_count), detail=_format_latency(flusher.latency_seconds)
     )
 
 
-def _writeback_job(context: MonitoredComponents) -> BackgroundJobRow:
-    writeback = context.disk_io.writeback
+def _writeback_job(components: MonitoredComponents) -> BackgroundJobRow:
+    """Describe writeback, the background fdatasync calls that limit the amount of unsynced log data."""
+    writeback = components.durability.writeback
     waits = f", producers waited {writeback.wait_count:,} times" if writeback.wait_count else ""
     return BackgroundJobRow(
         name="Writeback",

@@ -32,23 +32,28 @@ MAX_SHOWN_TOPICS = 20
 MAX_SHOWN_PARTITIONS = 20
 """Partitions shown per topic in an assignment."""
 MAX_ASSIGNMENT_BYTES = 16_384
-"""Largest classic assignment to parse. The group leader controls its size; parsing blocks for about 0.1 ms per KiB."""
+"""Largest classic protocol assignment that is parsed for display.
+
+The group leader, a client, chooses the size, and parsing blocks the event loop for about 0.1 ms per KiB.
+"""
 LOADING_REASON = "the group coordinator is loading"
 
 
-async def read_groups(context: MonitoredComponents) -> tuple[list[GroupRow], str]:
+async def read_groups(components: MonitoredComponents) -> tuple[list[GroupRow], str]:
     """List all groups. The coordinators must have started.
 
     Returns:
         The rows and an empty string, or no rows and the reason that groups cannot be listed.
     """
-    coordinators = context.coordinators()
+    coordinators = components.coordinators()
     assert coordinators is not None
     if coordinators.groups.count_partitions()["loading"]:
         return [], LOADING_REASON
-    time_slice = TimeSlice(context.clock.monotonic_ns)
+    time_slice = TimeSlice(components.clock.monotonic_ns)
     rows = [
-        await _build_group_row(group, shard.offsets.get_group_offsets(group.group_id), context.partitions, time_slice)
+        await _build_group_row(
+            group, shard.offsets.get_group_offsets(group.group_id), components.partitions, time_slice
+        )
         for shard in coordinators.groups.shards()
         for group in list(shard.all_groups())
     ]
@@ -81,11 +86,11 @@ def compute_lag(partition: Partition | None, committed: CommittedOffset) -> int 
     return None if end_offset is None else end_offset - committed.offset
 
 
-async def read_group(context: MonitoredComponents, group_id: str) -> GroupDetail | None:
+async def read_group(components: MonitoredComponents, group_id: str) -> GroupDetail | None:
     """Read one group.
 
     Args:
-        context: The broker components to read.
+        components: The broker components to read.
         group_id: The group to describe.
 
     Returns:
@@ -95,7 +100,7 @@ async def read_group(context: MonitoredComponents, group_id: str) -> GroupDetail
     Raises:
         CoordinatorError: The group coordinator is still loading.
     """
-    coordinators = context.coordinators()
+    coordinators = components.coordinators()
     if coordinators is None:
         return None
     try:
@@ -103,7 +108,7 @@ async def read_group(context: MonitoredComponents, group_id: str) -> GroupDetail
         committed = coordinators.groups.committed_offsets(group_id)
     except GroupIdNotFound:
         return None
-    time_slice, partitions = TimeSlice(context.clock.monotonic_ns), context.partitions
+    time_slice, partitions = TimeSlice(components.clock.monotonic_ns), components.partitions
     protocol = (
         ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
     )
@@ -115,7 +120,7 @@ async def read_group(context: MonitoredComponents, group_id: str) -> GroupDetail
             await time_slice.tick()
     row = await _build_group_row(group, committed, partitions, time_slice)
     return GroupDetail(
-        broker=read_broker_summary(context), group=row, protocol=protocol, members=members, offsets=tuple(offsets)
+        broker=read_broker_summary(components), group=row, protocol=protocol, members=members, offsets=tuple(offsets)
     )
 
 

@@ -1,4 +1,4 @@
-"""Reads the broker's identity and runs the status page's health checks."""
+"""Reads the broker's node id, cluster id and version, and runs the status page's health checks."""
 
 from __future__ import annotations
 
@@ -18,49 +18,51 @@ RECENT_SAMPLES = 12
 LOW_DISK_SPACE_RATIO = 0.1
 
 
-def read_broker_summary(context: MonitoredComponents) -> BrokerSummary:
+def read_broker_summary(components: MonitoredComponents) -> BrokerSummary:
     """Return the broker information and health shown on every page, with the most severe issues first."""
-    logs = context.log_manager
-    meta_properties = (log_dir.properties for log_dir in logs.dirs)
+    log_manager = components.log_manager
+    meta_properties = (log_dir.properties for log_dir in log_manager.dirs)
     info = BrokerInfo(
-        node_id=context.config.node_id,
+        node_id=components.config.node_id,
         cluster_id=next((entry.cluster_id for entry in meta_properties if entry is not None), ""),
         version=VERSION,
-        form=_compiled.form(),
-        listeners=tuple(f"{entry.name}://{entry.host}:{entry.port}" for entry in context.connections.bound_listeners()),
-        uptime_seconds=context.uptime_seconds,
-        now_ms=context.clock.now_ms(),
+        form=_compiled.build_type(),
+        listeners=tuple(
+            f"{entry.name}://{entry.host}:{entry.port}" for entry in components.socket_server.bound_listeners()
+        ),
+        uptime_seconds=components.uptime_seconds,
+        now_ms=components.clock.now_ms(),
     )
-    issues = sorted(_find_issues(context), key=lambda issue: issue.level is not HealthLevel.ERROR)
-    return BrokerSummary(info=info, health=BrokerHealth(phase=context.lifecycle.current, issues=tuple(issues)))
+    issues = sorted(_find_issues(components), key=lambda issue: issue.level is not HealthLevel.ERROR)
+    return BrokerSummary(info=info, health=BrokerHealth(phase=components.lifecycle.current, issues=tuple(issues)))
 
 
-def _find_issues(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    yield from _check_log_dirs(context)
-    yield from _check_partitions(context)
-    coordinators = context.coordinators()
+def _find_issues(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    yield from _check_log_dirs(components)
+    yield from _check_partitions(components)
+    coordinators = components.coordinators()
     if coordinators is not None:
         yield from _check_coordinators(coordinators)
-    yield from _check_log_dir_moves(context)
-    yield from _check_cleaner(context)
-    yield from _check_scheduled_delivery(context)
-    yield from _check_performance(context)
+    yield from _check_log_dir_moves(components)
+    yield from _check_cleaner(components)
+    yield from _check_scheduled_delivery(components)
+    yield from _check_performance(components)
 
 
-def _check_log_dirs(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    spaces = context.log_dir_monitor.disk_space
-    for log_dir in context.log_manager.dirs:
+def _check_log_dirs(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    disk_space_by_dir = components.log_dir_monitor.disk_space
+    for log_dir in components.log_manager.dirs:
         if log_dir.failure is not None:
             yield HealthIssue(HealthLevel.ERROR, f"Log directory {log_dir.path} is offline: {log_dir.failure}")
-        elif log_dir in spaces:
-            space = spaces[log_dir]
+        elif log_dir in disk_space_by_dir:
+            space = disk_space_by_dir[log_dir]
             free_ratio = space.usable_bytes / max(space.total_bytes, 1)
             if free_ratio < LOW_DISK_SPACE_RATIO:
                 yield HealthIssue(HealthLevel.WARNING, f"Log directory {log_dir.path} has {free_ratio:.0%} free space.")
 
 
-def _check_partitions(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    count = context.partitions.offline_count
+def _check_partitions(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    count = components.partitions.offline_count
     if count:
         subject = "its log is" if count == 1 else "their logs are"
         yield HealthIssue(HealthLevel.ERROR, f"{pluralize(count, 'partition')} cannot be served: {subject} offline.")
@@ -83,8 +85,8 @@ def _check_coordinators(coordinators: Coordinators) -> Iterator[HealthIssue]:
             )
 
 
-def _check_log_dir_moves(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    failing = [move for move in context.log_dir_moves.active_moves() if move.last_error]
+def _check_log_dir_moves(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    failing = [move for move in components.log_dir_moves.active_moves() if move.last_error]
     for move in failing[:MAX_LISTED_ISSUES]:
         yield HealthIssue(
             HealthLevel.WARNING, f"The move of {move.tp} to {move.destination.path} is stalled: {move.last_error}"
@@ -92,8 +94,8 @@ def _check_log_dir_moves(context: MonitoredComponents) -> Iterator[HealthIssue]:
     yield from _summarize_unlisted(len(failing), "moves are stalled")
 
 
-def _check_cleaner(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    cleaner = context.cleaner
+def _check_cleaner(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    cleaner = components.cleaner
     if cleaner.is_failing:
         yield HealthIssue(HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log.")
     uncleanable = list(cleaner.failure_tracker.uncleanable)
@@ -102,8 +104,9 @@ def _check_cleaner(context: MonitoredComponents) -> Iterator[HealthIssue]:
     yield from _summarize_unlisted(len(uncleanable), "logs cannot be compacted")
 
 
-def _check_scheduled_delivery(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    stalled = context.delivery_scheduler.stalled_partitions
+def _check_scheduled_delivery(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    """Report partitions with `delivery.mode=scheduled` whose due records cannot be made visible to consumers."""
+    stalled = components.delivery_scheduler.stalled_partitions
     for partition in stalled[:MAX_LISTED_ISSUES]:
         yield HealthIssue(
             HealthLevel.ERROR, f"Scheduled delivery is stalled on {partition.tp}: its log cannot be read."
@@ -111,13 +114,13 @@ def _check_scheduled_delivery(context: MonitoredComponents) -> Iterator[HealthIs
     yield from _summarize_unlisted(len(stalled), "partitions have stalled scheduled delivery")
 
 
-def _check_performance(context: MonitoredComponents) -> Iterator[HealthIssue]:
-    stalled_count = context.disk_io.writeback.paused_count
+def _check_performance(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    stalled_count = components.durability.writeback.paused_count
     if stalled_count:
         yield HealthIssue(
             HealthLevel.WARNING, f"Slow disk writes are delaying producers on {pluralize(stalled_count, 'partition')}."
         )
-    recent = list(context.sampler.history)[-RECENT_SAMPLES:]
+    recent = list(components.sampler.history)[-RECENT_SAMPLES:]
     if any(sample.failures for sample in recent):
         yield HealthIssue(HealthLevel.WARNING, "Requests failed in the last minute; see the broker log.")
     stall_count = sum(sample.stall_count for sample in recent)

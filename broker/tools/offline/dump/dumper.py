@@ -14,7 +14,7 @@ from odradek.broker.tools.offline.dump.decoders import RecordDecoder, decode_con
 from odradek.broker.tools.offline.dump.printers import DecodedControlRecord, DecodedRecord, DumpPrinter, OptionalLong
 from odradek.broker.tools.offline.readers import (
     KRAFT_CONTROL_TYPES,
-    LOOKUP_WINDOW_BYTES,
+    LOOKUP_BUFFER_BYTES,
     MAX_BUFFERED_BYTES,
     SNAPSHOT_NAME_PATTERN,
     TXN_MARKER_TYPES,
@@ -25,7 +25,7 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, MAX_SEQUENCE, NO_TIMESTAMP
 from odradek.protocol.records.control import ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.legacy import iter_legacy_messages
+from odradek.protocol.records.legacy import decode_legacy_messages
 from odradek.protocol.records.record import Record, iter_records
 from odradek.protocol.uuids import format_uuid
 from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs, read_offsets
@@ -91,13 +91,13 @@ class IndexDumper:
             return self._report_sanity_check(
                 path, is_truncated, entries[-1][0] < 0, "the last offset is below the base offset"
             )
-        log = self._log_path(path, base_offset)
+        log_path = self._log_path(path, base_offset)
         is_readable = True
-        for slot, (relative_offset, position) in enumerate(entries):
-            if not relative_offset and slot:
+        for entry_index, (relative_offset, position) in enumerate(entries):
+            if not relative_offset and entry_index:
                 break  # zero padding left by a crash
             offset = base_offset + relative_offset
-            batch = self._read_batch_at(log, position)
+            batch = self._read_batch_at(log_path, position)
             if batch is None:
                 is_readable = False
                 self._printer.print_error(f"{path}: offset {offset}: no batch at position {position}")
@@ -115,19 +115,23 @@ class IndexDumper:
             return self._report_sanity_check(
                 path, is_truncated, is_invalid, "the last entry is below the first one or the base offset"
             )
-        log = self._log_path(path, base_offset)
+        log_path = self._log_path(path, base_offset)
         index_path = os.path.join(os.path.dirname(path), segment_file_name(base_offset, INDEX_SUFFIX))
-        offsets = self._read_entries(index_path, OFFSET_ENTRY)[0] if self._fs.exists(index_path) else []
-        previous = NO_TIMESTAMP
-        for slot, (timestamp, relative_offset) in enumerate(entries):
-            if not relative_offset and slot:
+        offset_index_entries = self._read_entries(index_path, OFFSET_ENTRY)[0] if self._fs.exists(index_path) else []
+        previous_timestamp = NO_TIMESTAMP
+        for entry_index, (timestamp, relative_offset) in enumerate(entries):
+            if not relative_offset and entry_index:
                 break
             self._check_time_entry(
-                path, log, offsets, (timestamp, base_offset + relative_offset, relative_offset), previous
+                path,
+                log_path,
+                offset_index_entries,
+                (timestamp, base_offset + relative_offset, relative_offset),
+                previous_timestamp,
             )
             if not self._verify_only:
                 self._printer.print_entry({"timestamp": timestamp, "offset": base_offset + relative_offset})
-            previous = timestamp
+            previous_timestamp = timestamp
         return True
 
     def dump_txn_index(self, path: str) -> bool:
@@ -175,31 +179,31 @@ class IndexDumper:
         return list(entry.iter_unpack(data[:aligned_size])), aligned_size != len(data)
 
     def _log_path(self, path: str, base_offset: int) -> str | None:
-        log = os.path.join(os.path.dirname(path), segment_file_name(base_offset, LOG_SUFFIX))
-        if self._fs.exists(log):
-            return log
-        self._printer.print_error(f"{path}: log file {os.path.basename(log)} not found")
+        log_path = os.path.join(os.path.dirname(path), segment_file_name(base_offset, LOG_SUFFIX))
+        if self._fs.exists(log_path):
+            return log_path
+        self._printer.print_error(f"{path}: log file {os.path.basename(log_path)} not found")
         return None
 
-    def _read_batch_at(self, log: str | None, position: int) -> FileBatch | None:
-        if log is None or position < 0:
+    def _read_batch_at(self, log_path: str | None, position: int) -> FileBatch | None:
+        if log_path is None or position < 0:
             return None
-        return next(iter(BatchFileReader(self._fs, log, start=position, window_bytes=LOOKUP_WINDOW_BYTES)), None)
+        return next(iter(BatchFileReader(self._fs, log_path, start=position, buffer_bytes=LOOKUP_BUFFER_BYTES)), None)
 
     def _check_time_entry(
         self,
         path: str,
-        log: str | None,
-        offsets: Sequence[tuple[int, ...]],
+        log_path: str | None,
+        offset_index_entries: Sequence[tuple[int, ...]],
         entry: tuple[int, int, int],
-        previous: int,
+        previous_timestamp: int,
     ) -> None:
-        if log is None:
+        if log_path is None:
             return
         timestamp, offset, relative_offset = entry
-        slot = bisect_right(offsets, relative_offset, key=lambda pair: pair[0]) - 1
-        start = max(offsets[slot][1], 0) if slot >= 0 else 0
-        for batch in BatchFileReader(self._fs, log, start=start, window_bytes=LOOKUP_WINDOW_BYTES):
+        entry_index = bisect_right(offset_index_entries, relative_offset, key=lambda pair: pair[0]) - 1
+        start = max(offset_index_entries[entry_index][1], 0) if entry_index >= 0 else 0
+        for batch in BatchFileReader(self._fs, log_path, start=start, buffer_bytes=LOOKUP_BUFFER_BYTES):
             if batch.header.last_offset >= offset:
                 break
         else:
@@ -211,8 +215,8 @@ class IndexDumper:
         max_timestamp = _max_record_timestamp(batch)
         if max_timestamp != timestamp:
             self._timestamp_mismatches.setdefault(path, []).append((timestamp, max_timestamp))
-        if previous >= timestamp:
-            self._out_of_order_timestamps.setdefault(path, []).append((timestamp, previous))
+        if previous_timestamp >= timestamp:
+            self._out_of_order_timestamps.setdefault(path, []).append((timestamp, previous_timestamp))
 
 
 def _max_record_timestamp(batch: FileBatch) -> int:
@@ -266,13 +270,15 @@ class SegmentDumper:
                     is_readable = False
                     self._printer.print_error(f"{path}: the batch at position {batch.position} cannot be read: {error}")
             self._on_progress(batch.header.size_bytes)
-        trailing = reader.size - reader.end
+        trailing = reader.size - reader.end_position
         if trailing and self._max_bytes is None:
-            fields = {"invalidBytes": trailing, "validBytes": reader.end, "reason": reader.corruption}
+            fields = {"invalidBytes": trailing, "validBytes": reader.end_position, "reason": reader.corruption_reason}
             self._printer.print_note(f"Found {trailing} invalid bytes at the end of {name}", fields)
             if not reader.is_truncated:
                 is_readable = False
-                self._printer.print_error(f"{path}: no batch at position {reader.end}: {reader.corruption}")
+                self._printer.print_error(
+                    f"{path}: no batch at position {reader.end_position}: {reader.corruption_reason}"
+                )
         return is_readable
 
     def _iter_decoded_records(self, batch: FileBatch) -> Iterator[DecodedRecord]:
@@ -280,7 +286,7 @@ class SegmentDumper:
         if batch.data is None:
             raise RecordsError(f"batch of {header.size_bytes} bytes is too large to load")
         if header.magic < MAGIC_V2:
-            for message in iter_legacy_messages(bytes(batch.data)):
+            for message in decode_legacy_messages(bytes(batch.data)):
                 yield self._decode_record(batch, message.record, None, crc=message.crc, is_valid=message.is_valid)
             return
         for record in iter_records(batch.data, 0, header, max_size=MAX_BUFFERED_BYTES):

@@ -17,15 +17,15 @@ COMPACTED_TOPICS = (GROUP_TOPIC, TRANSACTION_TOPIC, SHARE_TOPIC)
 class LogContentType(Enum):
     """The kind of records in a log."""
 
-    CLIENTS = "clients"
-    GROUPS = "groups"
-    TRANSACTIONS = "transactions"
+    USER_DATA = "clients"
+    GROUP_COORDINATOR = "groups"
+    TRANSACTION_COORDINATOR = "transactions"
     METADATA = "metadata"
 
 
 _CONTENT_TYPE_BY_TOPIC = {
-    GROUP_TOPIC: LogContentType.GROUPS,
-    TRANSACTION_TOPIC: LogContentType.TRANSACTIONS,
+    GROUP_TOPIC: LogContentType.GROUP_COORDINATOR,
+    TRANSACTION_TOPIC: LogContentType.TRANSACTION_COORDINATOR,
     CLUSTER_METADATA_TOPIC: LogContentType.METADATA,
 }
 
@@ -49,16 +49,17 @@ class LogCheckContext(NamedTuple):
     @property
     def content_type(self) -> LogContentType:
         """The kind of records in the log."""
-        return _CONTENT_TYPE_BY_TOPIC.get(self.tp.topic, LogContentType.CLIENTS)
+        return _CONTENT_TYPE_BY_TOPIC.get(self.tp.topic, LogContentType.USER_DATA)
 
     def is_recoverable(self, offset: int) -> bool:
         """Return whether corruption at an offset is explained by a crash and repaired by recovery."""
         return not self.had_clean_shutdown and offset >= self.recovery_point
 
     def will_rebuild_indexes(self, next_base_offset: int | None) -> bool:
-        """Return whether recovery rebuilds a segment's indexes.
+        """Return whether log recovery at the next startup repairs a segment's indexes.
 
-        Indexes are rebuilt if the segment extends past the recovery point, and completed if it ends exactly there.
+        After an unclean shutdown, recovery rebuilds the indexes of a segment that extends past the recovery point. If
+        the segment ends exactly at the recovery point, recovery adds any missing entries.
 
         Args:
             next_base_offset: Base offset of the next segment, or None for the active segment.

@@ -1,4 +1,8 @@
-"""Checks of a log directory's meta.properties, clean shutdown marker and checkpoints."""
+"""Checks of a log directory's meta.properties, clean shutdown marker and checkpoints.
+
+Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
+crash that log recovery repairs at the next startup. Findings about meta.properties have the kind "identity".
+"""
 
 from __future__ import annotations
 
@@ -148,7 +152,7 @@ def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingColle
     return True
 
 
-def check_identities(directories: Iterable[LogDirContents], findings: FindingCollector) -> None:
+def check_meta_properties(directories: Iterable[LogDirContents], findings: FindingCollector) -> None:
     """Check that all directories have the same cluster and node ids and distinct directory ids."""
     first: tuple[str, MetaProperties] | None = None
     seen: dict[bytes, str] = {}
@@ -174,7 +178,7 @@ def check_identities(directories: Iterable[LogDirContents], findings: FindingCol
         seen.setdefault(properties.directory_id, path)
 
 
-def check_offsets(
+def check_checkpoint_offsets(
     directory: LogDirContents,
     results: dict[TopicPartition, LogCheckResult],
     findings: FindingCollector,

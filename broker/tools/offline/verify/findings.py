@@ -1,7 +1,7 @@
 """Verification findings and their effect on broker startup.
 
-A fault is a state that no shutdown, clean or unclean, can produce. A note is harmless: either a result of an unclean
-shutdown that recovery repairs, or a leftover file that startup removes.
+A finding is either a fault or a note. A fault is real corruption, which even a crash cannot explain. A note is
+harmless: either a result of an unclean shutdown that recovery repairs, or a leftover file that startup removes.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "checkpoint": "ignored; every log of the directory is recovered",
     "checkpoint-offset": "corrected to match the log",
     "checkpoint-unknown": "omitted from the next checkpoint",
-    # Directories.
+    # Directories. "identity" means that meta.properties is missing, corrupt or inconsistent.
     "identity": "the broker does not start",
     "duplicate-log": "the broker does not start, or stops using one of the copies",
     "missing-log": "an empty log is created",

@@ -1,7 +1,8 @@
 """Single-pass checks of a segment's offset and time indexes against its batches.
 
 Each `.index` entry must point to the start of a batch and hold a batch's last offset. Each `.timeindex` entry must hold
-the largest timestamp up to its batch. Trailing zeros are preallocated space in an active segment's index.
+the largest timestamp in the segment up to its offset. Trailing zeros are allowed only in the active segment's indexes
+after an unclean shutdown, where they are preallocated space.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from odradek.protocol.records.batch import NO_TIMESTAMP, BatchHeader
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 
 
-class IndexSource(NamedTuple):
-    """An index file's contents and the tolerances for checking it."""
+class IndexCheckInput(NamedTuple):
+    """An index file's contents, and flags that say which defects an unclean shutdown would explain."""
 
     path: str
     base_offset: int
@@ -27,7 +28,7 @@ class IndexSource(NamedTuple):
     """Whether recovery will rebuild the index."""
 
 
-def read_entries(source: IndexSource, entry: Struct, kind: str) -> list[tuple[int, ...]]:
+def read_entries(source: IndexCheckInput, entry: Struct, kind: str) -> list[tuple[int, ...]]:
     """Return the index entries, reporting an invalid file size or unexpected trailing zeros."""
     data = source.data
     trailing_bytes = len(data) % entry.size
@@ -52,24 +53,26 @@ def read_entries(source: IndexSource, entry: Struct, kind: str) -> list[tuple[in
 class OffsetIndexChecker:
     """Checks a `.index` file."""
 
-    def __init__(self, source: IndexSource) -> None:
+    def __init__(self, source: IndexCheckInput) -> None:
         self._source = source
         entries = read_entries(source, OFFSET_ENTRY, "index")
         self._entries = [(source.base_offset + relative_offset, position) for relative_offset, position in entries]
-        self._next_slot = 0
-        # The entry whose offset has not been reached yet. Older versions wrote one entry per multi-batch append.
+        self._next_entry_index = 0
+        # An entry whose position the scan has reached, but not yet its offset. Older Kafka versions wrote one entry per
+        # append, with the position of the first batch and the last offset of the last batch.
         self._pending_entry: tuple[int, int] | None = None
         self._is_ordered = self._check_order()
 
     def _check_order(self) -> bool:
-        for slot in range(1, len(self._entries)):
-            offset, position = self._entries[slot]
-            previous_offset, previous_position = self._entries[slot - 1]
+        for entry_index in range(1, len(self._entries)):
+            offset, position = self._entries[entry_index]
+            previous_offset, previous_position = self._entries[entry_index - 1]
             if offset <= previous_offset or position <= previous_position:
                 self._report(
                     "index-order",
-                    slot,
-                    f"offset {offset} at {position} follows {previous_offset} at {previous_position}",
+                    entry_index,
+                    f"offset {offset} at position {position} follows offset {previous_offset} at position "
+                    f"{previous_position}",
                 )
                 return False
         return True
@@ -79,68 +82,73 @@ class OffsetIndexChecker:
         if not self._is_ordered:
             return
         entries = self._entries
-        while self._next_slot < len(entries) and entries[self._next_slot][1] < position:
-            offset, indexed_position = entries[self._next_slot]
+        while self._next_entry_index < len(entries) and entries[self._next_entry_index][1] < position:
+            offset, indexed_position = entries[self._next_entry_index]
             self._report(
                 "index-position",
-                self._next_slot,
+                self._next_entry_index,
                 f"position {indexed_position} of offset {offset} is not a batch boundary",
             )
-            self._next_slot += 1
-        if self._next_slot < len(entries) and entries[self._next_slot][1] == position:
+            self._next_entry_index += 1
+        if self._next_entry_index < len(entries) and entries[self._next_entry_index][1] == position:
             self._close_pending_entry()
-            self._pending_entry = entries[self._next_slot]
-            self._next_slot += 1
+            self._pending_entry = entries[self._next_entry_index]
+            self._next_entry_index += 1
         if self._pending_entry is not None and header.last_offset >= self._pending_entry[0]:
             if header.last_offset != self._pending_entry[0]:
-                self._report_pending_entry(f"the batch there ends at {header.last_offset}")
+                self._report_pending_entry(f"the batch there ends at offset {header.last_offset}")
             self._pending_entry = None
 
     def finish(self, end: int) -> None:
         """Report entries that matched no batch. `end` is the end position of the last batch."""
         if self._is_ordered:
             self._close_pending_entry()
-            for slot in range(self._next_slot, len(self._entries)):
-                offset, position = self._entries[slot]
-                self._report("index-position", slot, f"position {position} of offset {offset}: batches end at {end}")
+            for entry_index in range(self._next_entry_index, len(self._entries)):
+                offset, position = self._entries[entry_index]
+                self._report(
+                    "index-position",
+                    entry_index,
+                    f"position {position} of offset {offset} matches no batch; the last one ends at position {end}",
+                )
 
     def _close_pending_entry(self) -> None:
         if self._pending_entry is not None:
-            self._report_pending_entry("no batch ends there")
+            self._report_pending_entry("no batch ends at that offset")
             self._pending_entry = None
 
     def _report_pending_entry(self, detail: str) -> None:
         assert self._pending_entry is not None
         offset, position = self._pending_entry
-        self._report("index-offset", self._next_slot - 1, f"offset {offset} at position {position}: {detail}")
+        self._report("index-offset", self._next_entry_index - 1, f"offset {offset} at position {position}: {detail}")
 
-    def _report(self, kind: str, slot: int, description: str) -> None:
+    def _report(self, kind: str, entry_index: int, description: str) -> None:
         source = self._source
         source.findings.add_fault(
-            kind, source.path, description, slot * OFFSET_ENTRY.size, is_recoverable=source.is_recoverable
+            kind, source.path, description, entry_index * OFFSET_ENTRY.size, is_recoverable=source.is_recoverable
         )
 
 
 class TimeIndexChecker:
     """Checks a `.timeindex` file."""
 
-    def __init__(self, source: IndexSource) -> None:
+    def __init__(self, source: IndexCheckInput) -> None:
         self._source = source
         entries = read_entries(source, TIME_ENTRY, "timeindex")
         self._entries = [(timestamp, source.base_offset + relative_offset) for timestamp, relative_offset in entries]
-        self._next_slot = 0
+        self._next_entry_index = 0
         self._max_timestamp = NO_TIMESTAMP
         self._is_ordered = self._check_order()
 
     def _check_order(self) -> bool:
-        for slot in range(1, len(self._entries)):
-            timestamp, offset = self._entries[slot]
-            previous_timestamp, previous_offset = self._entries[slot - 1]
+        for entry_index in range(1, len(self._entries)):
+            timestamp, offset = self._entries[entry_index]
+            previous_timestamp, previous_offset = self._entries[entry_index - 1]
             if timestamp <= previous_timestamp or offset < previous_offset:
                 self._report(
                     "timeindex-order",
-                    slot,
-                    f"{timestamp} at {offset} follows {previous_timestamp} at {previous_offset}",
+                    entry_index,
+                    f"timestamp {timestamp} at offset {offset} follows {previous_timestamp} at offset "
+                    f"{previous_offset}",
                 )
                 return False
         return True
@@ -148,23 +156,32 @@ class TimeIndexChecker:
     def check_batch(self, header: BatchHeader) -> None:
         """Check the index against the segment's next batch."""
         entries, max_timestamp = self._entries, max(self._max_timestamp, header.max_timestamp)
-        while self._is_ordered and self._next_slot < len(entries) and entries[self._next_slot][1] <= header.last_offset:
-            timestamp, offset = entries[self._next_slot]
+        while (
+            self._is_ordered
+            and self._next_entry_index < len(entries)
+            and entries[self._next_entry_index][1] <= header.last_offset
+        ):
+            timestamp, offset = entries[self._next_entry_index]
             if header.max_timestamp != timestamp or max_timestamp > timestamp:
                 description = (
-                    f"{timestamp} at offset {offset}: the largest timestamp up to that offset is {max_timestamp}"
+                    f"timestamp {timestamp} at offset {offset}: the largest timestamp up to that offset is "
+                    f"{max_timestamp}"
                 )
-                self._report("timeindex-entry", self._next_slot, description)
-            self._next_slot += 1
+                self._report("timeindex-entry", self._next_entry_index, description)
+            self._next_entry_index += 1
         self._max_timestamp = max_timestamp
 
     def finish(self) -> None:
         """Report entries beyond the last batch and a missing final entry."""
         if not self._is_ordered:
             return
-        for slot in range(self._next_slot, len(self._entries)):
-            timestamp, offset = self._entries[slot]
-            self._report("timeindex-entry", slot, f"{timestamp} at offset {offset}: no batch contains that offset")
+        for entry_index in range(self._next_entry_index, len(self._entries)):
+            timestamp, offset = self._entries[entry_index]
+            self._report(
+                "timeindex-entry",
+                entry_index,
+                f"timestamp {timestamp} at offset {offset}: no batch contains that offset",
+            )
         last_timestamp = self._entries[-1][0] if self._entries else NO_TIMESTAMP
         if last_timestamp < self._max_timestamp and not self._source.may_be_preallocated:
             description = (
@@ -172,8 +189,8 @@ class TimeIndexChecker:
             )
             self._report("timeindex-incomplete", len(self._entries), description)
 
-    def _report(self, kind: str, slot: int, description: str) -> None:
+    def _report(self, kind: str, entry_index: int, description: str) -> None:
         source = self._source
         source.findings.add_fault(
-            kind, source.path, description, slot * TIME_ENTRY.size, is_recoverable=source.is_recoverable
+            kind, source.path, description, entry_index * TIME_ENTRY.size, is_recoverable=source.is_recoverable
         )

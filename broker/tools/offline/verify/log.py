@@ -1,4 +1,11 @@
-"""Verifies one partition log in a single pass, passing each batch to every checker."""
+"""Verifies one partition log in a single pass over its batches.
+
+Each batch is compared with the indexes, the producer state and the leader epoch checkpoint.
+
+Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
+crash that log recovery repairs at the next startup. A fault that is added with `is_recoverable=True` is reported as a
+note.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +18,7 @@ from typing import NamedTuple
 from odradek.broker.tools.offline.readers import BatchFileReader, FileBatch
 from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCheckResult, LogContentType
 from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.indexes import IndexSource, OffsetIndexChecker, TimeIndexChecker
+from odradek.broker.tools.offline.verify.indexes import IndexCheckInput, OffsetIndexChecker, TimeIndexChecker
 from odradek.broker.tools.offline.verify.producers import ProducerStateChecker
 from odradek.broker.tools.offline.verify.records import RecordChecker
 from odradek.protocol.records.batch import MAGIC_V2, BatchHeader
@@ -63,17 +70,20 @@ class LeaderEpochChecker:
         is_recoverable = self._context.is_recoverable(header.base_offset)
         if not self._start_offsets:
             if epoch < self._last_epoch:
-                description = f"epoch {epoch} after {self._last_epoch} at offset {header.base_offset}"
+                description = (
+                    f"leader epoch decreases from {self._last_epoch} to {epoch} at offset {header.base_offset}"
+                )
                 self._findings.add_fault("batch-epoch", path, description, position)
             elif self._last_epoch < 0 and self._is_readable:
                 description = f"no entries, but the log contains epoch {epoch}"
                 self._findings.add_note("leader-epochs", self._path, description)
             self._last_epoch = max(epoch, self._last_epoch)
             return
-        slot = bisect_right(self._start_offsets, header.base_offset) - 1
-        # Records before the first entry are deleted. Their epoch is unknown but cannot exceed that entry's.
-        checkpoint_epoch = self._epochs[max(slot, 0)]
-        if checkpoint_epoch != epoch if slot >= 0 else epoch > checkpoint_epoch:
+        entry_index = bisect_right(self._start_offsets, header.base_offset) - 1
+        # Records before the first checkpoint entry are logically deleted. The checkpoint no longer has their epoch, but
+        # it cannot be higher than the epoch of the first entry.
+        checkpoint_epoch = self._epochs[max(entry_index, 0)]
+        if checkpoint_epoch != epoch if entry_index >= 0 else epoch > checkpoint_epoch:
             description = (
                 f"epoch {epoch} at offset {header.base_offset}, but {LEADER_EPOCH_CHECKPOINT} has {checkpoint_epoch}"
             )
@@ -96,17 +106,21 @@ class OffsetGap(NamedTuple):
     kind: str
     path: str
     position: int
-    expected: int
-    actual: int
+    expected_offset: int
+    actual_offset: int
 
 
 class _PendingBatch(NamedTuple):
-    """A batch held back until the next batch confirms its base offset, which the CRC does not cover."""
+    """A batch whose remaining checks are postponed until the next batch has been read.
+
+    The CRC does not cover the base offset, so a corrupt base offset may only show up when the next batch does not
+    follow it.
+    """
 
     position: int
     header: BatchHeader
     marker: EndTxnMarker | None
-    expected: int
+    expected_offset: int
     """The offset at which this batch was expected to start."""
 
 
@@ -130,7 +144,7 @@ class LogScanState:
         self.on_progress = on_progress
         self.next_offset = 0
         self.gaps: list[OffsetGap] = []
-        # Also set when a batch shows signs of compaction. Offset gaps are then expected.
+        # If true, offset gaps are not reported. Also set when a batch has fewer records than offsets.
         self.was_compacted = context.may_have_gaps
         self.is_corrupt = False
         self.batches = self.records = self.size_bytes = 0
@@ -170,11 +184,11 @@ class SegmentChecker:
             if not self._check_batch(batch):
                 return  # recovery truncates the log here, so the rest is irrelevant
         self._process_pending_batch()
-        if reader.end < reader.size:
+        if reader.end_position < reader.size:
             self._check_trailing_bytes(reader)
         if not self._is_corrupt:
             if self._offset_index is not None:
-                self._offset_index.finish(reader.end)
+                self._offset_index.finish(reader.end_position)
             if self._time_index is not None:
                 self._time_index.finish()
 
@@ -189,7 +203,7 @@ class SegmentChecker:
             )
             self._mark_corrupt()
             if 0 <= header.last_offset - state.next_offset <= MAX_RELATIVE_OFFSET:
-                state.next_offset = header.next_offset  # unverified but plausible
+                state.next_offset = header.next_offset  # the header may be corrupt, but this offset is in range
             return not is_recoverable
         expected = state.next_offset
         if not self._check_offsets(batch.position, header):
@@ -219,10 +233,11 @@ class SegmentChecker:
         is_in_range = header.base_offset <= header.last_offset <= self._base_offset + MAX_RELATIVE_OFFSET
         if is_in_range and first_offset >= state.next_offset:
             return True
-        if is_in_range and pending is not None and pending.expected <= first_offset:
+        if is_in_range and pending is not None and pending.expected_offset <= first_offset:
             # This batch is consistent with the one before the pending batch, so the pending batch is wrong.
             description = (
-                f"offset {pending.header.base_offset} is out of order between {pending.expected} and {first_offset}"
+                f"offset {pending.header.base_offset} is out of order between {pending.expected_offset} and "
+                f"{first_offset}"
             )
             self._report_invalid_offsets(pending.position, description)
             state.gaps = [gap for gap in state.gaps if (gap.path, gap.position) != (self._path, pending.position)]
@@ -267,22 +282,24 @@ class SegmentChecker:
 
     def _mark_corrupt(self) -> None:
         self._is_corrupt = self._state.is_corrupt = True
-        self._state.producers.is_trusted = False
+        self._state.producers.is_replayed_state_valid = False
 
     def _check_trailing_bytes(self, reader: BatchFileReader) -> None:
         state = self._state
-        trailing_bytes = reader.size - reader.end
+        trailing_bytes = reader.size - reader.end_position
         state.on_progress(trailing_bytes)
-        if reader.has_zero_filled_tail(state.fs):
+        if reader.has_only_trailing_zeros(state.fs):
             # A preallocated segment that was still active, or whose truncation was not flushed.
             is_recoverable = not state.context.had_clean_shutdown
             description = f"{trailing_bytes} bytes of zeros follow the last batch"
-            state.findings.add_fault("unused-space", self._path, description, reader.end, is_recoverable=is_recoverable)
+            state.findings.add_fault(
+                "unused-space", self._path, description, reader.end_position, is_recoverable=is_recoverable
+            )
             return
         kind = "batch-torn" if reader.is_truncated else "batch-structure"
-        description = f"{reader.corruption}; {trailing_bytes} bytes cannot be read"
+        description = f"{reader.corruption_reason}; {trailing_bytes} bytes cannot be read"
         is_recoverable = self._is_recoverable()
-        state.findings.add_fault(kind, self._path, description, reader.end, is_recoverable=is_recoverable)
+        state.findings.add_fault(kind, self._path, description, reader.end_position, is_recoverable=is_recoverable)
         self._mark_corrupt()
 
 
@@ -391,7 +408,7 @@ class LogChecker:
             is_recoverable = self._context.is_recoverable(base_offset)
             self._findings.add_fault("segment-overlap", path, description, is_recoverable=is_recoverable)
             state.is_corrupt = True
-            state.producers.is_trusted = False
+            state.producers.is_replayed_state_valid = False
         elif base_offset > state.next_offset and not state.is_corrupt and state.batches:
             state.gaps.append(OffsetGap("segment-gap", path, 0, state.next_offset, base_offset))
         state.next_offset = base_offset
@@ -410,13 +427,13 @@ class LogChecker:
         context = self._context
         is_recoverable = context.will_rebuild_indexes(next_base_offset)
         may_be_preallocated = not context.had_clean_shutdown and next_base_offset is None
-        sources: list[IndexSource | None] = []
+        sources: list[IndexCheckInput | None] = []
         for suffix, kind in ((INDEX_SUFFIX, "index"), (TIME_INDEX_SUFFIX, "timeindex")):
             path = self._path(base_offset, suffix)
             if base_offset in self._files[suffix]:
                 data = self._fs.read_file(path)
                 sources.append(
-                    IndexSource(path, base_offset, data, self._findings, may_be_preallocated, is_recoverable)
+                    IndexCheckInput(path, base_offset, data, self._findings, may_be_preallocated, is_recoverable)
                 )
             else:
                 sources.append(None)
@@ -431,7 +448,9 @@ class LogChecker:
         if state.was_compacted:
             return
         for gap in state.gaps:
-            description = f"offsets {gap.expected} to {gap.actual - 1} are missing"
+            description = f"offsets {gap.expected_offset} to {gap.actual_offset - 1} are missing"
             # Some of the deleted segments below the log start offset may reappear after a crash.
-            is_recoverable = self._context.is_recoverable(gap.expected) or gap.actual <= self._context.log_start_offset
+            is_recoverable = (
+                self._context.is_recoverable(gap.expected_offset) or gap.actual_offset <= self._context.log_start_offset
+            )
             self._findings.add_fault(gap.kind, gap.path, description, gap.position, is_recoverable=is_recoverable)

@@ -1,4 +1,8 @@
-"""Checks metadata snapshots and replays cluster metadata to determine the expected logs."""
+"""Checks metadata snapshots and replays the cluster metadata to determine which logs should exist.
+
+Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
+crash that log recovery repairs at the next startup.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +29,10 @@ from odradek.storage.types import TopicPartition
 
 _PART_SUFFIX = ".part"
 _DELETED_SUFFIX = ".deleted"
-_TOPIC_CONFIG = 2
-_BROKER_CONFIG = 4
-_POLICY = "cleanup.policy"
-_BROKER_POLICY = "log.cleanup.policy"
+_TOPIC_RESOURCE_TYPE = 2
+_BROKER_RESOURCE_TYPE = 4
+_TOPIC_CLEANUP_POLICY_KEY = "cleanup.policy"
+_BROKER_CLEANUP_POLICY_KEY = "log.cleanup.policy"
 _COMPACT = "compact"
 
 
@@ -77,12 +81,12 @@ class ReplayedMetadata:
             self._partitions[partition_key] = ReplicaPlacement(replicas, directories)
 
     def _apply_config(self, record: ConfigRecord) -> None:
-        if record.resource_type == _TOPIC_CONFIG and record.name == _POLICY:
+        if record.resource_type == _TOPIC_RESOURCE_TYPE and record.name == _TOPIC_CLEANUP_POLICY_KEY:
             if record.value is None:
                 self._policies.pop(record.resource_name, None)
             else:
                 self._policies[record.resource_name] = record.value
-        elif record.resource_type == _BROKER_CONFIG and record.name == _BROKER_POLICY:
+        elif record.resource_type == _BROKER_RESOURCE_TYPE and record.name == _BROKER_CLEANUP_POLICY_KEY:
             self._broker_policy = record.value
 
     def topic_ids(self) -> dict[str, bytes]:
@@ -170,9 +174,12 @@ def check_snapshot(
         next_offset = batch.header.next_offset
         records.check(batch)
         messages += records.messages
-    if reader.end < reader.size:
+    if reader.end_position < reader.size:
         findings.add_fault(
-            "batch-structure", path, f"{reader.corruption}; {reader.size - reader.end} bytes cannot be read", reader.end
+            "batch-structure",
+            path,
+            f"{reader.corruption_reason}; {reader.size - reader.end_position} bytes cannot be read",
+            reader.end_position,
         )
     elif require_header_and_footer and len(findings.to_list()) == initial_finding_count:
         contents = [message for _, message in messages]

@@ -1,7 +1,11 @@
 """Checks producer snapshots and transaction indexes against the batches of a log.
 
-Every batch is replayed into the broker's `ProducerStateManager`. The initial state comes from the snapshot at the first
-segment's base offset, which covers data removed by retention. Without that snapshot, earlier producer state is unknown.
+Every batch is replayed into a `ProducerStateManager`, as in the broker. The initial state comes from the snapshot at
+the first segment's base offset, which covers data removed by retention. Without that snapshot, earlier producer state
+is unknown.
+
+Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
+crash that log recovery repairs at the next startup.
 """
 
 from __future__ import annotations
@@ -43,8 +47,9 @@ class ProducerStateChecker:
         self._first_retained_offset = 0
         # Abort markers of the segment that is being read, by their offsets.
         self._aborted: dict[int, _AbortMarker] = {}
-        # Cleared after corruption is found, to suppress follow-on findings.
-        self.is_trusted = True
+        # Set to False once the log is known to be corrupt. The replayed state is then incomplete, and comparing against
+        # it would only report consequences of the same corruption.
+        self.is_replayed_state_valid = True
 
     def _read_snapshot(self, offset: int) -> list[ProducerStateEntry] | None:
         path = snapshot_path(self._context.directory, offset)
@@ -66,7 +71,7 @@ class ProducerStateChecker:
         if header.producer_id < 0:
             return
         entry = self._state.producers.get(header.producer_id)
-        if entry is not None and self.is_trusted:
+        if entry is not None and self.is_replayed_state_valid:
             self._check_order(path, position, header, entry)
         if marker is not None and marker.is_abort:
             first_offset = entry.current_txn_first_offset if entry is not None else -1
@@ -99,12 +104,12 @@ class ProducerStateChecker:
     def check_snapshot_at(self, offset: int) -> None:
         """Compare the replayed state with the snapshot at this offset, if there is one."""
         entries = self._snapshots.pop(offset, None)
-        if entries is None or offset == self._start_offset or not self.is_trusted:
+        if entries is None or offset == self._start_offset or not self.is_replayed_state_valid:
             return
         path = snapshot_path(self._context.directory, offset)
         snapshot_entries = {entry.producer_id: entry for entry in entries}
         for entry in entries:
-            self._compare(path, offset, entry)
+            self._check_snapshot_entry(path, offset, entry)
         if self._context.may_have_gaps:
             return  # compaction may have removed the marker that ended a transaction
         for producer_id, replayed in self._state.producers.items():
@@ -115,11 +120,14 @@ class ProducerStateChecker:
                 )
                 self._report(path, offset, description)
 
-    def _compare(self, path: str, offset: int, entry: ProducerStateEntry) -> None:
+    def _check_snapshot_entry(self, path: str, offset: int, entry: ProducerStateEntry) -> None:
         producer = f"producer {entry.producer_id}"
         if entry.last_offset >= offset or entry.current_txn_first_offset >= offset:
             self._report(
-                path, offset, f"{producer} has offset {max(entry.last_offset, entry.current_txn_first_offset)}"
+                path,
+                offset,
+                f"{producer} has offset {max(entry.last_offset, entry.current_txn_first_offset)}, which is not below "
+                f"the snapshot offset",
             )
             return
         if entry.last_offset < self._start_offset or self._context.may_have_gaps:
@@ -131,7 +139,7 @@ class ProducerStateChecker:
             replayed is not None
             and min(snapshot_state[-1], replayed.current_txn_first_offset) < self._first_retained_offset
         ):
-            # the transaction's start may be deleted
+            # Ignore the transaction's first offset, because its first batch may have been deleted.
             snapshot_state, log_state = snapshot_state[:-1], _comparable_state(replayed)[:-1]
         if log_state != snapshot_state:
             legend = "(epoch, last sequence, last offset, transaction first offset)"
@@ -145,7 +153,7 @@ class ProducerStateChecker:
     def finish(self, end_offset: int) -> None:
         """Report snapshots beyond the log end offset."""
         for offset in self._snapshots:
-            if offset > end_offset and self.is_trusted:
+            if offset > end_offset and self.is_replayed_state_valid:
                 path = snapshot_path(self._context.directory, offset)
                 description = f"snapshot offset is {offset}, but the log ends at {end_offset}"
                 self._findings.add_fault(
@@ -168,7 +176,7 @@ class ProducerStateChecker:
             )
             return
         previous_offset = base_offset - 1
-        for slot, (version, producer_id, first_offset, last_offset, last_stable_offset) in enumerate(
+        for entry_index, (version, producer_id, first_offset, last_offset, last_stable_offset) in enumerate(
             ENTRY.iter_unpack(data or b"")
         ):
             problem = ""
@@ -180,16 +188,16 @@ class ProducerStateChecker:
                 and 0 <= last_stable_offset <= last_offset + 1
             ):
                 problem = "is out of order or outside of its segment"
-            elif self.is_trusted and not self._context.may_have_gaps:
+            elif self.is_replayed_state_valid and not self._context.may_have_gaps:
                 problem = self._compare_aborted(aborted.pop(last_offset, None), producer_id, first_offset)
             previous_offset = last_offset
             if problem:
                 description = f"transaction {first_offset} to {last_offset} of producer {producer_id} {problem}"
                 self._findings.add_fault(
-                    "txnindex", path, description, slot * ENTRY.size, is_recoverable=is_recoverable
+                    "txnindex", path, description, entry_index * ENTRY.size, is_recoverable=is_recoverable
                 )
                 return
-        if self.is_trusted and not self._context.may_have_gaps:
+        if self.is_replayed_state_valid and not self._context.may_have_gaps:
             for offset, abort_marker in aborted.items():
                 if abort_marker.first_offset is not None and abort_marker.first_offset >= self._first_retained_offset:
                     description = (
@@ -207,7 +215,7 @@ class ProducerStateChecker:
             and txn_first_offset != first_offset
             and min(txn_first_offset, first_offset) >= self._first_retained_offset
         ):
-            return f"began at {txn_first_offset}"
+            return f"actually began at offset {txn_first_offset}"
         return ""
 
 

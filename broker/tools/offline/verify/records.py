@@ -1,4 +1,8 @@
-"""Checks the records in a batch, including control records and internal topic records."""
+"""Checks the records in a batch, including control records and internal topic records.
+
+Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
+crash that log recovery repairs at the next startup.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, BatchHeader, TimestampType
 from odradek.protocol.records.control import ControlRecordType, EndTxnMarker, parse_control_type
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.legacy import iter_legacy_records
+from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.protocol.records.record import Record, iter_uncompressed_records, read_uncompressed_records
 from odradek.protocol.records.scan import scan_records
 from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record
@@ -43,7 +47,7 @@ class RecordChecker:
             return batch.header.record_count
         try:
             if batch.header.magic < MAGIC_V2:
-                return len(iter_legacy_records(bytes(batch.data)))
+                return len(decode_legacy_records(bytes(batch.data)))
             return self._check(batch, batch.data)
         except RecordsError as error:
             self._findings.add_fault("records", self._path, str(error), batch.position)
@@ -52,16 +56,18 @@ class RecordChecker:
     def _check(self, batch: FileBatch, data: memoryview) -> int | None:
         header = batch.header
         if not 0 <= header.record_count <= header.last_offset_delta + 1:
-            description = f"{header.record_count} records in {header.last_offset_delta + 1} offsets"
+            description = (
+                f"invalid record count {header.record_count} for a batch of {header.last_offset_delta + 1} offsets"
+            )
             self._findings.add_fault("records-count", self._path, description, batch.position)
             return None
-        section = read_uncompressed_records(data, 0, header, max_size=MAX_BUFFERED_BYTES)
+        records_data = read_uncompressed_records(data, 0, header, max_size=MAX_BUFFERED_BYTES)
         is_contiguous = header.record_count == header.last_offset_delta + 1
-        if is_contiguous and not header.is_control and self._content_type is LogContentType.CLIENTS:
-            _, max_timestamp_delta, _ = scan_records(section, header.record_count)
+        if is_contiguous and not header.is_control and self._content_type is LogContentType.USER_DATA:
+            _, max_timestamp_delta, _ = scan_records(records_data, header.record_count)
             self._check_max_timestamp(batch, header.base_timestamp + max_timestamp_delta)
             return header.record_count
-        records = list(iter_uncompressed_records(header, section))
+        records = list(iter_uncompressed_records(header, records_data))
         previous_offset = header.base_offset - 1
         for record in records:
             if not previous_offset < record.offset <= header.last_offset:
@@ -77,7 +83,7 @@ class RecordChecker:
         if header.is_control:
             if not self._check_control(batch.position, header, records):
                 return None
-        elif self._content_type is not LogContentType.CLIENTS:
+        elif self._content_type is not LogContentType.USER_DATA:
             self._decode(batch.position, records)
         return len(records)
 
@@ -131,7 +137,7 @@ class RecordChecker:
                 else:
                     types = (
                         group_record_types()
-                        if self._content_type is LogContentType.GROUPS
+                        if self._content_type is LogContentType.GROUP_COORDINATOR
                         else transaction_record_types()
                     )
                     decode_coordinator_record(record, types)

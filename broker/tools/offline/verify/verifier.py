@@ -1,7 +1,11 @@
 """Verifies a set of log directories, checking logs in parallel worker processes.
 
-Processes are used because CRC and record checks are CPU-bound. Each worker has a pipe on which it receives log numbers
-and sends progress and results. This needs no threads, and a dead worker is detected by EOF on its pipe.
+Processes are used because CRC and record checks are CPU-bound. Each worker inherits the list of logs and has a pipe, on
+which it receives the index of the next log to check and sends progress and results. This needs no threads, and a dead
+worker is detected by EOF on its pipe.
+
+Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
+crash that log recovery repairs at the next startup.
 """
 
 from __future__ import annotations
@@ -18,8 +22,8 @@ from odradek.broker.tools.offline.verify.context import COMPACTED_TOPICS, LogChe
 from odradek.broker.tools.offline.verify.directory import (
     DiscoveredLog,
     LogDirContents,
-    check_identities,
-    check_offsets,
+    check_checkpoint_offsets,
+    check_meta_properties,
     is_locked,
     is_partition_dir,
     read_directory,
@@ -227,7 +231,7 @@ class LogDirVerifier:
         Raises:
             VerificationError: A worker process died.
         """
-        check_identities(self._directories, self._findings)
+        check_meta_properties(self._directories, self._findings)
         self._read_metadata(on_progress)
         contexts = [
             self._build_context(directory, log)
@@ -246,7 +250,7 @@ class LogDirVerifier:
             results = {
                 result.tp: result for result in self._results if os.path.dirname(result.directory) == directory.path
             }
-            check_offsets(directory, results, self._findings, all_topics_checked=not self._topics)
+            check_checkpoint_offsets(directory, results, self._findings, all_topics_checked=not self._topics)
         findings = sorted(self._findings.to_list(), key=lambda finding: (finding.path, finding.position or 0))
         return VerificationReport(findings, self._results)
 
@@ -259,7 +263,7 @@ class LogDirVerifier:
     # --- the cluster's metadata
 
     def _read_metadata(self, on_progress: Callable[[int], None]) -> None:
-        """Load the cluster metadata. Its findings are discarded if the topic filter excludes it."""
+        """Replay the metadata log. Problems in that log are reported only if the topic filter includes it."""
         for directory in self._directories:
             for log in directory.logs:
                 if log.tp == _METADATA_PARTITION and not log.dir_suffix:
@@ -306,7 +310,11 @@ class LogDirVerifier:
         )
 
     def _build_standalone_context(self, path: str) -> LogCheckContext:
-        """Build a context from the parent directory, assuming a clean shutdown if it is unformatted."""
+        """Build the context for a partition directory that was passed without its log directory.
+
+        Checkpoints are read from the parent directory. If that has no meta.properties, the partition is probably a
+        copy, and a clean shutdown is assumed.
+        """
         parsed = parse_partition_dir(os.path.basename(path))
         assert parsed is not None, path
         tp = parsed.tp or TopicPartition(os.path.basename(path), 0)

@@ -16,7 +16,7 @@ HEALTH = Row(
             "State",
             "Broker lifecycle state. Clients are served only while it is running.",
             f"min({series('kafka_server_kafkaserver_brokerstate')})",
-            texts=STATES,
+            value_mappings=STATES,
             thresholds=((4, YELLOW),),
         ),
         stat(

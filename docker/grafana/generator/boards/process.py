@@ -31,10 +31,10 @@ BOARD = Dashboard(
                 ),
                 stat(
                     "Version",
-                    "Broker version and build form: compiled (native hot-path modules) or pure (Python only).",
+                    "Broker version and build type: compiled (with mypyc) or pure (Python only).",
                     series("odradek_build_info"),
                     legend="{{version}} {{form}}",
-                    text_of_label=True,
+                    show_series_name=True,
                     height=7,
                 ),
             ),

@@ -42,7 +42,7 @@ BOARD = Dashboard(
             (
                 time_series(
                     "Latency by API",
-                    "Time from request to response, including any delay.",
+                    "Time from request to response, including time in purgatory.",
                     *quantiles(LATENCY, API_FILTER, by="request", legend="{{request}} "),
                     unit="s",
                     width=12,
@@ -55,7 +55,7 @@ BOARD = Dashboard(
                         Query(
                             f"sum by (le) (increase({series(f'{LATENCY}_bucket', API_FILTER)}[$__rate_interval]))",
                             "{{le}}",
-                            form="heatmap",
+                            format="heatmap",
                         ),
                     ),
                     kind="heatmap",

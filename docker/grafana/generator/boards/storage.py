@@ -74,20 +74,20 @@ DISK = Row(
             unit="s",
         ),
         time_series(
-            "Write-back latency",
-            "Duration of the fdatasync issued when a write-back window fills. Empty when there are none.",
+            "Writeback latency",
+            "Duration of the background fdatasync after every odradek.log.writeback.window.bytes appended.",
             *quantiles("odradek_log_writeback_seconds"),
             unit="s",
         ),
         time_series(
             "Append stalls",
-            "Time per second that appends stall on write-back, summed over partitions.",
+            "Time per second that appends wait for a background fdatasync, summed over partitions.",
             (f"sum({per_second('odradek_log_writeback_wait_seconds_total')})", "waiting"),
             unit="s",
         ),
         time_series(
             "Page cache",
-            "Flushed log bytes that count towards the page cache budget.",
+            "Flushed log bytes kept in the page cache, and their limit (odradek.log.page.cache.budget.bytes).",
             (f"sum({series('odradek_log_page_cache_bytes')})", "cached"),
             (f"sum({series('odradek_log_page_cache_budget_bytes')} >= 0)", "budget"),
             unit="bytes",
@@ -155,7 +155,7 @@ MOVES = Row(
             (f"sum({series('kafka_server_replicaalterlogdirsmanager_failedpartitionscount')})", "failing"),
         ),
         time_series(
-            "Move throughput",
+            "Log directory move throughput",
             "Bytes copied between log directories per second.",
             (f"sum({per_second('odradek_log_dir_moves_copied_bytes_total')})", "copied"),
             unit="Bps",

@@ -18,7 +18,7 @@ SCHEDULED = Row(
     (
         time_series(
             "Pending records",
-            "Offsets between the delivery watermark and the log end offset, which are not yet visible.",
+            "Records in topics with delivery.mode=scheduled that are not yet visible to consumers.",
             (by_topic(series("odradek_delivery_pending_records", TOPIC_FILTER)), "{{topic}}"),
             width=6,
         ),
@@ -34,8 +34,8 @@ SCHEDULED = Row(
             width=6,
         ),
         time_series(
-            "Delivery lateness",
-            "Delay between a batch's delivery time (plus clock uncertainty) and its visibility, across all topics.",
+            "Delivery delay",
+            "How long after it was due a scheduled batch became visible to consumers, across all topics.",
             *quantiles("odradek_delivery_activation_lateness_seconds"),
             unit="s",
             width=6,

@@ -1,4 +1,8 @@
-"""Base classes for workload clients."""
+"""Base classes for actors, the producer and consumer processes of the randomized workload.
+
+Each actor logs its operations to a journal file, which the test later checks for anomalies. A read session is a
+consumer's sequential read of one partition; a seek or rebalance ends it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.history.gate import Gate
+from tests.support.history.gate import Breakpoints
 from tests.support.history.journal import Journal
 from tests.support.history.model import Partition
 
@@ -19,11 +23,11 @@ MAX_SLEEP_S = 0.04
 
 @dataclass(frozen=True)
 class ActorOptions:
-    """An actor's identity and connection options. `settings` depends on the actor type."""
+    """An actor's name and connection options. The keys of `settings` depend on the actor type."""
 
     bootstrap: str
     name: str  # also its transactional id or group instance id
-    incarnation: str  # unique to this process
+    incarnation: str  # The name plus a launch number, unique to this process.
     journal: str
     topics: dict[str, int]  # Partition count by topic.
     settings: dict[str, Any] = field(default_factory=dict)
@@ -38,10 +42,10 @@ class ActorOptions:
 class Actor(ABC):
     """A workload client that repeats `step` until it is asked to stop."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
         self.options = options
         self.settings = options.settings
-        self.stop_requested = gate.stop_requested
+        self.stop_requested = breakpoints.stop_requested
         self.journal = Journal(Path(options.journal), options.incarnation)
         self.rng = random.Random(options.incarnation)
         self._value_count = 0
@@ -80,8 +84,8 @@ class Actor(ABC):
 class ConsumerActor(Actor):
     """A consumer that journals its reads by session."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         self.is_committed: bool = self.settings["is_committed"]
         self._sessions: dict[Partition, str] = {}
         self.uncommitted = 0

@@ -1,4 +1,4 @@
-"""librdkafka actors: idempotent producer, transactional producer and group consumer."""
+"""librdkafka clients for the randomized workload: two producers and a group consumer."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 
 from tests.support.history.actors.base import Actor, ActorOptions, ConsumerActor
 from tests.support.history.clients.base import (
-    HEARTBEAT_MS,
-    SESSION_MS,
-    TRANSACTION_MS,
+    HEARTBEAT_INTERVAL_MS,
+    SESSION_TIMEOUT_MS,
+    TRANSACTION_TIMEOUT_MS,
     AbortableError,
     FatalClientError,
 )
@@ -21,11 +21,11 @@ from tests.support.history.clients.confluent import (
     call_with_retries,
     is_fatal,
 )
-from tests.support.history.gate import Gate
+from tests.support.history.gate import Breakpoints
 
 MAX_IN_FLIGHT = 100
 COMMIT_EVERY_RECORDS = 40
-FLUSH_S = 50.0
+FLUSH_TIMEOUT_S = 50.0
 
 
 class _Sender(Actor):
@@ -53,10 +53,10 @@ class _Sender(Actor):
 
 
 class IdempotentProducer(_Sender):
-    """Keeps several batches in flight."""
+    """An idempotent producer that keeps several batches in flight."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         settings = {"enable.idempotence": True, "linger.ms": 1, "compression.type": self.settings.get("codec", "none")}
         self.producer = Producer({"bootstrap.servers": options.bootstrap, **RECONNECT_CONFIG, **settings})
         self.journal.record_producer(options.incarnation)
@@ -73,23 +73,23 @@ class IdempotentProducer(_Sender):
         self.sleep_random()
 
     def finish(self) -> None:
-        assert self.producer.flush(FLUSH_S) == 0, "some records were not acknowledged"
+        assert self.producer.flush(FLUSH_TIMEOUT_S) == 0, "some records were not acknowledged"
         if self.failed:
             raise FatalClientError(self.failed)
 
 
 class TransactionalProducer(_Sender):
-    """Commits most of its transactions."""
+    """A transactional producer that randomly aborts about 30% of its transactions."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         self.producer = Producer(
             {
                 "bootstrap.servers": options.bootstrap,
                 **RECONNECT_CONFIG,
                 "client.id": options.incarnation,
                 "transactional.id": options.name,
-                "transaction.timeout.ms": TRANSACTION_MS,
+                "transaction.timeout.ms": TRANSACTION_TIMEOUT_MS,
                 "linger.ms": 1,
             }
         )
@@ -109,7 +109,7 @@ class TransactionalProducer(_Sender):
             if self.rng.random() < 0.3:
                 # Without a flush, librdkafka may abort a transaction that the coordinator does not know yet and treat
                 # the error as fatal.
-                self.producer.flush(FLUSH_S)
+                self.producer.flush(FLUSH_TIMEOUT_S)
                 raise AbortableError("random abort")
             self.journal.record_commit_request(name)
             call_with_retries(self.producer.commit_transaction, CALL_TIMEOUT_S)
@@ -119,14 +119,14 @@ class TransactionalProducer(_Sender):
             self.journal.record_abort(name)
 
     def finish(self) -> None:
-        self.producer.flush(FLUSH_S)
+        self.producer.flush(FLUSH_TIMEOUT_S)
 
 
 class GroupConsumer(ConsumerActor):
     """A group member that periodically commits the offsets it has journaled."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         settings: dict[str, Any] = {
             "bootstrap.servers": options.bootstrap,
             **RECONNECT_CONFIG,
@@ -138,7 +138,7 @@ class GroupConsumer(ConsumerActor):
             "enable.auto.commit": False,
         }
         if self.settings["protocol"] == "classic":
-            settings |= {"session.timeout.ms": SESSION_MS, "heartbeat.interval.ms": HEARTBEAT_MS}
+            settings |= {"session.timeout.ms": SESSION_TIMEOUT_MS, "heartbeat.interval.ms": HEARTBEAT_INTERVAL_MS}
         if self.settings.get("is_static"):
             settings["group.instance.id"] = options.name
         self._consumer = Consumer(settings)
@@ -165,7 +165,7 @@ class GroupConsumer(ConsumerActor):
         try:
             self._consumer.commit(asynchronous=False)
         except KafkaException as failure:
-            # A failed commit guarantees nothing and can be ignored. The next poll also reports fatal errors.
+            # A failed commit only causes records to be read again, so it is ignored unless the error is fatal.
             if failure.args[0].fatal():
                 raise FatalClientError(str(failure)) from failure
         self.uncommitted = 0

@@ -1,4 +1,4 @@
-"""kafka-python and aiokafka actors."""
+"""kafka-python and aiokafka clients for the randomized workload."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ from kafka.consumer.subscription_state import ConsumerRebalanceListener
 from kafka.errors import KafkaError
 
 from tests.support.history.actors.base import Actor, ActorOptions, ConsumerActor
-from tests.support.history.clients.base import HEARTBEAT_MS, SESSION_MS, TRANSACTION_MS, FatalClientError
-from tests.support.history.gate import Gate
+from tests.support.history.clients.base import (
+    HEARTBEAT_INTERVAL_MS,
+    SESSION_TIMEOUT_MS,
+    TRANSACTION_TIMEOUT_MS,
+    FatalClientError,
+)
+from tests.support.history.gate import Breakpoints
 
 MAX_IN_FLIGHT = 50
 COMMIT_EVERY_RECORDS = 40
@@ -25,10 +30,10 @@ CALL_TIMEOUT_S = 30.0
 
 
 class PythonProducer(Actor):
-    """kafka-python, idempotent."""
+    """An idempotent kafka-python producer."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         self._producer = KafkaProducer(
             bootstrap_servers=options.bootstrap, enable_idempotence=True, linger_ms=1, **FAST_RECONNECT
         )
@@ -67,10 +72,10 @@ class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
 
 
 class PythonConsumer(ConsumerActor):
-    """kafka-python, in a classic group."""
+    """A kafka-python consumer in a classic group."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         self._consumer = KafkaConsumer(
             bootstrap_servers=options.bootstrap,
             group_id=self.settings["group"],
@@ -78,8 +83,8 @@ class PythonConsumer(ConsumerActor):
             isolation_level=self.isolation_level,
             auto_offset_reset="earliest",
             enable_auto_commit=False,
-            session_timeout_ms=SESSION_MS,
-            heartbeat_interval_ms=HEARTBEAT_MS,
+            session_timeout_ms=SESSION_TIMEOUT_MS,
+            heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS,
             **FAST_RECONNECT,
         )
         self._consumer.subscribe(sorted(options.topics), listener=_RebalanceListener(self))
@@ -140,13 +145,13 @@ class _AioActor(Actor):
 
 
 class AioProducer(_AioActor):
-    """aiokafka, transactional."""
+    """A transactional aiokafka producer."""
 
     async def begin(self) -> None:
         self._producer = AIOKafkaProducer(
             bootstrap_servers=self.options.bootstrap,
             transactional_id=self.options.name,
-            transaction_timeout_ms=TRANSACTION_MS,
+            transaction_timeout_ms=TRANSACTION_TIMEOUT_MS,
             **FAST_RETRY,
         )
         await self._producer.start()
@@ -194,7 +199,7 @@ class _AioRebalanceListener(AioListener):  # type: ignore[misc]
 
 
 class AioConsumer(_AioActor, ConsumerActor):
-    """aiokafka, in a classic group."""
+    """An aiokafka consumer in a classic group."""
 
     async def begin(self) -> None:
         self._consumer = AIOKafkaConsumer(
@@ -204,8 +209,8 @@ class AioConsumer(_AioActor, ConsumerActor):
             isolation_level=self.isolation_level,
             auto_offset_reset="earliest",
             enable_auto_commit=False,
-            session_timeout_ms=SESSION_MS,
-            heartbeat_interval_ms=HEARTBEAT_MS,
+            session_timeout_ms=SESSION_TIMEOUT_MS,
+            heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS,
             # aiokafka requests metadata only once even if the broker is down, and a leader without metadata assigns
             # nothing.
             metadata_max_age_ms=1_000,

@@ -1,19 +1,23 @@
-"""Raw-socket actors: a non-idempotent producer and a transaction version 2 producer."""
+"""Raw-socket producers for the randomized workload: non-idempotent and transaction version 2."""
 
 from __future__ import annotations
 
 from tests.support import batches
 from tests.support.history.actors.base import Actor, ActorOptions
-from tests.support.history.gate import Gate
+from tests.support.history.gate import Breakpoints
 from tests.support.history.txn_v2_producer import NO_LEADER_ERRORS, REQUEST_TIMEOUT_S, RETRY_BACKOFF_S, TxnV2Producer
 from tests.support.raw_client import ConnectionClosed, RawClient
 
 
 class NonIdempotentProducer(Actor):
-    """Sends each value once. Each connection counts as a new producer, since it may overtake the last."""
+    """A producer that sends each value once, without retries.
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    Each connection is recorded as a separate producer, because the broker may handle a request from the new connection
+    before one that is still in flight on the old connection.
+    """
+
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         self._client: RawClient | None = None
         self._connections = 0
 
@@ -59,8 +63,8 @@ class NonIdempotentProducer(Actor):
 class TxnV2Actor(Actor):
     """A producer that uses transaction version 2."""
 
-    def __init__(self, options: ActorOptions, gate: Gate) -> None:
-        super().__init__(options, gate)
+    def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
+        super().__init__(options, breakpoints)
         self._producer = TxnV2Producer(options.address, options.name)
         self._transactions = 0
         self.journal.record_producer(options.incarnation)

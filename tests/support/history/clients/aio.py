@@ -16,8 +16,8 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.errors import KafkaError
 
 from tests.support.history.clients.base import (
-    POLL_S,
-    TRANSACTION_MS,
+    POLL_TIMEOUT_S,
+    TRANSACTION_TIMEOUT_MS,
     AbortableError,
     FatalClientError,
     InputRecord,
@@ -44,7 +44,7 @@ class AioClient(TransformClient):
         self._producer = AIOKafkaProducer(
             bootstrap_servers=options.bootstrap,
             transactional_id=options.worker,
-            transaction_timeout_ms=TRANSACTION_MS,
+            transaction_timeout_ms=TRANSACTION_TIMEOUT_MS,
             retry_backoff_ms=50,
         )
         await self._producer.start()
@@ -60,7 +60,7 @@ class AioClient(TransformClient):
         self._consumer.assign([TopicPartition(options.source, number) for number in range(options.partitions)])
 
     def poll(self, limit: int) -> list[InputRecord]:
-        found = self._call(self._consumer.getmany(timeout_ms=int(POLL_S * 1000), max_records=limit))
+        found = self._call(self._consumer.getmany(timeout_ms=int(POLL_TIMEOUT_S * 1000), max_records=limit))
         return [
             InputRecord(item.partition, item.offset, item.value.decode())
             for records in found.values()

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from tests.support.history.model import Partition
 
-SESSION_MS = 2000
-HEARTBEAT_MS = 300
-TRANSACTION_MS = 20000
-POLL_S = 0.1
+SESSION_TIMEOUT_MS = 2000
+HEARTBEAT_INTERVAL_MS = 300
+TRANSACTION_TIMEOUT_MS = 20000
+POLL_TIMEOUT_S = 0.1
 
 
 class AbortableError(Exception):
@@ -25,7 +25,7 @@ class FatalClientError(Exception):
 
 @dataclass(frozen=True)
 class TransformOptions:
-    """Connection options and identity of a worker process."""
+    """Connection options, topics and client ids of a worker process."""
 
     bootstrap: str
     source: str
@@ -33,7 +33,7 @@ class TransformOptions:
     partitions: int  # Partition count of both topics.
     group: str
     worker: str  # also its transactional id
-    incarnation: str  # unique to this process
+    incarnation: str  # The worker name plus a launch number, unique to this process.
     journal: str
     protocol: str = "classic"
     is_static: bool = False

@@ -8,10 +8,10 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from tests.support.history.clients.base import (
-    HEARTBEAT_MS,
-    POLL_S,
-    SESSION_MS,
-    TRANSACTION_MS,
+    HEARTBEAT_INTERVAL_MS,
+    POLL_TIMEOUT_S,
+    SESSION_TIMEOUT_MS,
+    TRANSACTION_TIMEOUT_MS,
     AbortableError,
     FatalClientError,
     InputRecord,
@@ -41,7 +41,12 @@ class ConfluentClient(TransformClient):
         super().__init__(options)
         shared = {"bootstrap.servers": options.bootstrap, "client.id": options.incarnation, **RECONNECT_CONFIG}
         self._producer = Producer(
-            {**shared, "transactional.id": options.worker, "transaction.timeout.ms": TRANSACTION_MS, "linger.ms": 2}
+            {
+                **shared,
+                "transactional.id": options.worker,
+                "transaction.timeout.ms": TRANSACTION_TIMEOUT_MS,
+                "linger.ms": 2,
+            }
         )
         call_with_retries(self._producer.init_transactions, CALL_TIMEOUT_S)
         settings: dict[str, Any] = {
@@ -53,26 +58,26 @@ class ConfluentClient(TransformClient):
             "enable.auto.commit": False,
         }
         if options.protocol == "classic":
-            settings |= {"session.timeout.ms": SESSION_MS, "heartbeat.interval.ms": HEARTBEAT_MS}
+            settings |= {"session.timeout.ms": SESSION_TIMEOUT_MS, "heartbeat.interval.ms": HEARTBEAT_INTERVAL_MS}
         if options.is_static:
             settings["group.instance.id"] = options.worker
         self._consumer = Consumer(settings)
         self._consumer.subscribe([options.source], on_assign=self._on_assign, on_revoke=self._on_revoke)
         # Partitions revoked during the current poll. Their records belong to the new owner.
-        self._lost: set[int] = set()
-        self._membership: Any = None
+        self._revoked: set[int] = set()
+        self._group_metadata: Any = None
 
     def _on_assign(self, _: Consumer, partitions: list[TopicPartition]) -> None:
         self.on_position_reset([(tp.topic, tp.partition) for tp in partitions])
         assign_explicitly(self._consumer, partitions, self.options.protocol)
 
     def _on_revoke(self, _: Consumer, partitions: list[TopicPartition]) -> None:
-        self._lost |= {tp.partition for tp in partitions}
+        self._revoked |= {tp.partition for tp in partitions}
 
     def poll(self, limit: int) -> list[InputRecord]:
         records: list[InputRecord] = []
-        self._lost.clear()
-        message = self._consumer.poll(POLL_S)
+        self._revoked.clear()
+        message = self._consumer.poll(POLL_TIMEOUT_S)
         while message is not None:
             error = message.error()
             if error is None:
@@ -82,15 +87,15 @@ class ConfluentClient(TransformClient):
             elif is_fatal(error):
                 raise FatalClientError(f"consumer: {error}")
             message = self._consumer.poll(0) if len(records) < limit else None
-        if self._lost:
+        if self._revoked:
             # A partition may have been reassigned at its committed offset, so discard this poll.
-            self._rewind_if_owned(records)
+            self._discard_polled_records(records)
             return []
         if records:
-            self._membership = self._consumer.consumer_group_metadata()
+            self._group_metadata = self._consumer.consumer_group_metadata()
         return records
 
-    def _rewind_if_owned(self, records: list[InputRecord]) -> None:
+    def _discard_polled_records(self, records: list[InputRecord]) -> None:
         if records:
             self.rewind()
 
@@ -110,7 +115,7 @@ class ConfluentClient(TransformClient):
 
     def send_offsets(self, offsets: Mapping[int, int]) -> None:
         positions = [TopicPartition(self.options.source, partition, offset) for partition, offset in offsets.items()]
-        call_with_retries(self._producer.send_offsets_to_transaction, positions, self._membership, CALL_TIMEOUT_S)
+        call_with_retries(self._producer.send_offsets_to_transaction, positions, self._group_metadata, CALL_TIMEOUT_S)
 
     def commit(self) -> None:
         call_with_retries(self._producer.commit_transaction, CALL_TIMEOUT_S)

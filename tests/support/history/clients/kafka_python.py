@@ -13,10 +13,10 @@ from kafka.errors import KafkaError, KafkaTimeoutError
 from kafka.structs import OffsetAndMetadata
 
 from tests.support.history.clients.base import (
-    HEARTBEAT_MS,
-    POLL_S,
-    SESSION_MS,
-    TRANSACTION_MS,
+    HEARTBEAT_INTERVAL_MS,
+    POLL_TIMEOUT_S,
+    SESSION_TIMEOUT_MS,
+    TRANSACTION_TIMEOUT_MS,
     AbortableError,
     FatalClientError,
     InputRecord,
@@ -52,7 +52,7 @@ class KafkaPythonClient(TransformClient):
             "retry_backoff_ms": 50,
         }
         self._producer = KafkaProducer(
-            **shared, transactional_id=options.worker, transaction_timeout_ms=TRANSACTION_MS, linger_ms=2
+            **shared, transactional_id=options.worker, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS, linger_ms=2
         )
         self._call(self._producer.init_transactions)
         self._consumer = KafkaConsumer(
@@ -62,17 +62,17 @@ class KafkaPythonClient(TransformClient):
             isolation_level="read_committed",
             auto_offset_reset="earliest",
             enable_auto_commit=False,
-            session_timeout_ms=SESSION_MS,
-            heartbeat_interval_ms=HEARTBEAT_MS,
+            session_timeout_ms=SESSION_TIMEOUT_MS,
+            heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS,
         )
         self._consumer.subscribe([options.source], listener=_RebalanceListener(self))
         # Work around a client race: a leader that joins before it has metadata never assigns partitions.
         self._consumer.partitions_for_topic(options.source)
-        self._membership: Any = None
+        self._group_metadata: Any = None
 
     def poll(self, limit: int) -> list[InputRecord]:
-        found = self._consumer.poll(timeout_ms=int(POLL_S * 1000), max_records=limit)
-        self._membership = self._consumer.group_metadata()
+        found = self._consumer.poll(timeout_ms=int(POLL_TIMEOUT_S * 1000), max_records=limit)
+        self._group_metadata = self._consumer.group_metadata()
         return [
             InputRecord(item.partition, item.offset, item.value.decode())
             for records in found.values()
@@ -93,13 +93,13 @@ class KafkaPythonClient(TransformClient):
         self._call(self._producer.flush)
 
     def send_offsets(self, offsets: Mapping[int, int]) -> None:
-        if self._membership.generation_id < 0:
+        if self._group_metadata.generation_id < 0:
             raise AbortableError("not a member of the group")
         positions = {
             TopicPartition(self.options.source, partition): OffsetAndMetadata(offset, "", -1)
             for partition, offset in offsets.items()
         }
-        self._call(self._producer.send_offsets_to_transaction, positions, self._membership)
+        self._call(self._producer.send_offsets_to_transaction, positions, self._group_metadata)
 
     def commit(self) -> None:
         self._call(self._producer.commit_transaction)

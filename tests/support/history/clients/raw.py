@@ -18,7 +18,10 @@ RETRIABLE_OFFSET_ERRORS = (88, 14, 15, 16)
 
 
 class RawTransformClient(TransformClient):
-    """The source has no transactions, so there are no aborted records to filter."""
+    """A consume-transform-produce client that sends raw protocol requests.
+
+    It does not filter aborted records, because the source topic is written without transactions.
+    """
 
     def __init__(self, options: TransformOptions) -> None:
         super().__init__(options)

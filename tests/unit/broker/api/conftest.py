@@ -14,5 +14,5 @@ from tests.support.partition_host import PartitionHost
 def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
     hosted = PartitionHost(tmp_path)
     yield hosted
-    hosted.pools.close()
+    hosted.executors.close()
     hosted.logs.close(clean=False)

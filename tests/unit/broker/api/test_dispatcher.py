@@ -26,8 +26,8 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest, ListGroupsR
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
 from tests.support.partition_host import LISTENER
 
-MUTES: list[int] = []
-CONNECTION: Any = SimpleNamespace(context=RequestContext(3, LISTENER, "10.0.0.9"), mute=MUTES.append)
+MUTE_DURATIONS_MS: list[int] = []
+CONNECTION: Any = SimpleNamespace(context=RequestContext(3, LISTENER, "10.0.0.9"), mute=MUTE_DURATIONS_MS.append)
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 """Key 16, version 0, correlation id 42, client id "app"."""
 
@@ -107,9 +107,9 @@ def test_none_result_sends_no_response(harness: DispatcherHarness) -> None:
 
 async def test_suspended_handler_is_returned_as_coroutine(harness: DispatcherHarness) -> None:
     harness.gate = asyncio.get_running_loop().create_future()
-    done, work = harness.run(LIST_GROUPS_V0)
+    done, coro = harness.run(LIST_GROUPS_V0)
     assert not done
-    task = asyncio.ensure_future(work)
+    task = asyncio.ensure_future(coro)
     await asyncio.sleep(0)
     assert not task.done()
     harness.gate.set_result(None)
@@ -117,7 +117,7 @@ async def test_suspended_handler_is_returned_as_coroutine(harness: DispatcherHar
 
 
 @pytest.mark.parametrize(
-    ("frame", "why"),
+    ("frame", "description"),
     [
         (b"", "no header"),
         (bytes.fromhex("0010 0000 0000"), "half a header"),
@@ -125,10 +125,10 @@ async def test_suspended_handler_is_returned_as_coroutine(harness: DispatcherHar
         (bytes.fromhex("0010 0004 0000002a 0000 00 ff"), "an array longer than the frame"),
     ],
 )
-def test_malformed_request_raises_protocol_error(harness: DispatcherHarness, frame: bytes, why: str) -> None:
+def test_malformed_request_raises_protocol_error(harness: DispatcherHarness, frame: bytes, description: str) -> None:
     with pytest.raises(ProtocolError):
         harness.run(frame)
-    assert harness.stats.rejected_frames + harness.stats.for_api("list_groups").malformed == 1, why
+    assert harness.stats.rejected_frames + harness.stats.for_api("list_groups").malformed == 1, description
     assert not harness.requests
 
 
@@ -203,9 +203,9 @@ def test_error_codes_are_counted_by_api(harness: DispatcherHarness) -> None:
 
 async def test_processing_and_wait_time_are_recorded_separately(harness: DispatcherHarness) -> None:
     harness.gate = asyncio.get_running_loop().create_future()
-    _, work = harness.run(LIST_GROUPS_V0)
+    _, coro = harness.run(LIST_GROUPS_V0)
     harness.gate.set_result(None)
-    await work
+    await coro
     stats = harness.stats.for_api("list_groups")
     assert stats.delayed is not None
     assert (stats.delayed.local_time.total, stats.delayed.wait_time.total) == (
@@ -232,8 +232,8 @@ DEFAULT_CLIENT = (("client-id", None),)
 
 @pytest.fixture
 def mutes() -> list[int]:
-    MUTES.clear()
-    return MUTES
+    MUTE_DURATIONS_MS.clear()
+    return MUTE_DURATIONS_MS
 
 
 def test_quota_violation_sets_throttle_time_and_mutes_connection(harness: DispatcherHarness, mutes: list[int]) -> None:
@@ -253,11 +253,11 @@ def test_version_without_throttle_field_still_mutes_connection(harness: Dispatch
     assert mutes == [1_000]
 
 
-@pytest.mark.parametrize(("at", "reported"), [(0, 1_000), (None, 0)])
+@pytest.mark.parametrize(("position", "reported"), [(0, 1_000), (None, 0)])
 def test_pre_encoded_response_gets_throttle_time_if_supported(
-    harness: DispatcherHarness, mutes: list[int], at: int | None, reported: int
+    harness: DispatcherHarness, mutes: list[int], position: int | None, reported: int
 ) -> None:
-    harness.make_response = lambda: EncodedResponse(encode_bytes(ListGroupsResponse(error_code=7), 1), at)
+    harness.make_response = lambda: EncodedResponse(encode_bytes(ListGroupsResponse(error_code=7), 1), position)
     harness.quotas.update_quotas({DEFAULT_CLIENT: {"request_percentage": 0.001}})
     response = decode(ListGroupsResponse, 1, harness.get_response(LIST_GROUPS_V1)[8:])
     assert (response.throttle_time_ms, response.error_code) == (reported, 7)
@@ -282,9 +282,9 @@ def test_a_client_without_a_quota_is_not_metered(harness: DispatcherHarness, mut
 async def test_suspended_request_is_throttled_for_processing_time(harness: DispatcherHarness, mutes: list[int]) -> None:
     harness.quotas.update_quotas({DEFAULT_CLIENT: {"request_percentage": 0.001}})
     harness.gate = asyncio.get_running_loop().create_future()
-    _, work = harness.run(LIST_GROUPS_V1)
+    _, coro = harness.run(LIST_GROUPS_V1)
     harness.gate.set_result(None)
-    response = decode(ListGroupsResponse, 1, b"".join(await work)[8:])
+    response = decode(ListGroupsResponse, 1, b"".join(await coro)[8:])
     assert response.throttle_time_ms == 1_000 and mutes == [1_000]
 
 
@@ -313,14 +313,14 @@ class FakeDelayedOperation(DelayedOperation):
         self.on_response, self.on_error = on_response, on_error
 
 
-def install_fast_path(bench: DispatcherHarness, outcome: Any) -> None:
+def install_fast_path(harness: DispatcherHarness, outcome: Any) -> None:
     """Serve ListGroups on a fast path that returns `outcome`."""
     fast_path = FastPath(lambda frame: (0, 42, "app"), lambda request, context: outcome)
     routes = {
-        ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, bench._handle, fast_path),
-        ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, bench._handle),
+        ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, harness._handle, fast_path),
+        ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, harness._handle),
     }
-    bench.dispatcher = RequestDispatcher(routes, bench.stats, bench.quotas, count(0, 1_000_000).__next__)
+    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, count(0, 1_000_000).__next__)
 
 
 def test_fast_path_buffers_are_sent_unchanged(harness: DispatcherHarness) -> None:
@@ -341,14 +341,14 @@ def test_delayed_request_is_counted_on_completion_or_failure(harness: Dispatcher
         fail_delayed_request=reported.append,
     )
     stats = harness.stats.for_api("list_groups")
-    for ended in (1, 2):
+    for completed_count in (1, 2):
         assert harness.dispatcher.execute(memoryview(LIST_GROUPS_V0), connection) == (False, delayed)
-        assert sum(stats.latency.counts) == ended - 1
-        if ended == 1:
+        assert sum(stats.latency.counts) == completed_count - 1
+        if completed_count == 1:
             delayed.on_response([b"later"])
         else:
             delayed.on_error(ValueError("broken"))
-        assert sum(stats.latency.counts) == ended
+        assert sum(stats.latency.counts) == completed_count
     assert reported[0] == [b"later"] and isinstance(reported[1], CloseConnection)
     assert (stats.failed, stats.received_bytes) == (1, 2 * len(LIST_GROUPS_V0))
     assert stats.delayed is not None and stats.delayed.wait_time.count == 2

@@ -40,7 +40,7 @@ def test_every_served_version_is_declared() -> None:
 
 
 @pytest.mark.parametrize(("first", "last"), [(2, 13), (3, 14), (9, 8)])
-def test_a_version_without_a_schema_is_noticed(first: int, last: int) -> None:
+def test_version_without_schema_is_detected(first: int, last: int) -> None:
     with pytest.raises(ValueError, match="PRODUCE"):
         validate_route_versions({ApiKey.PRODUCE: Route(ApiKey.PRODUCE, first, last, _handler)})
 
@@ -71,7 +71,7 @@ def test_only_produce_advertises_rejected_versions() -> None:
     assert [produce.supports(version) for version in (0, 2, 3, 13, 14)] == [False, False, True, True, False]
 
 
-ERRORS = (coordinator_errors, transaction_errors, partition_errors, metadata_errors, storage_errors)
+ERROR_MODULES = (coordinator_errors, transaction_errors, partition_errors, metadata_errors, storage_errors)
 UNMAPPED_ERRORS = (coordinator_errors.ApiError, transaction_errors.ProducerIdNeeded)
 """Exceptions that carry their own code or never reach a client."""
 
@@ -92,7 +92,12 @@ def list_leaf_exceptions(module: ModuleType) -> list[type[BaseException]]:
 
 @pytest.mark.parametrize(
     "failure",
-    [item for module in ERRORS for item in list_leaf_exceptions(module) if not issubclass(item, UNMAPPED_ERRORS)],
+    [
+        item
+        for module in ERROR_MODULES
+        for item in list_leaf_exceptions(module)
+        if not issubclass(item, UNMAPPED_ERRORS)
+    ],
 )
 def test_every_exception_has_an_error_code(failure: type[BaseException]) -> None:
     assert any(ancestor in ERROR_CODES for ancestor in failure.__mro__)

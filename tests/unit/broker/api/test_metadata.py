@@ -45,7 +45,9 @@ def metadata_request(*names: str, create: bool = True) -> MetadataRequest:
 
 
 @pytest.mark.parametrize("version", range(1, 14))
-async def test_null_means_all_topics_and_empty_none(send_request: SendRequest, api: MetadataApi, version: int) -> None:
+async def test_null_topic_list_returns_all_topics_and_empty_list_returns_none(
+    send_request: SendRequest, api: MetadataApi, version: int
+) -> None:
     response = await send_request(api, MetadataRequest(topics=None), version)
     assert sorted(t.name for t in response.topics) == ["a", "b"]
     assert [(b.node_id, b.host, b.port) for b in response.brokers] == [(NODE_ID, "127.0.0.1", 9092)]
@@ -73,8 +75,8 @@ async def test_partition_in_offline_directory_has_no_leader(
     send_request: SendRequest, api: MetadataApi, controller: Controller, node: Node
 ) -> None:
     await send_request(api, metadata_request("a"), 12)  # populate the cache, which must then be invalidated
-    lost = bytes([9]) * 16
-    await controller.handle_directories_offline([lost], {TopicPartition("a", 1): lost})
+    offline_dir_id = bytes([9]) * 16
+    await controller.handle_directories_offline([offline_dir_id], {TopicPartition("a", 1): offline_dir_id})
     topic = (await send_request(api, metadata_request("a"), 12)).topics[0]
     assert [(p.error_code, p.leader_id, p.leader_epoch, p.isr_nodes, p.offline_replicas) for p in topic.partitions] == [
         (0, NODE_ID, 0, [NODE_ID], []),
@@ -185,18 +187,18 @@ async def test_topic_cache_is_invalidated_when_topic_is_recreated(
 
 
 async def test_all_topics_response_is_encoded_once_per_image(api: MetadataApi, controller: Controller) -> None:
-    async def listing(version: int, listener: ListenerConfig = PLAINTEXT_LISTENER) -> object:
+    async def list_all_topics(version: int, listener: ListenerConfig = PLAINTEXT_LISTENER) -> object:
         context = RequestContext(1, listener, "127.0.0.1", 3, version, 7, "test")
         return await api.metadata(MetadataRequest(topics=None), context)
 
-    first = await listing(12)
-    assert await listing(12) is first
-    assert await listing(11) is not first
-    assert await listing(12, PLAINTEXT_LISTENER._replace(advertised_port=1)) is not first
+    first = await list_all_topics(12)
+    assert await list_all_topics(12) is first
+    assert await list_all_topics(11) is not first
+    assert await list_all_topics(12, PLAINTEXT_LISTENER._replace(advertised_port=1)) is not first
     await controller.create_topics([NewTopic("c", 1, 1)])
-    assert await listing(12) is not first
+    assert await list_all_topics(12) is not first
     for version in range(14):
-        await listing(version)
+        await list_all_topics(version)
     assert len(api._response_cache) <= MAX_CACHED_RESPONSES
 
 
@@ -215,11 +217,11 @@ def summarize_page(response) -> tuple[list[tuple[str, list[int]]], tuple[str, in
     return topics, None if cursor is None else (cursor.topic_name, cursor.partition_index)
 
 
-def page_request(limit: int, *names: str, at: tuple[str, int] | None = None) -> DescribeTopicPartitionsRequest:
+def page_request(limit: int, *names: str, cursor: tuple[str, int] | None = None) -> DescribeTopicPartitionsRequest:
     return DescribeTopicPartitionsRequest(
         topics=[TopicRequest(name=name) for name in names],
         response_partition_limit=limit,
-        cursor=None if at is None else RequestCursor(topic_name=at[0], partition_index=at[1]),
+        cursor=None if cursor is None else RequestCursor(topic_name=cursor[0], partition_index=cursor[1]),
     )
 
 
@@ -228,11 +230,11 @@ async def test_partitions_are_listed_page_by_page(
     send_request: SendRequest, api: MetadataApi, names: tuple[str, ...]
 ) -> None:
     assert summarize_page(await send_request(api, page_request(2, *names), 0)) == ([("a", [0, 1])], ("a", 2))
-    assert summarize_page(await send_request(api, page_request(2, *names, at=("a", 2)), 0)) == (
+    assert summarize_page(await send_request(api, page_request(2, *names, cursor=("a", 2)), 0)) == (
         [("a", [2]), ("b", [0])],
         ("b", 1),
     )
-    assert summarize_page(await send_request(api, page_request(2, *names, at=("b", 1)), 0)) == ([("b", [1])], None)
+    assert summarize_page(await send_request(api, page_request(2, *names, cursor=("b", 1)), 0)) == ([("b", [1])], None)
     assert summarize_page(await send_request(api, page_request(3, *names), 0)) == ([("a", [0, 1, 2])], ("b", 0))
     assert summarize_page(await send_request(api, page_request(0, *names), 0)) == ([("a", [0])], ("a", 1))
     assert summarize_page(await send_request(api, page_request(2000, *names), 0)) == (
@@ -242,7 +244,7 @@ async def test_partitions_are_listed_page_by_page(
 
 
 async def test_pagination_continues_after_cursor_topic_is_deleted(send_request: SendRequest, api: MetadataApi) -> None:
-    assert summarize_page(await send_request(api, page_request(9, at=("aa", 4)), 0)) == ([("b", [0, 1])], None)
+    assert summarize_page(await send_request(api, page_request(9, cursor=("aa", 4)), 0)) == ([("b", [0, 1])], None)
 
 
 async def test_unknown_topics_and_invalid_cursors(
@@ -251,7 +253,7 @@ async def test_unknown_topics_and_invalid_cursors(
     response = await send_request(api, page_request(9, "zz", "a b", "a"), 0)
     assert [(t.name, t.error_code) for t in response.topics] == [("a", 0), ("a b", 17), ("zz", 3)]
     assert response.topics[0].topic_authorized_operations == 3576
-    for request in (page_request(9, "a", at=("b", 0)), page_request(9, "a", at=("a", -1))):
+    for request in (page_request(9, "a", cursor=("b", 0)), page_request(9, "a", cursor=("a", -1))):
         assert [t.error_code for t in (await send_request(api, request, 0)).topics] == [42]
     assert "zz" not in controller.image.topics_by_name
 
@@ -260,12 +262,12 @@ async def test_listing_five_thousand_partitions_builds_each_topic_once(
     send_request: SendRequest, api: MetadataApi, controller: Controller
 ) -> None:
     await controller.create_topics([NewTopic(f"big{i}", 50, 1) for i in range(100)])
-    listing = api._topic_cache
-    first = listing.get_all(controller.image, include_operations=False)
-    again = listing.get_all(controller.image, include_operations=False)
+    cache = api._topic_cache
+    first = cache.get_all(controller.image, include_operations=False)
+    again = cache.get_all(controller.image, include_operations=False)
     assert all(x is y for x, y in zip(first, again, strict=True))
     await controller.create_topics([NewTopic("one-more", 1, 1)])
-    after = {t.name: t for t in listing.get_all(controller.image, include_operations=False)}
+    after = {t.name: t for t in cache.get_all(controller.image, include_operations=False)}
     assert all(after[t.name] is t for t in first)
 
 
@@ -281,8 +283,8 @@ async def test_auto_creation_respects_mutation_quota(send_request: SendRequest, 
 @pytest.mark.parametrize("version", range(14))
 async def test_throttle_time_can_be_set_in_encoded_response(api: MetadataApi, version: int) -> None:
     context = RequestContext(1, PLAINTEXT_LISTENER, "127.0.0.1", 3, version)
-    listing = await api.metadata(MetadataRequest(topics=None if version else []), context)
-    assert isinstance(listing, EncodedResponse)
-    reported = decode(MetadataResponse, version, listing.with_throttle_time(77).body)
+    response = await api.metadata(MetadataRequest(topics=None if version else []), context)
+    assert isinstance(response, EncodedResponse)
+    reported = decode(MetadataResponse, version, response.with_throttle_time(77).body)
     assert reported.throttle_time_ms == (77 if version >= 3 else 0)
-    assert replace(reported, throttle_time_ms=0) == decode(MetadataResponse, version, listing.body)
+    assert replace(reported, throttle_time_ms=0) == decode(MetadataResponse, version, response.body)

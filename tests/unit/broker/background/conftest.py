@@ -14,6 +14,6 @@ from tests.support.gated_io import GatedProduceHarness
 async def gated(tmp_path: Path) -> AsyncIterator[GatedProduceHarness]:
     gated = GatedProduceHarness(tmp_path / "a", tmp_path / "b")
     yield gated
-    gated.pools.open()
+    gated.executors.open()
     await gated.disk.close()
     gated.host.logs.close(clean=False)

@@ -24,15 +24,15 @@ from tests.support.partition_host import NOW_MS, PartitionHost
 
 class CheckpointHarness:
     def __init__(self, *directories: Path) -> None:
-        self.pools = Executors()
-        self.hosted = PartitionHost(*directories, pools=self.pools)
-        assert self.hosted.disk is not None
+        self.executors = Executors()
+        self.host = PartitionHost(*directories, executors=self.executors)
+        assert self.host.disk is not None
         self.checkpoints = CheckpointScheduler(
-            self.hosted.logs,
-            self.hosted.manager,
-            self.hosted.disk.flusher,
-            self.pools,
-            self.hosted.clock,
+            self.host.logs,
+            self.host.manager,
+            self.host.disk.flusher,
+            self.executors,
+            self.host.clock,
             LogManagerConfig(),
         )
 
@@ -41,8 +41,8 @@ class CheckpointHarness:
 async def harness(tmp_path: Path) -> AsyncIterator[CheckpointHarness]:
     harness = CheckpointHarness(tmp_path / "a", tmp_path / "b")
     yield harness
-    harness.pools.close()
-    harness.hosted.logs.close(clean=False)
+    harness.executors.close()
+    harness.host.logs.close(clean=False)
 
 
 def batch(**options: Any) -> bytearray:
@@ -54,7 +54,7 @@ def read_lines(directory: Path, name: str) -> list[str]:
 
 
 async def test_checkpointed_recovery_point_matches_flushed_offset(harness: CheckpointHarness, tmp_path: Path) -> None:
-    partition = harness.hosted.create("t")
+    partition = harness.host.create("t")
     partition.append(batch())
     await harness.checkpoints.flush()
     directory = Path(partition.log.path).parent
@@ -67,15 +67,15 @@ async def test_checkpointed_recovery_point_matches_flushed_offset(harness: Check
 
 
 async def test_recovery_point_is_checkpointed_after_roll(harness: CheckpointHarness) -> None:
-    partition = harness.hosted.create("t", config=LogConfig(segment_bytes=100))
+    partition = harness.host.create("t", config=LogConfig(segment_bytes=100))
     path = Path(partition.log.path).parent / "recovery-point-offset-checkpoint"
-    assert harness.hosted.disk is not None
+    assert harness.host.disk is not None
     partition.append(batch())
-    await harness.checkpoints.checkpoint_pending()
+    await harness.checkpoints.checkpoint_if_requested()
     assert not path.exists()
     partition.append(batch())
-    await harness.hosted.disk.flusher.close()
-    await harness.checkpoints.checkpoint_pending()
+    await harness.host.disk.flusher.close()
+    await harness.checkpoints.checkpoint_if_requested()
     assert path.read_text().splitlines() == ["0", "1", "t 0 1"]
 
 
@@ -88,19 +88,19 @@ class NoOpScheduler:
 
 @pytest.mark.parametrize("was_clean", [False, True])
 async def test_stale_entries_are_removed_after_unclean_shutdown(tmp_path: Path, was_clean: bool) -> None:
-    CheckpointHarness(tmp_path / "a", tmp_path / "b").hosted.logs.close(clean=was_clean)
+    CheckpointHarness(tmp_path / "a", tmp_path / "b").host.logs.close(clean=was_clean)
     stale = tmp_path / "a" / "replication-offset-checkpoint"
     stale.write_text("0\n1\nmoved 0 7\n")
     harness = CheckpointHarness(tmp_path / "a", tmp_path / "b")
     harness.checkpoints.start(NoOpScheduler())  # type: ignore[arg-type]
-    await harness.checkpoints.checkpoint_pending()
+    await harness.checkpoints.checkpoint_if_requested()
     assert ("moved 0 7" in stale.read_text()) is was_clean
-    harness.pools.close()
-    harness.hosted.logs.close(clean=False)
+    harness.executors.close()
+    harness.host.logs.close(clean=False)
 
 
 async def test_log_start_offset_inside_segment_is_checkpointed(harness: CheckpointHarness) -> None:
-    partition = harness.hosted.create("t")
+    partition = harness.host.create("t")
     for _ in range(3):
         partition.append(batch())
     partition.log.increment_log_start_offset(2)
@@ -111,10 +111,10 @@ async def test_log_start_offset_inside_segment_is_checkpointed(harness: Checkpoi
 async def test_failed_flush_takes_directory_offline_without_checkpoint(
     harness: CheckpointHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness.hosted.create("t", partitions=2)
-    for partition in harness.hosted.manager:
+    harness.host.create("t", partitions=2)
+    for partition in harness.host.manager:
         partition.append(batch())
-    failed, surviving = (harness.hosted.manager.get("t", index) for index in (0, 1))
+    failed, surviving = (harness.host.manager.get("t", index) for index in (0, 1))
     run = FlushPlan.run
 
     def failing_run(plan: FlushPlan) -> None:
@@ -124,7 +124,7 @@ async def test_failed_flush_takes_directory_offline_without_checkpoint(
 
     monkeypatch.setattr(FlushPlan, "run", failing_run)
     await harness.checkpoints.flush()
-    assert [remaining.tp for remaining in harness.hosted.manager] == [surviving.tp]
+    assert [remaining.tp for remaining in harness.host.manager] == [surviving.tp]
     assert surviving.log.recovery_point == 1
     assert read_lines(Path(surviving.log.path).parent, "recovery-point-offset-checkpoint") == [
         "0",
@@ -137,8 +137,8 @@ async def test_failed_flush_takes_directory_offline_without_checkpoint(
 async def test_failed_checkpoint_write_takes_directory_offline(
     harness: CheckpointHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness.hosted.create("t", partitions=2)
-    failing = harness.hosted.logs.dirs[0]
+    harness.host.create("t", partitions=2)
+    failing = harness.host.logs.dirs[0]
     write = LogDir.write_checkpoint
 
     def failing_write(log_dir: LogDir, name: str, offsets: Any) -> None:
@@ -149,31 +149,31 @@ async def test_failed_checkpoint_write_takes_directory_offline(
     monkeypatch.setattr(LogDir, "write_checkpoint", failing_write)
     await harness.checkpoints.checkpoint_high_watermarks()
     assert not failing.is_online
-    assert (len(harness.hosted.manager), harness.hosted.manager.offline_count) == (1, 1)
+    assert (len(harness.host.manager), harness.host.manager.offline_count) == (1, 1)
 
 
 async def test_deleted_files_are_unlinked_after_delay(harness: CheckpointHarness) -> None:
-    partition = harness.hosted.create("t")
+    partition = harness.host.create("t")
     directory = Path(partition.log.path).parent
-    harness.hosted.delete("t")
+    harness.host.delete("t")
     await harness.checkpoints.purge()
     assert [entry for entry in directory.iterdir() if entry.name.endswith("-delete")]
-    harness.hosted.clock.wall_ms += LogConfig().file_delete_delay_ms
+    harness.host.clock.wall_ms += LogConfig().file_delete_delay_ms
     await harness.checkpoints.purge()
     assert not [entry for entry in directory.iterdir() if entry.name.endswith("-delete")]
 
 
-@pytest.mark.parametrize("set_by_ms", [-31_536_000_000, 31_536_000_000])
-async def test_wall_clock_change_does_not_affect_deletion_delay(harness: CheckpointHarness, set_by_ms: int) -> None:
+@pytest.mark.parametrize("clock_jump_ms", [-31_536_000_000, 31_536_000_000])
+async def test_wall_clock_change_does_not_affect_deletion_delay(harness: CheckpointHarness, clock_jump_ms: int) -> None:
     config = LogConfig(segment_bytes=200, retention_bytes=0, file_delete_delay_ms=60_000)
-    deleted, surviving = harness.hosted.create("gone", config=config), harness.hosted.create("kept", config=config)
+    deleted, surviving = harness.host.create("gone", config=config), harness.host.create("kept", config=config)
     for _ in range(5):
         surviving.append(batch())
-    removal = surviving.log.delete_old_segments(NOW_MS)
-    assert removal is not None
-    removal.rename()
-    surviving.log.complete_deletion(removal)
-    harness.hosted.delete("gone")
+    deletion = surviving.log.delete_old_segments(NOW_MS)
+    assert deletion is not None
+    deletion.rename()
+    surviving.log.complete_deletion(deletion)
+    harness.host.delete("gone")
     directories = {Path(deleted.log.path).parent, Path(surviving.log.path)}
 
     def count_pending() -> int:
@@ -182,11 +182,11 @@ async def test_wall_clock_change_does_not_affect_deletion_delay(harness: Checkpo
 
     waiting = count_pending()
     assert waiting > 1
-    harness.hosted.clock.wall_offset_ms = set_by_ms
-    harness.hosted.clock.wall_ms += 59_999
+    harness.host.clock.wall_offset_ms = clock_jump_ms
+    harness.host.clock.wall_ms += 59_999
     await harness.checkpoints.purge()
     assert count_pending() == waiting
-    harness.hosted.clock.wall_ms += 1
+    harness.host.clock.wall_ms += 1
     await harness.checkpoints.purge()
     assert count_pending() == 0
 
@@ -194,7 +194,7 @@ async def test_wall_clock_change_does_not_affect_deletion_delay(harness: Checkpo
 async def test_deletion_is_synced_by_next_purge_off_the_event_loop(
     harness: CheckpointHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness.hosted.create("t", partitions=6)
+    harness.host.create("t", partitions=6)
     synced: list[tuple[str, bool]] = []
     loop_thread = threading.get_ident()
     sync_dir = PosixFileSystem.sync_dir
@@ -204,10 +204,10 @@ async def test_deletion_is_synced_by_next_purge_off_the_event_loop(
         sync_dir(fs, path)
 
     monkeypatch.setattr(PosixFileSystem, "sync_dir", recording_sync_dir)
-    harness.hosted.delete("t")
+    harness.host.delete("t")
     assert synced == []
     await harness.checkpoints.purge()
-    assert sorted(synced) == [(log_dir.path, False) for log_dir in harness.hosted.logs.dirs]
+    assert sorted(synced) == [(log_dir.path, False) for log_dir in harness.host.logs.dirs]
     await harness.checkpoints.purge()
     assert len(synced) == 2
 
@@ -215,25 +215,25 @@ async def test_deletion_is_synced_by_next_purge_off_the_event_loop(
 async def test_files_are_not_unlinked_before_rename_is_durable(
     harness: CheckpointHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness.hosted.default_config = LogConfig(file_delete_delay_ms=0)
-    partition = harness.hosted.create("t")
+    harness.host.default_config = LogConfig(file_delete_delay_ms=0)
+    partition = harness.host.create("t")
     directory = Path(partition.log.path).parent
 
     def failing_sync_dir(fs: PosixFileSystem, path: str) -> None:
         raise OSError(5, "I/O error")
 
     monkeypatch.setattr(PosixFileSystem, "sync_dir", failing_sync_dir)
-    harness.hosted.delete("t")
+    harness.host.delete("t")
     await harness.checkpoints.purge()
-    assert harness.hosted.failed_dirs == [str(directory)]
+    assert harness.host.failed_dirs == [str(directory)]
     (deleted,) = [entry for entry in directory.iterdir() if entry.name.endswith("-delete")]
     assert list(deleted.glob("*.log"))
 
 
 async def test_concurrent_purges_are_serialized(harness: CheckpointHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    harness.hosted.default_config = LogConfig(file_delete_delay_ms=0)
-    harness.hosted.create("t", partitions=8)
-    harness.hosted.delete("t")
+    harness.host.default_config = LogConfig(file_delete_delay_ms=0)
+    harness.host.create("t", partitions=8)
+    harness.host.delete("t")
     running, max_running = 0, 0
     purge = LogDeletionQueue.purge
 
@@ -248,14 +248,14 @@ async def test_concurrent_purges_are_serialized(harness: CheckpointHarness, monk
     monkeypatch.setattr(LogDeletionQueue, "purge", recording_purge)
     await asyncio.gather(*(harness.checkpoints.purge() for _ in range(8)), harness.checkpoints.after_retention_check())
     assert max_running == 1
-    assert harness.hosted.logs.deleted_logs.next_purge_ms() is None
+    assert harness.host.logs.deleted_logs.next_purge_ms() is None
 
 
 async def test_idle_producers_expire(harness: CheckpointHarness) -> None:
-    partition = harness.hosted.create("t")
+    partition = harness.host.create("t")
     partition.append(batch(producer_id=5, producer_epoch=0, base_sequence=0))
     harness.checkpoints.expire_producers()
     assert len(list(partition.log.active_producers())) == 1
-    harness.hosted.clock.wall_ms += 2 * 86_400_000
+    harness.host.clock.wall_ms += 2 * 86_400_000
     harness.checkpoints.expire_producers()
     assert list(partition.log.active_producers()) == []

@@ -49,23 +49,23 @@ class DirFailureHarness:
     def __init__(self, tmp_path: Path) -> None:
         self.fs = FaultyFS()
         self.good_dir, self.bad_dir = tmp_path / "good", tmp_path / "bad"
-        self.pools = Executors()
-        self.hosted = PartitionHost(self.good_dir, self.bad_dir, pools=self.pools, page_cache_bytes=0, fs=self.fs)
-        assert self.hosted.disk is not None
-        self.disk = self.hosted.disk
-        clock, config = self.hosted.clock, LogManagerConfig()
+        self.executors = Executors()
+        self.host = PartitionHost(self.good_dir, self.bad_dir, executors=self.executors, page_cache_bytes=0, fs=self.fs)
+        assert self.host.disk is not None
+        self.durability = self.host.disk
+        clock, config = self.host.clock, LogManagerConfig()
         self.checkpoints = CheckpointScheduler(
-            self.hosted.logs, self.hosted.manager, self.disk.flusher, self.pools, clock, config
+            self.host.logs, self.host.manager, self.durability.flusher, self.executors, clock, config
         )
-        self.retention = RetentionManager(self.hosted.manager, self.pools, clock, config, self.checkpoints)
+        self.retention = RetentionManager(self.host.manager, self.executors, clock, config, self.checkpoints)
         self.config = TWO_BATCHES
         self.good: Partition
         self.bad: Partition
 
     def create(self, config: LogConfig) -> None:
         self.config = config
-        self.hosted.create("t", partitions=2, config=config)
-        first, second = self.hosted.manager.get("t", 0), self.hosted.manager.get("t", 1)
+        self.host.create("t", partitions=2, config=config)
+        first, second = self.host.manager.get("t", 0), self.host.manager.get("t", 1)
         is_first_good = first.log.path.startswith(str(self.good_dir))
         self.good, self.bad = (first, second) if is_first_good else (second, first)
 
@@ -77,7 +77,7 @@ class DirFailureHarness:
     async def fetch(self, offset: int, isolation_level: int = 0) -> int:
         """Fetch from the failing partition and return the error code."""
         sessions = FetchSessionCache(10, lambda: 1, lambda: 0.0)
-        api = FetchApi(self.hosted.manager, self.hosted.image, sessions, LeaderHints(self.hosted.image), 1 << 20)
+        api = FetchApi(self.host.manager, self.host.image, sessions, LeaderHints(self.host.image), 1 << 20)
         request_partition = FetchPartition(
             partition=self.bad.tp.partition, fetch_offset=offset, partition_max_bytes=1 << 20
         )
@@ -95,7 +95,7 @@ class DirFailureHarness:
         return partition_response.error_code
 
     async def list_offsets_by_timestamp(self) -> int:
-        api = ListOffsetsApi(self.hosted.manager, self.pools)
+        api = ListOffsetsApi(self.host.manager, self.executors)
         request_partition = ListOffsetsPartition(partition_index=self.bad.tp.partition, timestamp=NOW_MS)
         request = ListOffsetsRequest(replica_id=-1, topics=[ListOffsetsTopic(name="t", partitions=[request_partition])])
         response = await api.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 5))
@@ -126,9 +126,9 @@ async def harness(tmp_path: Path) -> AsyncIterator[DirFailureHarness]:
     harness = DirFailureHarness(tmp_path)
     yield harness
     harness.fs.faults.clear()
-    await harness.disk.close()
-    harness.hosted.logs.close(clean=False)
-    harness.pools.close()
+    await harness.durability.close()
+    harness.host.logs.close(clean=False)
+    harness.executors.close()
 
 
 Action = Callable[[DirFailureHarness], Awaitable[object]]
@@ -158,28 +158,28 @@ async def append_idempotent(harness: DirFailureHarness) -> None:
         harness.produce(harness.bad, producer_id=8, producer_epoch=0, base_sequence=0)
 
 
-async def flush_a_new_epoch(harness: DirFailureHarness) -> None:
+async def flush_new_leader_epoch(harness: DirFailureHarness) -> None:
     with harness.faults_disabled():
         await flush(harness)
-    harness.hosted.set_leader("t", 1, 5)
+    harness.host.set_leader("t", 1, 5)
     await flush(harness)
 
 
-async def abort_a_transaction(harness: DirFailureHarness) -> None:
+async def abort_transaction(harness: DirFailureHarness) -> None:
     harness.produce(harness.bad, producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True)
     with pytest.raises(StorageFailure) as raised:
         append_marker(harness.bad.log, 7, is_abort=True)
     harness.bad.fail(raised.value)
 
 
-async def append_directly(harness: DirFailureHarness) -> None:
+async def append_with_direct_io(harness: DirFailureHarness) -> None:
     skip_if_in_memory(harness.bad_dir)
     harness.produce(harness.bad)
     with pytest.raises(PartitionOffline):
         await harness.bad.durability.wait_until_durable(1)
 
 
-async def append_to_the_next_segment_directly(harness: DirFailureHarness) -> None:
+async def roll_with_direct_io(harness: DirFailureHarness) -> None:
     with harness.faults_disabled():
         harness.produce(harness.bad, 2)
         await harness.bad.durability.wait_until_durable(2)
@@ -193,7 +193,7 @@ async def flush(harness: DirFailureHarness) -> None:
 
 async def write_back(harness: DirFailureHarness) -> None:
     harness.produce(harness.bad)
-    await harness.disk.writeback.close()
+    await harness.durability.writeback.close()
 
 
 async def fetch(harness: DirFailureHarness) -> None:
@@ -216,7 +216,7 @@ async def replay(harness: DirFailureHarness) -> None:
     with pytest.raises(StorageFailure):
         [
             batch
-            async for batch in InternalTopicLog("t", harness.hosted.manager, harness.pools.run_io).scan(
+            async for batch in InternalTopicLog("t", harness.host.manager, harness.executors.run_io).scan(
                 harness.bad.tp.partition
             )
         ]
@@ -228,13 +228,13 @@ async def apply_retention(harness: DirFailureHarness) -> None:
 
 
 async def delete(harness: DirFailureHarness) -> None:
-    harness.hosted.delete("t")
+    harness.host.delete("t")
     await harness.checkpoints.purge()
-    harness.hosted.create("t", partitions=2, incarnation=2)
+    harness.host.create("t", partitions=2, incarnation=2)
 
 
-async def delete_and_wait(harness: DirFailureHarness) -> None:
-    harness.hosted.default_config = harness.config
+async def delete_without_delay(harness: DirFailureHarness) -> None:
+    harness.host.default_config = harness.config
     await delete(harness)
 
 
@@ -245,15 +245,15 @@ async def checkpoint(harness: DirFailureHarness) -> None:
     await harness.checkpoints.checkpoint_log_start_offsets()
 
 
-async def create_another(harness: DirFailureHarness) -> None:
-    harness.hosted.create("u", partitions=2, config=LogConfig())
+async def create_another_topic(harness: DirFailureHarness) -> None:
+    harness.host.create("u", partitions=2, config=LogConfig())
     for number in range(2):
-        assert harness.hosted.manager.get("u", number).log.path.startswith(str(harness.good_dir))
+        assert harness.host.manager.get("u", number).log.path.startswith(str(harness.good_dir))
     assert not list(harness.bad_dir.glob("u-*")), "partially created logs must be removed"
 
 
 async def clean(harness: DirFailureHarness) -> None:
-    cleaning = CleanerHarness(harness.hosted)
+    cleaning = CleanerHarness(harness.host)
     with harness.faults_disabled():
         for _ in range(3):
             cleaning.fill(harness.bad)
@@ -271,18 +271,16 @@ CASES = {
     "roll: producer snapshot": Case("write_file", ".snapshot", append_idempotent),
     "roll: buffered offset index entries": Case("write", ".index", append, batches=2),
     "roll: buffered time index entries": Case("write", ".timeindex", append, batches=2),
-    "transaction index": Case("write", ".txnindex", abort_a_transaction),
-    "epoch file": Case("write_file", "leader-epoch-checkpoint.save.tmp", flush_a_new_epoch),
-    "epoch file: rename": Case("rename", "leader-epoch-checkpoint.save.tmp", flush_a_new_epoch),
+    "transaction index": Case("write", ".txnindex", abort_transaction),
+    "leader epoch checkpoint": Case("write_file", "leader-epoch-checkpoint.save.tmp", flush_new_leader_epoch),
+    "leader epoch checkpoint: rename": Case("rename", "leader-epoch-checkpoint.save.tmp", flush_new_leader_epoch),
     "flush": Case("sync", ".log", flush),
     "flush: index": Case("sync", ".index", flush),
     "flush: buffered index entries": Case("write", ".index", flush),
     "flush: directory": Case("sync_dir", "", flush),
     "write-back": Case("sync", ".log", write_back, replace(TWO_BATCHES, writeback_window_bytes=1)),
-    "direct write": Case("write", ".log", append_directly, LogConfig(preallocate=True, segment_bytes=1 << 20)),
-    "direct write: open": Case(
-        "open_direct", ".log", append_to_the_next_segment_directly, replace(TWO_BATCHES, preallocate=True)
-    ),
+    "direct write": Case("write", ".log", append_with_direct_io, LogConfig(preallocate=True, segment_bytes=1 << 20)),
+    "direct write: open": Case("open_direct", ".log", roll_with_direct_io, replace(TWO_BATCHES, preallocate=True)),
     "cleaning: read": Case("read", ".log", clean, COMPACT),
     "cleaning: write": Case("write", ".log.cleaned", clean, COMPACT),
     "cleaning: rename": Case("rename", ".log.cleaned", clean, COMPACT),
@@ -295,16 +293,16 @@ CASES = {
     "retention: unlink": Case("unlink", ".deleted", apply_retention, batches=5),
     "deletion: rename": Case("rename", "", delete),
     "deletion: sync": Case("sync_dir", "", delete),
-    "deletion: unlink": Case("unlink", ".log", delete_and_wait),
-    "deletion: list": Case("list_dir", "", delete_and_wait),
+    "deletion: unlink": Case("unlink", ".log", delete_without_delay),
+    "deletion: list": Case("list_dir", "", delete_without_delay),
     "recovery points": Case("write_file", "recovery-point-offset-checkpoint.tmp", checkpoint, batches=1),
     "high watermarks": Case("write_file", "replication-offset-checkpoint.tmp", checkpoint, batches=1),
     "high watermarks: rename": Case("rename", "replication-offset-checkpoint.tmp", checkpoint, batches=1),
     "high watermarks: sync": Case("sync_dir", "/bad", checkpoint, batches=1),
-    "log starts": Case("write_file", "log-start-offset-checkpoint.tmp", checkpoint, batches=1),
-    "creation of a log": Case("make_dirs", "u-1", create_another),
-    "creation of a log: full": Case("create", "", create_another, code=errno.ENOSPC),
-    "creation of a log: its id": Case("write_file", "partition.metadata.tmp", create_another),
+    "log start offsets": Case("write_file", "log-start-offset-checkpoint.tmp", checkpoint, batches=1),
+    "log creation": Case("make_dirs", "u-1", create_another_topic),
+    "log creation: full disk": Case("create", "", create_another_topic, code=errno.ENOSPC),
+    "log creation: partition.metadata": Case("write_file", "partition.metadata.tmp", create_another_topic),
 }
 
 
@@ -321,21 +319,21 @@ async def test_io_error_takes_only_affected_directory_offline(
     harness.bad.waiters.add(waiter)
     fault = harness.fs.inject_fault(case.operation, harness.bad_dir, case.suffix, code=case.code)
     await case.action(harness)
-    await harness.disk.flusher._tasks.join()
+    await harness.durability.flusher._tasks.join()
     assert fault.hit_count, "the operation was not reached"
-    assert harness.hosted.failed_dirs == [str(harness.bad_dir)]
+    assert harness.host.failed_dirs == [str(harness.bad_dir)]
     assert waiter.changed == {harness.bad}, "waiters must be woken"
     [line] = [record.getMessage() for record in caplog.records if "log directory offline" in record.getMessage()]
     assert f"dir={harness.bad_dir} partitions=" in line
     assert os.strerror(case.code) in line
-    assert "cannot " in line, "the operation"
-    if harness.hosted.manager.find(harness.good.tp) is harness.good:
+    assert "cannot " in line, "the log message must name the failed operation"
+    if harness.host.manager.find(harness.good.tp) is harness.good:
         harness.produce(harness.good, 3)
         await harness.checkpoints.flush()
-    assert harness.hosted.failed_dirs == [str(harness.bad_dir)]
+    assert harness.host.failed_dirs == [str(harness.bad_dir)]
     assert harness.open_paths() == []
     changes = len(harness.fs.changes)
-    harness.hosted.logs.close()
+    harness.host.logs.close()
     assert (harness.good_dir / ".kafka_cleanshutdown").exists()
     assert not (harness.bad_dir / ".kafka_cleanshutdown").exists()
     assert [path for _, path in harness.fs.changes[changes:] if path.startswith(str(harness.bad_dir))] == []
@@ -350,7 +348,7 @@ async def test_append_on_full_disk_is_rolled_back_and_acknowledged_data_survives
     harness.fs.inject_fault("write", harness.bad_dir, ".log", code=errno.ENOSPC)
     await append(harness)
     assert (log.log_end_offset, log.high_watermark) == (3, 3)
-    harness.hosted.logs.close()
+    harness.host.logs.close()
     restarted = PartitionHost(harness.good_dir, harness.bad_dir)
     assert restarted.logs.logs[tp].log_end_offset == 3
     restarted.logs.close(clean=False)
@@ -359,18 +357,18 @@ async def test_append_on_full_disk_is_rolled_back_and_acknowledged_data_survives
 async def test_directory_failure_during_bulk_creation_is_handled_on_event_loop(harness: DirFailureHarness) -> None:
     harness.create(LogConfig())
     harness.fs.inject_fault("make_dirs", harness.bad_dir, code=errno.ENOSPC)
-    topic = harness.hosted.current_image.topics_by_name["t"]
+    topic = harness.host.current_image.topics_by_name["t"]
     many = TopicImage("many", topic_id_for("many"), (topic.partitions[0],) * 8)
     delta = MetadataDelta(created_topics=(many,), created_partitions=tuple(iter_partitions(many)))
-    create = harness.hosted.manager.plan_log_creation(delta, harness.hosted.current_image)
+    create = harness.host.manager.plan_log_creation(delta, harness.host.current_image)
     assert create is not None
     failures = create()
     assert failures
-    assert harness.hosted.logs.dirs[1].is_online, "only the event loop may take it offline"
+    assert harness.host.logs.dirs[1].is_online, "only the event loop may take it offline"
     for failure in failures:
-        harness.hosted.manager.handle_storage_failure(failure)
-    assert harness.hosted.failed_dirs == [str(harness.bad_dir)]
-    harness.hosted.manager.publish(delta, harness.hosted.current_image)
+        harness.host.manager.handle_storage_failure(failure)
+    assert harness.host.failed_dirs == [str(harness.bad_dir)]
+    harness.host.manager.publish(delta, harness.host.current_image)
     assert all(
-        harness.hosted.manager.get("many", number).log.path.startswith(str(harness.good_dir)) for number in range(8)
+        harness.host.manager.get("many", number).log.path.startswith(str(harness.good_dir)) for number in range(8)
     )

@@ -30,18 +30,18 @@ class FakeController:
 class MonitorHarness:
     def __init__(self, tmp_path: Path) -> None:
         self.first, self.second = tmp_path / "a", tmp_path / "b"
-        self.hosted = PartitionHost(self.first, self.second)
-        self.hosted.create("t", partitions=4)
+        self.host = PartitionHost(self.first, self.second)
+        self.host.create("t", partitions=4)
         self.controller, self.reasons = FakeController(), list[str]()
         self.metadata_dir: LogDir | None = None
         self.reporter = LogDirReporter(
-            self.hosted.logs, lambda log_dir: log_dir is self.metadata_dir, self.reasons.append, 60_000
+            self.host.logs, lambda log_dir: log_dir is self.metadata_dir, self.reasons.append, 60_000
         )
-        self.reporter.attach(self.hosted.manager, cast(Any, self.controller))
-        self.monitor = LogDirMonitor(self.hosted.logs, self.reporter, Executors())
+        self.reporter.attach(self.host.manager, cast(Any, self.controller))
+        self.monitor = LogDirMonitor(self.host.logs, self.reporter, Executors())
 
     async def check_all(self) -> None:
-        for log_dir in self.hosted.logs.dirs:
+        for log_dir in self.host.logs.dirs:
             await self.monitor.check(log_dir)
 
 
@@ -52,7 +52,7 @@ def harness(tmp_path: Path) -> MonitorHarness:
 
 async def test_healthy_directories_stay_online_and_report_disk_space(harness: MonitorHarness) -> None:
     await harness.check_all()
-    assert harness.hosted.failed_dirs == []
+    assert harness.host.failed_dirs == []
     assert [log_dir.path for log_dir in harness.monitor.disk_space] == [str(harness.first), str(harness.second)]
     assert all(0 < space.usable_bytes <= space.total_bytes for space in harness.monitor.disk_space.values())
 
@@ -93,8 +93,8 @@ async def test_removed_or_replaced_directory_goes_offline(harness: MonitorHarnes
     damage(harness.second)
     await harness.check_all()
     await harness.check_all()
-    assert harness.hosted.failed_dirs == [str(harness.second)], "reported once"
-    assert (len(harness.hosted.manager), harness.hosted.manager.offline_count) == (2, 2)
+    assert harness.host.failed_dirs == [str(harness.second)], "the failure must be reported only once"
+    assert (len(harness.host.manager), harness.host.manager.offline_count) == (2, 2)
     assert [log_dir.path for log_dir in harness.monitor.disk_space] == [str(harness.first)]
 
 
@@ -103,21 +103,21 @@ async def test_statvfs_error_takes_directory_offline(harness: MonitorHarness, mo
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(PosixFileSystem, "space", space)
-    await harness.monitor.check(harness.hosted.logs.dirs[0])
-    assert harness.hosted.failed_dirs == [str(harness.first)]
+    await harness.monitor.check(harness.host.logs.dirs[0])
+    assert harness.host.failed_dirs == [str(harness.first)]
 
 
 async def test_separate_metadata_directory_is_monitored(harness: MonitorHarness, tmp_path: Path) -> None:
     metadata_dir = harness.metadata_dir = LogDir(PosixFileSystem(), str(tmp_path / "metadata"))
     metadata_dir.open()
-    metadata_dir.assign_identity("cluster", NODE_ID, SeededRng(1))
+    metadata_dir.init_meta_properties("cluster", NODE_ID, SeededRng(1))
     await harness.monitor.check(metadata_dir)
     shutil.rmtree(metadata_dir.path)
     await harness.monitor.check(metadata_dir)
     await harness.monitor.check(metadata_dir)
-    assert len(harness.reasons) == 1, "reported once"
+    assert len(harness.reasons) == 1, "the failure must be reported only once"
     assert metadata_dir.path in harness.reasons[0]
     assert harness.controller.fatal_error is metadata_dir.failure
-    assert harness.hosted.failed_dirs == []
+    assert harness.host.failed_dirs == []
     assert not metadata_dir.is_online
     metadata_dir.release()

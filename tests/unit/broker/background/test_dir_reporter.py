@@ -21,8 +21,8 @@ from tests.support.partition_host import PartitionHost
 class FakeController:
     """Records reports and responds when the test allows it."""
 
-    def __init__(self, hosted: PartitionHost) -> None:
-        self._hosted = hosted
+    def __init__(self, host: PartitionHost) -> None:
+        self._host = host
         self.offline: list[tuple[frozenset[bytes], dict[TopicPartition, bytes]]] = []
         self.assigned: list[dict[TopicPartition, bytes]] = []
         self.cordoned: list[list[bytes]] = []
@@ -32,7 +32,7 @@ class FakeController:
 
     @property
     def image(self) -> Any:
-        return self._hosted.current_image
+        return self._host.current_image
 
     async def handle_directories_offline(
         self, offline: Collection[bytes], assignments: dict[TopicPartition, bytes]
@@ -58,17 +58,17 @@ class FakeController:
 
 class ReporterHarness:
     def __init__(self, tmp_path: Path, timeout_ms: int = 60_000) -> None:
-        self.hosted = PartitionHost(*(tmp_path / name for name in "abc"))
-        self.hosted.create("t", partitions=3)
-        self.dirs = self.hosted.logs.dirs
+        self.host = PartitionHost(*(tmp_path / name for name in "abc"))
+        self.host.create("t", partitions=3)
+        self.dirs = self.host.logs.dirs
         self.reasons: list[str] = []
         self.shutdown_requested = asyncio.Event()
         self.metadata_dir = self.dirs[0]
         self.reporter = LogDirReporter(
-            self.hosted.logs, lambda log_dir: log_dir is self.metadata_dir, self._on_fatal_error, timeout_ms
+            self.host.logs, lambda log_dir: log_dir is self.metadata_dir, self._on_fatal_error, timeout_ms
         )
-        self.controller = FakeController(self.hosted)
-        self.reporter.attach(self.hosted.manager, cast(Any, self.controller))
+        self.controller = FakeController(self.host)
+        self.reporter.attach(self.host.manager, cast(Any, self.controller))
 
     def _on_fatal_error(self, reason: str) -> None:
         self.reasons.append(reason)
@@ -76,7 +76,7 @@ class ReporterHarness:
 
     async def fail(self, number: int) -> None:
         failure = StorageFailure("I/O error", self.dirs[number].path)
-        self.hosted.manager.handle_storage_failure(failure)
+        self.host.manager.handle_storage_failure(failure)
         self.reporter.on_dir_failure(self.dirs[number], failure)
         await asyncio.sleep(0)
 
@@ -105,7 +105,7 @@ async def test_second_report_includes_both_failed_directories(harness: ReporterH
 async def test_metadata_directory_failure_shuts_down_broker(harness: ReporterHarness) -> None:
     await harness.fail(0)
     assert harness.controller.offline == []
-    assert harness.controller.fatal_error is not None, "nothing more is written"
+    assert harness.controller.fatal_error is not None, "the controller must stop writing metadata"
     assert "metadata" in harness.reasons[0]
     assert "I/O error" in harness.reasons[0]
 
@@ -137,8 +137,8 @@ async def test_closed_controller_is_not_fatal(harness: ReporterHarness) -> None:
 
 
 async def test_new_replica_assignments_are_reported(harness: ReporterHarness) -> None:
-    created = tuple(iter_partitions(harness.hosted.current_image.topics_by_name["t"]))
-    harness.reporter.publish(MetadataDelta(created_partitions=created), harness.hosted.current_image)
+    created = tuple(iter_partitions(harness.host.current_image.topics_by_name["t"]))
+    harness.reporter.publish(MetadataDelta(created_partitions=created), harness.host.current_image)
     await asyncio.sleep(0)
     assert harness.controller.assigned == [
         {TopicPartition("t", number): harness.dirs[number].directory_id for number in range(3)}
@@ -152,15 +152,15 @@ CONFIG_DELTA = MetadataDelta(changed_configs=frozenset({(BROKER_RESOURCE, "1")})
 async def test_cordoned_directories_are_reported_when_they_may_have_changed(
     harness: ReporterHarness, delta: MetadataDelta
 ) -> None:
-    harness.hosted.logs.cordoned = frozenset({harness.dirs[1].path, "/unknown"})
-    harness.reporter.publish(delta, replace(harness.hosted.current_image, features={"metadata.version": 30}))
+    harness.host.logs.cordoned = frozenset({harness.dirs[1].path, "/unknown"})
+    harness.reporter.publish(delta, replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)
     assert harness.controller.cordoned == [[harness.dirs[1].directory_id]]
 
 
 async def test_cordoned_directories_are_not_reported_if_unchanged_or_unsupported(harness: ReporterHarness) -> None:
-    harness.reporter.publish(CONFIG_DELTA, replace(harness.hosted.current_image, features={"metadata.version": 29}))
-    harness.reporter.publish(MetadataDelta(), replace(harness.hosted.current_image, features={"metadata.version": 30}))
+    harness.reporter.publish(CONFIG_DELTA, replace(harness.host.current_image, features={"metadata.version": 29}))
+    harness.reporter.publish(MetadataDelta(), replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)
     assert harness.controller.cordoned == []
 
@@ -169,9 +169,9 @@ async def test_reports_to_closed_controller_are_dropped_silently(
     harness: ReporterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.controller.failure = ControllerClosed("closed")
-    created = tuple(iter_partitions(harness.hosted.current_image.topics_by_name["t"]))
+    created = tuple(iter_partitions(harness.host.current_image.topics_by_name["t"]))
     both = CONFIG_DELTA._replace(created_partitions=created)
-    harness.reporter.publish(both, replace(harness.hosted.current_image, features={"metadata.version": 30}))
+    harness.reporter.publish(both, replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert harness.controller.cordoned == [[]]

@@ -1,4 +1,7 @@
-"""Tests for direct writes to preallocated logs: acknowledgement, batching, failures and deletion."""
+"""Tests for direct writes to preallocated logs: acknowledgement, batching, failures and deletion.
+
+In the `gated` harness, each disk operation blocks until the test calls `release` (one operation) or `open` (all).
+"""
 
 from __future__ import annotations
 
@@ -45,11 +48,11 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
         0,
         set(),
     )
-    gated.pools.release()
+    gated.executors.release()
     assert await produce == [(0, 0)]
     assert (partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (1, {partition})
     assert not partition.durability.is_awaiting_disk(1)
-    assert gated.pools.executed == [str(Path(partition.log.path).parent)]
+    assert gated.executors.executed == [str(Path(partition.log.path).parent)]
 
 
 async def test_appends_during_write_are_batched(gated: GatedProduceHarness) -> None:
@@ -58,13 +61,13 @@ async def test_appends_during_write_are_batched(gated: GatedProduceHarness) -> N
     await run_event_loop()
     others = [gated.send("t") for _ in range(4)]
     await run_event_loop()
-    gated.pools.release()
+    gated.executors.release()
     await run_event_loop()
     assert first.done() and not any(task.done() for task in others)
     assert partition.log.high_watermark == 1
-    gated.pools.release()
+    gated.executors.release()
     assert [await task for task in others] == [[(0, 1)], [(0, 2)], [(0, 3)], [(0, 4)]]
-    assert len(gated.pools.executed) == 2
+    assert len(gated.executors.executed) == 2
     assert [header.base_offset for header in batch_headers(read_all(partition.log))] == [0, 1, 2, 3, 4]
 
 
@@ -73,7 +76,7 @@ async def test_roll_during_write_loses_no_data(gated: GatedProduceHarness) -> No
     produce = [gated.send("t") for _ in range(10)]
     await run_event_loop()
     assert partition.log.segment_count == 4
-    gated.pools.open()
+    gated.executors.open()
     assert [await task for task in produce] == [[(0, offset)] for offset in range(10)]
     await run_event_loop()
     assert [header.base_offset for header in batch_headers(read_all(partition.log))] == list(range(10))
@@ -91,7 +94,7 @@ async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     third, fourth = gated.send("t", acks=0), gated.send("t", acks=0)
     await run_event_loop()
     assert (third.done(), fourth.done(), partition.log.log_end_offset) == (False, False, 2)
-    gated.pools.open()
+    gated.executors.open()
     assert [await third, await fourth] == [[], []]
     await run_event_loop()
     assert (partition.log.high_watermark, partition.durability.has_append_capacity) == (4, True)
@@ -101,18 +104,18 @@ async def test_produce_waits_for_write_and_required_flush(gated: GatedProduceHar
     partition = gated.host.create("t", config=LogConfig(preallocate=True, flush_on_append=True))
     produce = gated.send("t")
     await run_event_loop()
-    assert len(gated.pools.waiting) == 1
-    gated.pools.release()
+    assert len(gated.executors.waiting) == 1
+    gated.executors.release()
     await run_event_loop()
     assert (produce.done(), partition.log.direct_writes.has_unwritten, partition.log.high_watermark) == (
         False,
         False,
         0,
     )
-    gated.pools.release()
+    gated.executors.release()
     assert await produce == [(0, 0)]
     assert (partition.log.recovery_point, partition.log.high_watermark) == (1, 1)
-    gated.pools.open()
+    gated.executors.open()
     await asyncio.gather(*(gated.send("t") for _ in range(5)))
     assert partition.log.recovery_point == partition.log.high_watermark == 6
 
@@ -124,18 +127,18 @@ async def test_checkpoint_flush_includes_buffered_data(gated: GatedProduceHarnes
     flushed = asyncio.create_task(gated.disk.flusher.flush(partition))
     await run_event_loop()
     assert not flushed.done()
-    gated.pools.open()
+    gated.executors.open()
     await asyncio.gather(produce, flushed)
     assert partition.log.recovery_point == 1
 
 
 async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=DIRECT)
-    log = InternalTopicLog("t", gated.host.manager, gated.pools.run_io)
+    log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
     await run_event_loop()
     assert not written.done()
-    gated.pools.release()
+    gated.executors.release()
     assert await written == 1
     assert partition.log.high_watermark == 1
 
@@ -155,7 +158,7 @@ async def test_failed_write_returns_storage_error_to_all_waiters(
     await run_event_loop()
     second = gated.send("t")
     await run_event_loop()
-    gated.pools.open()
+    gated.executors.open()
     storage_error = [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert [await first, await second] == [storage_error, storage_error]
     assert gated.host.failed_dirs == [str(Path(partition.log.path).parent)]
@@ -168,12 +171,12 @@ async def test_unexpected_write_exception_fails_waiters(
     gated.host.create("t", config=DIRECT)
 
     def broken(write: DirectWritePlan) -> None:
-        raise AssertionError("an invariant")
+        raise AssertionError("injected failure")
 
     monkeypatch.setattr(DirectWritePlan, "run", broken)
     produce = gated.send("t")
     await run_event_loop()
-    gated.pools.release()
+    gated.executors.release()
     assert await produce == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]
 
 
@@ -186,7 +189,7 @@ async def test_topic_deletion_during_write_fails_waiters_and_keeps_directory_onl
     gated.host.delete("t")
     unknown = [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     assert [await first, await second] == [unknown, unknown]
-    gated.pools.open()
+    gated.executors.open()
     await run_event_loop()
     assert gated.host.failed_dirs == []
 
@@ -203,7 +206,7 @@ async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness)
     subsequent = gated.send("t")
     await run_event_loop()
     assert (subsequent.done(), partition.can_append_inline) == (False, False)
-    gated.pools.open()
+    gated.executors.open()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
     await run_event_loop()
     assert partition.can_append_inline
@@ -218,6 +221,6 @@ async def test_close_waits_for_in_flight_write(gated: GatedProduceHarness) -> No
     closed = asyncio.create_task(gated.disk.close())
     await run_event_loop()
     assert not closed.done()
-    gated.pools.open()
+    gated.executors.open()
     await closed
     assert await produce == [(0, 0)]

@@ -1,4 +1,7 @@
-"""Tests for configured flushes: acknowledgement, visibility, batching, failures and deletion."""
+"""Tests for configured flushes: acknowledgement, visibility, batching, failures and deletion.
+
+In the `gated` harness, each disk operation blocks until the test calls `release` (one operation) or `open` (all).
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ async def test_append_is_acknowledged_and_visible_after_required_flush(gated: Ga
         0,
         set(),
     )
-    gated.pools.release()
+    gated.executors.release()
     assert await produce == [(0, 0)]
     assert (partition.log.recovery_point, partition.fetch_upper_bound(READ_UNCOMMITTED)) == (1, 1)
     assert waiter.changed == {partition}
@@ -46,10 +49,10 @@ async def test_append_is_acknowledged_and_visible_after_required_flush(gated: Ga
 
 async def test_sequential_appends_are_flushed_individually(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=ON_APPEND)
-    gated.pools.open()
+    gated.executors.open()
     for offset in range(5):
         assert await gated.send("t") == [(0, offset)]
-    assert len(gated.pools.executed) == 5
+    assert len(gated.executors.executed) == 5
 
 
 async def test_appends_during_flush_share_next_flush(gated: GatedProduceHarness) -> None:
@@ -58,36 +61,36 @@ async def test_appends_during_flush_share_next_flush(gated: GatedProduceHarness)
     await run_event_loop()
     others = [gated.send("t") for _ in range(4)]
     await run_event_loop()
-    gated.pools.release()
+    gated.executors.release()
     await run_event_loop()
     assert first.done() and not any(task.done() for task in others)
     assert partition.log.high_watermark == 1
-    gated.pools.release()
+    gated.executors.release()
     assert [await task for task in others] == [[(0, 1)], [(0, 2)], [(0, 3)], [(0, 4)]]
-    assert (len(gated.pools.executed), partition.log.recovery_point) == (2, 5)
+    assert (len(gated.executors.executed), partition.log.recovery_point) == (2, 5)
 
 
 async def test_appends_below_flush_messages_do_not_wait(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=flush_messages_config(3))
     assert [await gated.send("t"), await gated.send("t")] == [[(0, 0)], [(0, 1)]]
-    assert (partition.log.high_watermark, gated.pools.waiting) == (2, [])
+    assert (partition.log.high_watermark, gated.executors.waiting) == (2, [])
     third = gated.send("t")
     await run_event_loop()
     fourth = gated.send("t")  # needs no flush itself, but must not overtake the third
     await run_event_loop()
     assert (third.done(), fourth.done(), partition.log.high_watermark) == (False, False, 2)
-    gated.pools.release()
+    gated.executors.release()
     assert [await third, await fourth] == [[(0, 2)], [(0, 3)]]
     assert (partition.log.recovery_point, partition.log.high_watermark) == (3, 4)
-    assert len(gated.pools.executed) == 1
+    assert len(gated.executors.executed) == 1
 
 
 async def test_large_batch_triggers_single_flush(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=flush_messages_config(3))
     partition.append(build_batch([(b"k", b"v")] * 10, timestamp=NOW_MS))
-    gated.pools.open()
+    gated.executors.open()
     await partition.durability.wait_until_durable(10)
-    assert (partition.log.recovery_point, len(gated.pools.executed)) == (10, 1)
+    assert (partition.log.recovery_point, len(gated.executors.executed)) == (10, 1)
 
 
 async def test_acks_0_returns_immediately_but_is_invisible_until_flushed(gated: GatedProduceHarness) -> None:
@@ -95,7 +98,7 @@ async def test_acks_0_returns_immediately_but_is_invisible_until_flushed(gated: 
     assert await gated.send("t", acks=0) == []
     await run_event_loop()
     assert partition.log.high_watermark == 0
-    gated.pools.release()
+    gated.executors.release()
     await run_event_loop()
     assert partition.log.high_watermark == 1
 
@@ -106,11 +109,11 @@ async def test_partitions_of_one_request_are_flushed_concurrently(gated: GatedPr
     gated.host.create("v")
     produce = gated.send("t", "u", "v")
     await run_event_loop()
-    assert len(gated.pools.waiting) == 2
-    gated.pools.release()
+    assert len(gated.executors.waiting) == 2
+    gated.executors.release()
     await run_event_loop()
     assert not produce.done()
-    gated.pools.release()
+    gated.executors.release()
     assert await produce == [(0, 0), (0, 0), (0, 0)]
 
 
@@ -120,32 +123,32 @@ async def test_duplicate_batch_is_acknowledged_after_original_is_durable(gated: 
     both = [gated.send("t", batch=idempotent_batch) for _ in range(2)]
     await run_event_loop()
     assert not any(task.done() for task in both)
-    gated.pools.release()
+    gated.executors.release()
     assert [await task for task in both] == [[(0, 0)], [(0, 0)]]
     assert partition.log.log_end_offset == 1
 
 
 async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=ON_APPEND)
-    log = InternalTopicLog("t", gated.host.manager, gated.pools.run_io)
+    log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
     await run_event_loop()
     assert not written.done()
-    gated.pools.release()
+    gated.executors.release()
     assert await written == 1
     assert partition.log.high_watermark == 1
 
 
 async def test_coordinator_log_is_read_in_directory_executor(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("__consumer_offsets")
-    log = InternalTopicLog("__consumer_offsets", gated.host.manager, gated.pools.run_io)
+    log = InternalTopicLog("__consumer_offsets", gated.host.manager, gated.executors.run_io)
     await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS))
     first = asyncio.ensure_future(anext(log.scan(0)))
     await run_event_loop()
     assert not first.done()
-    gated.pools.release()
+    gated.executors.release()
     assert int.from_bytes((await first)[:8], "big") == 0
-    assert gated.pools.executed == [os.path.dirname(partition.log.path)]
+    assert gated.executors.executed == [os.path.dirname(partition.log.path)]
 
 
 async def test_failed_fsync_fails_all_waiters_and_is_not_retried(
@@ -163,7 +166,7 @@ async def test_failed_fsync_fails_all_waiters_and_is_not_retried(
     await run_event_loop()
     second = gated.send("t")
     await run_event_loop()
-    gated.pools.open()
+    gated.executors.open()
     storage_error = [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert [await first, await second] == [storage_error, storage_error]
     assert gated.host.failed_dirs == [str(Path(partition.log.path).parent)]
@@ -180,7 +183,7 @@ async def test_topic_deletion_during_flush_fails_waiters_and_keeps_directory_onl
     gated.host.delete("t")
     unknown = [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     assert [await first, await second] == [unknown, unknown]
-    gated.pools.open()
+    gated.executors.open()
     await run_event_loop()
     assert gated.host.failed_dirs == []
 
@@ -190,7 +193,7 @@ async def test_log_rename_during_flush_keeps_directory_online(gated: GatedProduc
     produce = gated.send("t")
     await run_event_loop()
     gated.host.logs.retire(partition.tp)
-    gated.pools.open()
+    gated.executors.open()
     await run_event_loop()
     assert gated.host.failed_dirs == []
     produce.cancel()
@@ -202,7 +205,7 @@ async def test_cancelled_waiter_does_not_affect_others(gated: GatedProduceHarnes
     await run_event_loop()
     cancelled.cancel()
     await run_event_loop()
-    gated.pools.release()
+    gated.executors.release()
     assert await remaining == [(0, 1)]
 
 
@@ -217,7 +220,7 @@ async def test_config_change_applies_to_next_append(gated: GatedProduceHarness) 
     subsequent = gated.send("t")
     await run_event_loop()
     assert (subsequent.done(), partition.log.high_watermark) == (False, 1)
-    gated.pools.release()
+    gated.executors.release()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
     assert await gated.send("t") == [(0, 3)]
     assert partition.can_append_inline
@@ -229,8 +232,8 @@ async def test_flush_ms_batches_appends_without_blocking_producers(gated: GatedP
     assert partition.log.high_watermark == 1
     await gated.send("t")
     await run_event_loop()
-    assert len(gated.pools.waiting) == 1
-    gated.pools.release()
+    assert len(gated.executors.waiting) == 1
+    gated.executors.release()
     await run_event_loop()
     assert partition.log.recovery_point == 2
     assert not gated.disk.flusher._timers
@@ -246,29 +249,29 @@ async def test_flush_ms_change_applies_to_unflushed_data(
     await gated.send("t")
     gated.host.configure("t", LogConfig(flush_ms=then_ms))
     await run_event_loop()
-    assert len(gated.pools.waiting) == (then_ms == 0)
-    gated.pools.open()
+    assert len(gated.executors.waiting) == (then_ms == 0)
+    gated.executors.open()
     await run_event_loop()
     assert partition.log.recovery_point == (then_ms == 0)
     assert len(gated.disk.flusher._timers) == (then_ms == 600_000)
 
 
 async def test_flush_scheduler_flushes_only_overdue_dirty_logs(gated: GatedProduceHarness) -> None:
-    flushes, clock = gated.disk.flusher, gated.host.clock
+    flusher, clock = gated.disk.flusher, gated.host.clock
     late = gated.host.create("late", config=LogConfig(flush_ms=1000))
     for name in ("soon", "never", "clean"):
         gated.host.create(name, config=LogConfig(flush_ms={"soon": 5000, "clean": 1000}.get(name, 2**63 - 1)))
     for name in ("late", "soon", "never"):
         await gated.send(name)
     clock.wall_ms += 999
-    flushes.flush_dirty_logs(list(gated.host.manager))
+    flusher.flush_dirty_logs(list(gated.host.manager))
     await run_event_loop()
-    assert gated.pools.waiting == []
+    assert gated.executors.waiting == []
     clock.wall_ms += 1
-    flushes.flush_dirty_logs(list(gated.host.manager))
+    flusher.flush_dirty_logs(list(gated.host.manager))
     await run_event_loop()
-    assert len(gated.pools.waiting) == 1
-    gated.pools.open()
+    assert len(gated.executors.waiting) == 1
+    gated.executors.open()
     await run_event_loop()
     assert late.log.recovery_point == 1
 
@@ -278,11 +281,11 @@ async def test_rolled_segment_is_flushed_in_background(gated: GatedProduceHarnes
     for offset in range(3):
         assert await gated.send("t") == [(0, offset)]
     assert partition.log.durability.sealed_end_offset == 2
-    gated.pools.open()
+    gated.executors.open()
     await run_event_loop()
     assert partition.log.recovery_point == 2
-    assert gated.disk.flusher.poll_sealed_flushed()
-    assert not gated.disk.flusher.poll_sealed_flushed()
+    assert gated.disk.flusher.poll_sealed_segments_flushed()
+    assert not gated.disk.flusher.poll_sealed_segments_flushed()
 
 
 async def test_close_waits_for_in_flight_flush(gated: GatedProduceHarness) -> None:
@@ -292,7 +295,7 @@ async def test_close_waits_for_in_flight_flush(gated: GatedProduceHarness) -> No
     closed = asyncio.create_task(gated.disk.close())
     await run_event_loop()
     assert not closed.done()
-    gated.pools.release()
+    gated.executors.release()
     await closed
     assert await produce == [(0, 0)]
 
@@ -303,10 +306,10 @@ async def test_unexpected_flush_exception_fails_waiters(
     gated.host.create("t", config=ON_APPEND)
 
     def broken(plan: FlushPlan) -> None:
-        raise AssertionError("an invariant")
+        raise AssertionError("injected failure")
 
     monkeypatch.setattr(FlushPlan, "run", broken)
     produce = gated.send("t")
     await run_event_loop()
-    gated.pools.release()
+    gated.executors.release()
     assert await produce == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]

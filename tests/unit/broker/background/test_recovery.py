@@ -49,17 +49,17 @@ class Startup:
         self.logs = LogManager(PosixFileSystem(), self.clock, SeededRng(1), [str(path) for path in paths])
         self.logs.open_dirs(1)
         self.scheduler = _Scheduler()
-        self.pools = Executors()
+        self.executors = Executors()
         self.recovery = LogRecoveryManager(
             self.logs,
-            self.pools,
+            self.executors,
             self.scheduler,  # type: ignore[arg-type]
             threads,
             self.clock.monotonic_ns,
         )
 
 
-def fill(*paths: Path, count: int = 20) -> None:
+def create_logs_and_crash(*paths: Path, count: int = 20) -> None:
     """Create logs of different sizes, then shut down uncleanly."""
     startup = Startup(*paths)
     startup.logs.load_all(lambda tp: CONFIG)
@@ -76,7 +76,7 @@ def snapshot_state(logs: LogManager) -> list[tuple[TopicPartition, str, int, int
 
 async def test_parallel_loading_matches_sequential_loading(tmp_path: Path) -> None:
     paths = [tmp_path / name for name in "abc"]
-    fill(*paths)
+    create_logs_and_crash(*paths)
     sequential = Startup(*paths)
     sequential.logs.load_all(lambda tp: CONFIG)
     expected, scanned = snapshot_state(sequential.logs), sequential.logs.stats.scanned_bytes
@@ -93,7 +93,7 @@ async def test_parallel_loading_matches_sequential_loading(tmp_path: Path) -> No
 
 
 async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    fill(tmp_path, count=3)
+    create_logs_and_crash(tmp_path, count=3)
     startup = Startup(tmp_path, threads=1)
     seen = []
 
@@ -108,15 +108,21 @@ async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCapt
     with caplog.at_level("INFO"):
         await startup.recovery.load(record_progress)
     size = len(batch())
-    prefix = f"dir={tmp_path} left={{}} of=3 scanned_bytes={{}} of_bytes={6 * size} rate_bytes_per_s={{}}"
+    prefix = (
+        f"dir={tmp_path} remaining_logs={{}} total_logs=3 scanned_bytes={{}} total_bytes={6 * size} "
+        f"rate_bytes_per_s={{}}"
+    )
     assert seen == [
         prefix.format(3, 0, 0),
-        prefix.format(2, size, size // 2) + " estimate_s=10",
-        prefix.format(1, 3 * size, size) + " estimate_s=3",
+        prefix.format(2, size, size // 2) + " eta_s=10",
+        prefix.format(1, 3 * size, size) + " eta_s=3",
     ]
     lines = [record.getMessage() for record in caplog.records]
     assert [line for line in lines if line.startswith("loading logs")] == [f"loading logs {line}" for line in seen]
-    assert f"logs loaded dir={tmp_path} count=3 clean=False scanned_bytes={6 * size} cut_bytes=0 took_s=3.000" in lines
+    assert (
+        f"logs loaded dir={tmp_path} count=3 clean=False scanned_bytes={6 * size} truncated_bytes=0 took_s=3.000"
+        in lines
+    )
     assert startup.scheduler.due[-1][2].is_cancelled
     assert startup.recovery.elapsed_seconds == 3.0
     startup.clock.wall_ms += 60_000
@@ -128,7 +134,7 @@ async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCapt
 async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, configured: int, closing: int
 ) -> None:
-    fill(tmp_path, count=closing)
+    create_logs_and_crash(tmp_path, count=closing)
     startup = Startup(tmp_path, threads=1)
     await startup.recovery.load(lambda tp: CONFIG)
     logs = list(startup.logs.logs.values())

@@ -27,37 +27,42 @@ DELAY_MS = 500
 
 class RetentionHarness:
     def __init__(self, *directories: Path, config: LogManagerConfig | None = None) -> None:
-        self.pools = Executors()
-        self.hosted = PartitionHost(*directories, pools=self.pools)
-        assert self.hosted.disk is not None
-        self.busy: set[TopicPartition] = set()
-        clock = self.hosted.clock
+        self.executors = Executors()
+        self.host = PartitionHost(*directories, executors=self.executors)
+        assert self.host.disk is not None
+        self.being_cleaned: set[TopicPartition] = set()
+        clock = self.host.clock
         config = config or LogManagerConfig()
         self.checkpoints = CheckpointScheduler(
-            self.hosted.logs, self.hosted.manager, self.hosted.disk.flusher, self.pools, clock, config
+            self.host.logs, self.host.manager, self.host.disk.flusher, self.executors, clock, config
         )
         self.retention = RetentionManager(
-            self.hosted.manager, self.pools, clock, config, self.checkpoints, is_cleaning=self.busy.__contains__
+            self.host.manager,
+            self.executors,
+            clock,
+            config,
+            self.checkpoints,
+            is_cleaning=self.being_cleaned.__contains__,
         )
 
     def create_filled_topic(self, name: str = "t", *, count: int = 3, **config: Any) -> Partition:
         """Create a topic with `count` single-batch segments, timestamped with the current time."""
         settings = {"retention_ms": RETENTION_MS, "file_delete_delay_ms": DELAY_MS, "segment_bytes": 100, **config}
-        partition = self.hosted.create(name, config=LogConfig(**settings))
+        partition = self.host.create(name, config=LogConfig(**settings))
         for _ in range(count):
-            partition.append(build_batch([(b"k", b"v" * 20)], timestamp=self.hosted.clock.wall_ms))
+            partition.append(build_batch([(b"k", b"v" * 20)], timestamp=self.host.clock.wall_ms))
         return partition
 
     def advance_clock(self, milliseconds: int) -> None:
-        self.hosted.clock.wall_ms += milliseconds
+        self.host.clock.wall_ms += milliseconds
 
 
 @pytest.fixture
 async def harness(tmp_path: Path) -> AsyncIterator[RetentionHarness]:
     harness = RetentionHarness(tmp_path / "a", tmp_path / "b")
     yield harness
-    harness.pools.close()
-    harness.hosted.logs.close(clean=False)
+    harness.executors.close()
+    harness.host.logs.close(clean=False)
 
 
 def file_names(partition: Partition, suffix: str) -> list[str]:
@@ -100,10 +105,10 @@ async def test_compacted_internal_topic_ignores_time_and_size_retention(harness:
 async def test_partition_is_skipped_during_compaction(harness: RetentionHarness) -> None:
     partition = harness.create_filled_topic(cleanup_policy=frozenset({"compact", "delete"}))
     harness.advance_clock(RETENTION_MS + 1)
-    harness.busy.add(partition.tp)
+    harness.being_cleaned.add(partition.tp)
     await harness.retention.run_once()
     assert partition.log.log_start_offset == 0
-    harness.busy.clear()
+    harness.being_cleaned.clear()
     await harness.retention.run_once()
     assert partition.log.log_start_offset == 3
 
@@ -140,8 +145,8 @@ async def test_disk_failure_does_not_stop_retention_in_other_directories(
 
     monkeypatch.setattr(PosixFileSystem, "rename", failing_rename)
     await harness.retention.run_once()
-    assert harness.hosted.failed_dirs == [str(Path(failed.log.path).parent)]
-    assert [partition.tp for partition in harness.hosted.manager] == [surviving.tp]
+    assert harness.host.failed_dirs == [str(Path(failed.log.path).parent)]
+    assert [partition.tp for partition in harness.host.manager] == [surviving.tp]
     assert surviving.log.log_start_offset == 3
 
 
@@ -156,16 +161,16 @@ async def test_failed_unlink_takes_directory_offline(
 
     monkeypatch.setattr(PosixFileSystem, "unlink", failing_unlink)
     await harness.retention.run_once()
-    assert harness.hosted.failed_dirs == [str(Path(partition.log.path).parent)]
+    assert harness.host.failed_dirs == [str(Path(partition.log.path).parent)]
 
 
 async def test_files_in_offline_directory_are_not_unlinked(harness: RetentionHarness) -> None:
     partition = harness.create_filled_topic()
     harness.advance_clock(RETENTION_MS + 1)
     await harness.retention.run_once()
-    log_dir = harness.hosted.logs.dir_for_partition(partition.tp)
+    log_dir = harness.host.logs.dir_for_partition(partition.tp)
     assert log_dir is not None
-    harness.hosted.logs.handle_log_dir_failure(log_dir, StorageFailure("I/O error", partition.log.path))
+    harness.host.logs.handle_log_dir_failure(log_dir, StorageFailure("I/O error", partition.log.path))
     harness.advance_clock(DELAY_MS)
     await harness.checkpoints.purge()
     assert file_names(partition, ".deleted")
@@ -177,12 +182,12 @@ async def test_log_start_offset_stays_checkpointed_until_segments_are_renamed(ha
     checkpoint = Path(partition.log.path).parent / "log-start-offset-checkpoint"
     await harness.checkpoints.checkpoint_log_start_offsets()
     assert checkpoint.read_text() == "0\n1\nt 0 2\n"
-    removal = partition.log.delete_old_segments(NOW_MS)
-    assert removal is not None
+    deletion = partition.log.delete_old_segments(NOW_MS)
+    assert deletion is not None
     await harness.checkpoints.checkpoint_log_start_offsets()
     assert checkpoint.read_text() == "0\n1\nt 0 2\n"
-    removal.rename()
-    partition.log.complete_deletion(removal)
+    deletion.rename()
+    partition.log.complete_deletion(deletion)
     await harness.checkpoints.checkpoint_log_start_offsets()
     assert checkpoint.read_text() == "0\n0\n"
 
@@ -196,14 +201,14 @@ async def test_zero_interval_checkpoints_log_start_offsets_after_each_check(
     partition.delete_records(2)
     await harness.retention.run_once()
     assert (tmp_path / "log-start-offset-checkpoint").exists() is is_written
-    harness.pools.close()
+    harness.executors.close()
 
 
 async def test_roll_failure_is_logged_and_does_not_affect_other_logs(
     harness: RetentionHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     stuck, other = harness.create_filled_topic("a"), harness.create_filled_topic("b")
-    harness.hosted.configure("a", LogConfig(retention_ms=RETENTION_MS, segment_bytes=100, segment_index_bytes=4))
+    harness.host.configure("a", LogConfig(retention_ms=RETENTION_MS, segment_bytes=100, segment_index_bytes=4))
     harness.advance_clock(RETENTION_MS + 1)
     await harness.retention.run_once()
     assert [record.getMessage().split(" reason")[0] for record in caplog.records if record.levelname == "ERROR"] == [
@@ -212,15 +217,15 @@ async def test_roll_failure_is_logged_and_does_not_affect_other_logs(
     assert (stuck.log.log_start_offset, other.log.log_start_offset) == (0, 3)
 
 
-async def test_pending_segments_are_retained_until_due(harness: RetentionHarness) -> None:
+async def test_segments_with_scheduled_records_are_retained_until_delivery_time(harness: RetentionHarness) -> None:
     partition = harness.create_filled_topic(count=3, retention_bytes=0, retention_ms=-1, delivery_mode="scheduled")
-    now_ms = harness.hosted.clock.wall_ms
+    now_ms = harness.host.clock.wall_ms
     for time_ms in (now_ms + 10_000, now_ms - 10_000, now_ms):
         partition.append(build_batch([(b"k", b"v" * 20)], timestamp=time_ms))
-    harness.hosted.timers.advance_ms(9_000)
+    harness.host.timers.advance_ms(9_000)
     await harness.retention.run_once()
     assert partition.log.log_start_offset == 3
-    harness.hosted.timers.advance_ms(1_250)
+    harness.host.timers.advance_ms(1_250)
     await harness.retention.run_once()
     assert partition.log.log_start_offset == 6
-    await harness.hosted.delivery_scheduler.close()
+    await harness.host.delivery_scheduler.close()

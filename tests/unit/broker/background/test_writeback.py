@@ -1,4 +1,8 @@
-"""Tests for writeback windows, append backpressure and ordering."""
+"""Tests for background writeback, append backpressure and ordering.
+
+A writeback syncs the log file after each window of appended data (`writeback_window_bytes`). In the `gated` harness,
+each disk operation blocks until the test calls `release` (one operation) or `open` (all).
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,11 @@ from odradek.storage.log.durability import WritebackPlan
 from tests.support.gated_io import GatedProduceHarness, run_event_loop
 from tests.support.partition_host import NOW_MS
 
-SIZE = len(build_batch([(b"k", b"v" * 20)], timestamp=NOW_MS))
-WINDOW = LogConfig(writeback_window_bytes=2 * SIZE)
+BATCH_BYTES = len(build_batch([(b"k", b"v" * 20)], timestamp=NOW_MS))
+TWO_BATCH_WINDOW = LogConfig(writeback_window_bytes=2 * BATCH_BYTES)
 
 
-async def fill(gated: GatedProduceHarness, windows: int) -> None:
+async def fill_windows(gated: GatedProduceHarness, windows: int) -> None:
     for _ in range(2 * windows):
         ((code, _),) = await gated.send("t")
         assert code == 0
@@ -27,120 +31,120 @@ async def fill(gated: GatedProduceHarness, windows: int) -> None:
 
 
 async def test_third_full_window_pauses_appends_until_sync_completes(gated: GatedProduceHarness) -> None:
-    partition = gated.host.create("t", config=WINDOW)
-    await fill(gated, 3)
-    assert len(gated.pools.waiting) == 2
+    partition = gated.host.create("t", config=TWO_BATCH_WINDOW)
+    await fill_windows(gated, 3)
+    assert len(gated.executors.waiting) == 2
     waiting = [gated.send("t") for _ in range(2)]
     await run_event_loop()
     assert not any(task.done() for task in waiting)
     assert (partition.log.log_end_offset, gated.disk.writeback.wait_count) == (6, 1)
-    gated.pools.release()
+    gated.executors.release()
     assert [await task for task in waiting] == [[(0, 6)], [(0, 7)]]
     assert partition.log.recovery_point == 0
 
 
 async def test_at_most_two_writebacks_in_flight_and_appends_stay_ordered(gated: GatedProduceHarness) -> None:
-    gated.host.create("t", config=WINDOW)
+    gated.host.create("t", config=TWO_BATCH_WINDOW)
     sent = [gated.send("t") for _ in range(40)]
     while not all(task.done() for task in sent):
         await run_event_loop()
         assert gated.disk.writeback.running_count <= 2
-        if gated.pools.waiting:
-            gated.pools.release()
+        if gated.executors.waiting:
+            gated.executors.release()
     assert [await task for task in sent] == [[(0, offset)] for offset in range(40)]
 
 
 async def test_paused_appends_resume_one_at_a_time(gated: GatedProduceHarness) -> None:
-    partition = gated.host.create("t", config=LogConfig(writeback_window_bytes=SIZE))
-    await fill(gated, 1)
+    partition = gated.host.create("t", config=LogConfig(writeback_window_bytes=BATCH_BYTES))
+    await fill_windows(gated, 1)
     assert partition.log.log_end_offset == 2
     assert await gated.send("t") == [(0, 2)]
     queued = [gated.send("t") for _ in range(10)]
     await run_event_loop()
     assert partition.log.log_end_offset == 3
-    gated.pools.release()
+    gated.executors.release()
     await run_event_loop()
     assert partition.log.log_end_offset == 4
-    gated.pools.open()
+    gated.executors.open()
     assert [await task for task in queued] == [[(0, offset)] for offset in range(3, 13)]
 
 
 async def test_other_partitions_do_not_wait(gated: GatedProduceHarness) -> None:
-    gated.host.create("t", config=WINDOW)
-    gated.host.create("u", config=WINDOW)
-    await fill(gated, 3)
+    gated.host.create("t", config=TWO_BATCH_WINDOW)
+    gated.host.create("u", config=TWO_BATCH_WINDOW)
+    await fill_windows(gated, 3)
     assert await gated.send("u") == [(0, 0)]
 
 
 async def test_coordinator_append_is_not_paused(gated: GatedProduceHarness) -> None:
-    partition = gated.host.create("t", config=WINDOW)
-    await fill(gated, 3)
-    log = InternalTopicLog("t", gated.host.manager, gated.pools.run_io)
+    partition = gated.host.create("t", config=TWO_BATCH_WINDOW)
+    await fill_windows(gated, 3)
+    log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
     assert await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)) == 7
     assert partition.log.high_watermark == 7
 
 
 async def test_multi_partition_request_completes_after_pause(gated: GatedProduceHarness) -> None:
-    gated.host.create("t", config=WINDOW)
-    gated.host.create("u", config=WINDOW)
-    await fill(gated, 3)
+    gated.host.create("t", config=TWO_BATCH_WINDOW)
+    gated.host.create("u", config=TWO_BATCH_WINDOW)
+    await fill_windows(gated, 3)
     both = gated.send("u", "t", acks=1)
     await run_event_loop()
     assert not both.done()
-    gated.pools.release()
+    gated.executors.release()
     assert await both == [(0, 0), (0, 6)]
 
 
 async def test_failed_writeback_takes_directory_offline(
     gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    partition = gated.host.create("t", config=WINDOW)
+    partition = gated.host.create("t", config=TWO_BATCH_WINDOW)
 
     def fail(plan: WritebackPlan) -> None:
         raise StorageFailure("I/O error", partition.log.path)
 
     monkeypatch.setattr(WritebackPlan, "run", fail)
-    await fill(gated, 3)
+    await fill_windows(gated, 3)
     waiting = gated.send("t")
     await run_event_loop()
-    gated.pools.open()
+    gated.executors.open()
     assert await waiting == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert len(gated.host.failed_dirs) == 1
     assert gated.disk.writeback.running_count == 0
 
 
 async def test_topic_deletion_fails_paused_appends(gated: GatedProduceHarness) -> None:
-    gated.host.create("t", config=WINDOW)
-    await fill(gated, 3)
+    gated.host.create("t", config=TWO_BATCH_WINDOW)
+    await fill_windows(gated, 3)
     waiting = gated.send("t")
     await run_event_loop()
     gated.host.delete("t")
     assert await waiting == [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
-    gated.pools.open()
+    gated.executors.open()
     await gated.disk.close()
     assert gated.host.failed_dirs == []
 
 
 async def test_cancelled_waiter_does_not_block_others(gated: GatedProduceHarness) -> None:
-    gated.host.create("t", config=WINDOW)
-    await fill(gated, 3)
+    gated.host.create("t", config=TWO_BATCH_WINDOW)
+    await fill_windows(gated, 3)
     cancelled, remaining = gated.send("t"), gated.send("t")
     await run_event_loop()
     cancelled.cancel()
-    gated.pools.release()
+    gated.executors.release()
     assert await asyncio.wait_for(remaining, 5) == [(0, 6)]
 
 
-async def test_synced_pages_over_budget_are_evicted_in_executor(gated: GatedProduceHarness) -> None:
+async def test_synced_pages_over_page_cache_limit_are_evicted_in_executor(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=LogConfig(writeback_window_bytes=8192))
     await gated.send("t", size=10_000)
     await run_event_loop()
-    gated.pools.open()
+    gated.executors.open()
     await gated.disk.close()
     ((path, position, size),) = gated.host.page_cache_evictions
     assert (path[-4:], position, size) == (".log", 0, 8192)
     assert gated.host.page_cache.dropped_bytes == 8192
-    assert gated.pools.executed[-1] == "page cache"
+    assert gated.executors.executed[-1] == "page cache"
 
 
 async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> None:
@@ -148,4 +152,4 @@ async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> Non
     for _ in range(20):
         await gated.send("t")
     await run_event_loop()
-    assert (gated.pools.waiting, gated.disk.writeback.running_count) == ([], 0)
+    assert (gated.executors.waiting, gated.disk.writeback.running_count) == ([], 0)

@@ -209,9 +209,9 @@ def test_clearing_eligible_leaders() -> None:
 def test_uninterpreted_records_are_retained_until_removed() -> None:
     token, controller = DelegationTokenRecord(token_id="t", owner="User:x"), RegisterControllerRecord(controller_id=1)
     image, _ = replay(EMPTY, token, controller)
-    assert list(image.retained.values()) == [token, controller]
+    assert list(image.uninterpreted_records.values()) == [token, controller]
     image, _ = replay(image, RemoveDelegationTokenRecord(token_id="t"))
-    assert list(image.retained.values()) == [controller]
+    assert list(image.uninterpreted_records.values()) == [controller]
 
 
 def test_acls_quotas_and_credentials_are_added_and_removed() -> None:

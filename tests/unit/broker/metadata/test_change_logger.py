@@ -108,7 +108,7 @@ def test_features_quotas_credentials_and_acls(harness: Harness) -> None:
         UserScramCredentialRecord(name="ann", mechanism=1, **password),
         AccessControlEntryRecord(**acl),
     ) == [
-        "feature changed feature=group.version level=0 before=1",
+        "feature changed feature=group.version level=0 previous_level=1",
         "quotas changed client-id=(default) user=ann producer_byte_rate=1024",
         "credential set user=ann mechanism=1",
         f"acl added {next(iter(harness.image.access.acls.values()))}",

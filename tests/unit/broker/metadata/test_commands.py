@@ -1,4 +1,4 @@
-"""Planning of controller commands, without a metadata log."""
+"""Validation of controller requests and the records they generate, without a metadata log."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -62,7 +62,7 @@ POLICY = TopicPolicy(
 )
 
 
-def ids() -> Callable[[], bytes]:
+def topic_id_generator() -> Callable[[], bytes]:
     numbers = count(1)
     return lambda: bytes([next(numbers)]) * 16
 
@@ -73,7 +73,7 @@ def image_with(*topics: NewTopic, log_dirs: tuple[bytes, ...] = (DIR,)) -> Metad
     registration = BrokerRegistration(1, bytes(16), (endpoint,), None, log_dirs)
     builder.replay(broker_record(new_broker_image(registration, 0)._replace(fenced=False)), 0)
     image, _ = builder.build(end_offset=1, epoch=1, timestamp_ms=0)
-    return replay(image, plan_create_topics(image, topics, POLICY, ids()).records)
+    return replay(image, plan_create_topics(image, topics, POLICY, topic_id_generator()).records)
 
 
 def replay(image: MetadataImage, records: list[Any]) -> MetadataImage:
@@ -84,14 +84,16 @@ def replay(image: MetadataImage, records: list[Any]) -> MetadataImage:
 
 
 def creation_error(topic: NewTopic, image: MetadataImage | None = None) -> Exception | None:
-    plan = plan_create_topics(image or image_with(), [topic], POLICY, ids())
+    plan = plan_create_topics(image or image_with(), [topic], POLICY, topic_id_generator())
     assert len(plan.result) == 1
     assert bool(plan.records) == (plan.result[0].error is None)
     return plan.result[0].error
 
 
 def test_records_are_ordered_topic_configs_partitions() -> None:
-    plan = plan_create_topics(image_with(), [NewTopic("t", 2, 1, configs=(("retention.ms", "5"),))], POLICY, ids())
+    plan = plan_create_topics(
+        image_with(), [NewTopic("t", 2, 1, configs=(("retention.ms", "5"),))], POLICY, topic_id_generator()
+    )
     assert [type(record) for record in plan.records] == [TopicRecord, ConfigRecord, PartitionRecord, PartitionRecord]
     topic = plan.result[0].topic
     assert topic is not None
@@ -101,7 +103,7 @@ def test_records_are_ordered_topic_configs_partitions() -> None:
 
 
 def test_defaults_come_from_the_broker() -> None:
-    result = plan_create_topics(image_with(), [NewTopic("t")], POLICY, ids()).result[0]
+    result = plan_create_topics(image_with(), [NewTopic("t")], POLICY, topic_id_generator()).result[0]
     assert result.topic is not None
     assert len(result.topic.partitions) == 3
 
@@ -150,20 +152,22 @@ def test_exactly_ten_thousand_partitions_are_allowed() -> None:
 
 def test_duplicate_name_is_rejected_and_other_topics_are_created() -> None:
     plan = plan_create_topics(
-        image_with(), [NewTopic("dup", 1, 1), NewTopic("ok", 1, 1), NewTopic("dup")], POLICY, ids()
+        image_with(), [NewTopic("dup", 1, 1), NewTopic("ok", 1, 1), NewTopic("dup")], POLICY, topic_id_generator()
     )
     assert [(r.name, str(r.error)) for r in plan.result] == [("dup", "Duplicate topic name."), ("ok", "None")]
     assert [r.name for r in plan.records if isinstance(r, TopicRecord)] == ["ok"]
 
 
 def test_colliding_names_in_one_request_are_rejected() -> None:
-    plan = plan_create_topics(image_with(), [NewTopic("a.b", 1, 1), NewTopic("a_b", 1, 1)], POLICY, ids())
+    plan = plan_create_topics(
+        image_with(), [NewTopic("a.b", 1, 1), NewTopic("a_b", 1, 1)], POLICY, topic_id_generator()
+    )
     assert [type(r.error) for r in plan.result] == [type(None), InvalidTopic]
 
 
 def test_manual_assignment_is_accepted() -> None:
     result = plan_create_topics(
-        image_with(), [NewTopic("t", assignments=((1, (1,)), (0, (1,))))], POLICY, ids()
+        image_with(), [NewTopic("t", assignments=((1, (1,)), (0, (1,))))], POLICY, topic_id_generator()
     ).result[0]
     assert result.topic is not None
     assert len(result.topic.partitions) == 2
@@ -331,27 +335,29 @@ def test_a_registration_carries_the_supported_features() -> None:
     ]
 
 
-CORDONED = POLICY._replace(accepts_replicas=lambda image: False)
+CORDONED_POLICY = POLICY._replace(accepts_replicas=lambda image: False)
 ALL_CORDONED_MESSAGE = "All brokers are currently fenced, or have all their log directories cordoned."
 
 
 @pytest.mark.parametrize("factor", [-1, 1, 2])
 def test_cordoned_broker_is_excluded_from_placement(factor: int) -> None:
-    [result] = plan_create_topics(image_with(), [NewTopic("t", 1, factor)], CORDONED, ids()).result
+    [result] = plan_create_topics(
+        image_with(), [NewTopic("t", 1, factor)], CORDONED_POLICY, topic_id_generator()
+    ).result
     assert isinstance(result.error, InvalidReplicationFactor)
     assert str(result.error) == f"Unable to replicate the partition {abs(factor)} time(s): {ALL_CORDONED_MESSAGE}"
 
 
 def test_cordoned_broker_accepts_manual_assignment() -> None:
     assigned = NewTopic("t", assignments=((0, (1,)),))
-    [result] = plan_create_topics(image_with(), [assigned], CORDONED, ids()).result
+    [result] = plan_create_topics(image_with(), [assigned], CORDONED_POLICY, topic_id_generator()).result
     assert result.error is None
 
 
 def test_create_partitions_on_cordoned_broker_requires_manual_assignment() -> None:
     image = image_with(NewTopic("t", 1, 1), NewTopic("u", 1, 1))
     requests = [NewPartitions("t", 2), NewPartitions("u", 2, ((1,),))]
-    rejected, accepted = plan_create_partitions(image, requests, CORDONED.cordoned_brokers(image)).result
+    rejected, accepted = plan_create_partitions(image, requests, CORDONED_POLICY.cordoned_brokers(image)).result
     assert isinstance(rejected.error, InvalidReplicationFactor)
     assert str(rejected.error) == ALL_CORDONED_MESSAGE
     assert accepted.error is None

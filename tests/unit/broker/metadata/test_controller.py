@@ -238,7 +238,7 @@ async def test_directories_are_recorded_without_a_new_leader_epoch(node: Node) -
     await controller.close()
 
 
-async def test_deletion_can_be_switched_off(node: Node) -> None:
+async def test_topic_deletion_can_be_disabled(node: Node) -> None:
     node.config = BrokerConfig(node_id=1, delete_topic_enable=False)
     controller = await node.start()
     with pytest.raises(TopicDeletionDisabled):

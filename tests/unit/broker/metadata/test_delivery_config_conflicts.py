@@ -26,13 +26,13 @@ CONFLICTING_CONFIGS = [
     ("log.message.timestamp.type", "message.timestamp.type", "LogAppendTime", "CreateTime"),
 ]
 
-either_request = pytest.mark.parametrize("altered", [change, replace_all])
-both_keys = pytest.mark.parametrize(("broker_key", "topic_key", "bad", "good"), CONFLICTING_CONFIGS)
-both_levels = pytest.mark.parametrize("broker", [BROKER, DEFAULTS])
+with_both_alter_apis = pytest.mark.parametrize("altered", [change, replace_all])
+with_each_conflicting_config = pytest.mark.parametrize(("broker_key", "topic_key", "bad", "good"), CONFLICTING_CONFIGS)
+with_broker_and_cluster_default = pytest.mark.parametrize("broker", [BROKER, DEFAULTS])
 
 
-@either_request
-@both_keys
+@with_both_alter_apis
+@with_each_conflicting_config
 def test_conflicting_topic_configs_are_rejected_in_either_order(altered, broker_key, topic_key, bad, good) -> None:
     assert isinstance(alter_error(altered(T, MODE, (topic_key, bad))), InvalidConfiguration)
     scheduled, conflicting = image_with(t=SCHEDULED), image_with(t={topic_key: bad})
@@ -41,15 +41,17 @@ def test_conflicting_topic_configs_are_rejected_in_either_order(altered, broker_
     assert alter_error(altered(T, MODE, (topic_key, good)), conflicting) is None
 
 
-@either_request
-@both_keys
-@both_levels
+@with_both_alter_apis
+@with_each_conflicting_config
+@with_broker_and_cluster_default
 def test_broker_config_is_rejected_if_scheduled_topic_inherits_it(
     altered, broker, broker_key, topic_key, bad, good
 ) -> None:
     rejected = alter_error(altered(broker, (broker_key, bad)), image_with(t=SCHEDULED))
     assert isinstance(rejected, InvalidConfiguration)
-    assert str(rejected).startswith("Topic t would inherit this: delivery.mode=scheduled is unsupported")
+    assert str(rejected).startswith(
+        "Topic t would inherit a conflicting config: delivery.mode=scheduled is unsupported"
+    )
     for unaffected in (
         image_with(),
         image_with(t={"delivery.mode": "immediate"}),
@@ -58,8 +60,8 @@ def test_broker_config_is_rejected_if_scheduled_topic_inherits_it(
         assert alter_error(altered(broker, (broker_key, bad)), unaffected) is None
 
 
-@both_keys
-@both_levels
+@with_each_conflicting_config
+@with_broker_and_cluster_default
 def test_topic_is_validated_against_inherited_broker_config(broker, broker_key, topic_key, bad, good) -> None:
     image, _ = apply_changes(image_with(), [change(broker, (broker_key, bad))])
     assert isinstance(alter_error(change(T, MODE), image), InvalidConfiguration)
@@ -69,7 +71,7 @@ def test_topic_is_validated_against_inherited_broker_config(broker, broker_key, 
     assert isinstance(alter_error(replace_all(T, MODE), image), InvalidConfiguration)
 
 
-@both_keys
+@with_each_conflicting_config
 def test_deleting_override_is_validated_against_exposed_default(broker_key, topic_key, bad, good) -> None:
     """The per-broker value masks a cluster-wide default that conflicts with scheduled delivery."""
     image, errors = apply_changes(
@@ -81,7 +83,7 @@ def test_deleting_override_is_validated_against_exposed_default(broker_key, topi
     assert alter_error(change(DEFAULTS, (broker_key, None, DELETE)), image) is None
 
 
-@both_keys
+@with_each_conflicting_config
 def test_entries_in_one_request_are_validated_cumulatively(broker_key, topic_key, bad, good) -> None:
     topic, broker = change(T, MODE), change(BROKER, (broker_key, bad))
     for first, second in ((topic, broker), (broker, topic)):

@@ -81,14 +81,14 @@ def test_failed_replica_leaves_isr_when_others_remain() -> None:
     assert partitions(failed)[0].isr == (2,)
 
 
-def test_unreported_replica_goes_offline_with_its_directory() -> None:
+def test_replica_with_stale_assignment_goes_offline_with_its_actual_directory() -> None:
     image = image_with(make_partition(UNASSIGNED), make_partition(A))
     failed = replay(image, plan_dirs_offline(image, NODE, {B}, assignments(t0=B, t1=B)).records)
     assert [(partition.leader, partition.directories) for partition in partitions(failed)] == [(-1, (B,)), (-1, (B,))]
 
 
 def test_replica_in_healthy_directory_keeps_leader_and_is_reassigned() -> None:
-    """A move was recorded, but its destination failed before the swap."""
+    """A log directory move was recorded, but its destination failed before the future log became current."""
     image = image_with(make_partition(B))
     failed = replay(image, plan_dirs_offline(image, NODE, {B}, assignments(t0=A)).records)
     served = partitions(failed)[0]
@@ -131,12 +131,12 @@ def test_registration_without_directories_treats_all_as_online() -> None:
     assert image.offline_replicas(partitions(image)[0]) == []
 
 
-def at_level(image: MetadataImage, level: int) -> MetadataImage:
+def with_metadata_version(image: MetadataImage, level: int) -> MetadataImage:
     return replay(image, [FeatureLevelRecord(name="metadata.version", feature_level=level)])
 
 
 def test_cordoned_directories_are_recorded_initially_and_on_change() -> None:
-    image = at_level(image_with(), 30)
+    image = with_metadata_version(image_with(), 30)
     for cordoned in ([], [A], [A, B], [B]):
         [record] = plan_cordon_directories(image, NODE, cordoned).records
         assert isinstance(record, BrokerRegistrationChangeRecord)
@@ -147,4 +147,4 @@ def test_cordoned_directories_are_recorded_initially_and_on_change() -> None:
 
 
 def test_cordoned_directories_are_not_recorded_below_level_30() -> None:
-    assert plan_cordon_directories(at_level(image_with(), 29), NODE, [A]).records == []
+    assert plan_cordon_directories(with_metadata_version(image_with(), 29), NODE, [A]).records == []

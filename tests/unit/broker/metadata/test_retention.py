@@ -42,7 +42,7 @@ def test_only_snapshot_is_never_deleted() -> None:
     assert snapshot_deletion_reason([], MetadataRetention(0, 0), log_size_bytes=100, now_ms=10_000) is None
 
 
-def names(node: Node, suffix: str) -> list[str]:
+def file_names(node: Node, suffix: str) -> list[str]:
     return sorted(path.name for path in node.log_path.glob("*" + suffix))
 
 
@@ -76,23 +76,23 @@ async def test_segments_before_oldest_snapshot_are_deleted_and_restart_succeeds(
     node.snapshot_policy = SnapshotPolicy(max_bytes=5_000, retention=ZERO_RETENTION)
     controller = await node.start()
     await churn_topics(controller, 20)
-    before = names(node, ".log")
-    assert len(before) > 3 and len(names(node, ".checkpoint")) > 2
+    before = file_names(node, ".log")
+    assert len(before) > 3 and len(file_names(node, ".checkpoint")) > 2
     await run_maintenance(controller)
-    [retained] = names(node, ".checkpoint")
+    [retained] = file_names(node, ".checkpoint")
     end = int(retained.split("-")[0])
-    after = names(node, ".log")
+    after = file_names(node, ".log")
     assert len(after) < len(before) and after == before[-len(after) :]
     # The segment containing the snapshot's end offset is kept, and earlier ones are deleted.
     assert int(after[0].split(".")[0]) <= end
     assert len(after) < 2 or int(after[1].split(".")[0]) > end
-    assert len(names(node, ".log.deleted")) == len(before) - len(after)
+    assert len(file_names(node, ".log.deleted")) == len(before) - len(after)
     clock.wall_ms += 999
     await run_maintenance(controller)
-    assert names(node, ".deleted")
+    assert file_names(node, ".deleted")
     clock.wall_ms += 1
     await run_maintenance(controller)
-    assert not names(node, ".deleted")
+    assert not file_names(node, ".deleted")
     await controller.create_topics([NewTopic("last", 1, 1)])
     expected = controller.image
     await controller.close()
@@ -129,12 +129,12 @@ async def test_snapshot_age_uses_last_record_timestamp(node: Node) -> None:
     await churn_topics(controller, 1)
     clock.wall_ms += 10_000
     await create_another_topic(controller)
-    retained = names(node, ".checkpoint")
+    retained = file_names(node, ".checkpoint")
     await run_maintenance(controller)
-    assert names(node, ".checkpoint") == retained
+    assert file_names(node, ".checkpoint") == retained
     clock.wall_ms += 1
     await run_maintenance(controller)
-    assert names(node, ".checkpoint") == retained[-1:]
+    assert file_names(node, ".checkpoint") == retained[-1:]
     await controller.close()
 
 
@@ -151,15 +151,15 @@ async def test_time_based_snapshot_requires_new_records(node: Node) -> None:
     await controller.create_topics([NewTopic("t", 1, 1)])
     clock.wall_ms += 59_999
     await run_maintenance(controller)
-    assert len(names(node, ".checkpoint")) == 1
+    assert len(file_names(node, ".checkpoint")) == 1
     clock.wall_ms += 1
     await run_maintenance(controller)
-    assert len(names(node, ".checkpoint")) == 2
+    assert len(file_names(node, ".checkpoint")) == 2
     clock.wall_ms += 60_000
     await run_maintenance(controller)
-    assert len(names(node, ".checkpoint")) == 2, "nothing has changed since"
+    assert len(file_names(node, ".checkpoint")) == 2, "no records were appended since the last snapshot"
     await controller.create_topics([NewTopic("u", 1, 1)])
-    assert controller._snapshot_task is not None, "it is due with the next change"
+    assert controller._snapshot_task is not None, "the first append after the interval triggers a snapshot"
     await controller._snapshot_task
     await controller.close()
 
@@ -184,11 +184,11 @@ async def test_gap_between_snapshot_and_log_start_is_rejected(node: Node, tmp_pa
     node.snapshot_policy = SnapshotPolicy(max_bytes=5_000, retention=ZERO_RETENTION)
     controller = await node.start()
     await churn_topics(controller, 20)
-    first = names(node, ".checkpoint")[0]
+    first = file_names(node, ".checkpoint")[0]
     content = (node.log_path / first).read_bytes()
     await run_maintenance(controller)
     await controller.close()
-    for name in names(node, ".checkpoint"):
+    for name in file_names(node, ".checkpoint"):
         (node.log_path / name).unlink()
     with pytest.raises(CorruptMetadata, match="no snapshot covers"):
         node.open_log().load()

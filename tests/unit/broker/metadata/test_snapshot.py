@@ -27,7 +27,7 @@ from odradek.protocol.stored.raft import VotersRecord, VotersVoter
 A, DIR = bytes([1]) * 16, bytes([9]) * 16
 
 
-def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> MetadataImage:
+def populated_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> MetadataImage:
     partition = PartitionImage(1, 4, 7, (1,), (1,), (DIR,), eligible_leader_replicas=(1,), last_known_elr=(1,))
     topic = TopicImage("t", A, (partition, partition._replace(leader=-1, isr=(), eligible_leader_replicas=())))
     broker = BrokerImage(
@@ -55,7 +55,7 @@ def rich_image(level: int = 29, cordoned: tuple[bytes, ...] | None = None) -> Me
             {("u", 2): ScramCredential(b"salt", b"stored", b"server", 8192)},
             {A: Acl(2, "t", 3, "User:x", "*", 3, 3)},
         ),
-        retained={("token", "t"): DelegationTokenRecord(token_id="t", owner="User:x")},
+        uninterpreted_records={("token", "t"): DelegationTokenRecord(token_id="t", owner="User:x")},
         end_offset=77,
         epoch=5,
         last_timestamp_ms=123,
@@ -74,7 +74,7 @@ def encode_image(image: MetadataImage, quorum: QuorumRecords | None = None) -> b
 
 
 def test_image_round_trips() -> None:
-    image = rich_image()
+    image = populated_image()
     voters = VotersRecord(voters=[VotersVoter(voter_id=1, voter_directory_id=DIR)])
     loaded, quorum = decode_snapshot(encode_image(image, QuorumRecords(1, voters)), SnapshotId(77, 5), "cluster")
     assert replace(loaded, features_epoch=0) == image
@@ -83,28 +83,28 @@ def test_image_round_trips() -> None:
 
 @pytest.mark.parametrize(("level", "expected"), [(29, None), (30, (DIR,))])
 def test_cordoned_directories_are_stored_from_level_30(level: int, expected: tuple[bytes, ...] | None) -> None:
-    loaded, _ = decode_snapshot(encode_image(rich_image(level, (DIR,))), SnapshotId(77, 5), "cluster")
-    assert loaded.brokers == rich_image(level, expected).brokers
+    loaded, _ = decode_snapshot(encode_image(populated_image(level, (DIR,))), SnapshotId(77, 5), "cluster")
+    assert loaded.brokers == populated_image(level, expected).brokers
 
 
 def test_the_metadata_version_is_the_first_record() -> None:
-    first = next(image_records(rich_image()))
+    first = next(image_records(populated_image()))
     assert first == FeatureLevelRecord(name="metadata.version", feature_level=29)
 
 
 def test_batches_are_control_data_control_with_offsets_from_zero() -> None:
-    headers = [header for _, header in iter_batches(encode_image(rich_image()))]
+    headers = [header for _, header in iter_batches(encode_image(populated_image()))]
     assert [header.is_control for header in headers] == [True, False, True]
     assert [header.base_offset for header in headers] == [0, 1, headers[1].next_offset]
     assert {header.partition_leader_epoch for header in headers} == {5}
 
 
 def test_truncated_or_corrupt_snapshot_is_rejected() -> None:
-    content = encode_image(rich_image())
-    *_, (footer_at, _) = iter_batches(content)
+    content = encode_image(populated_image())
+    *_, (footer_position, _) = iter_batches(content)
     damaged = bytearray(content)
     damaged[100] ^= 1
-    for broken in (content[:footer_at], content[:-1], bytes(damaged), b""):
+    for broken in (content[:footer_position], content[:-1], bytes(damaged), b""):
         with pytest.raises(CorruptMetadata):
             decode_snapshot(broken, SnapshotId(77, 5), "cluster")
 

@@ -18,7 +18,7 @@ class SamplerHarness:
         self.now_ns = 0
         self.sampler = TrafficSampler(self.traffic, self.stats, self.loop_monitor, lambda: self.now_ns)
 
-    def add(self, topic: str) -> TopicStats:
+    def add_topic(self, topic: str) -> TopicStats:
         return self.traffic.get_or_create(topic)
 
     async def take_sample(self, after_seconds: float) -> None:
@@ -32,7 +32,7 @@ def harness() -> SamplerHarness:
 
 
 async def test_rates_are_per_second_for_any_interval(harness: SamplerHarness) -> None:
-    stats = harness.add("t")
+    stats = harness.add_topic("t")
     assert harness.sampler.topic_rates("t") is None
     stats.messages_in, stats.bytes_in, stats.bytes_out = 50, 1000, 0
     await harness.take_sample(5)
@@ -43,23 +43,23 @@ async def test_rates_are_per_second_for_any_interval(harness: SamplerHarness) ->
 
 
 async def test_idle_or_unknown_topic_has_zero_rates(harness: SamplerHarness) -> None:
-    harness.add("t").bytes_in = 500
+    harness.add_topic("t").bytes_in = 500
     await harness.take_sample(5)
     await harness.take_sample(5)
     assert harness.sampler.topic_rates("t") == harness.sampler.topic_rates("other") == TopicRates(0, 0, 0)
 
 
 async def test_deleted_or_recreated_topic_never_gives_negative_rate(harness: SamplerHarness) -> None:
-    harness.add("t").bytes_in = 1000
-    harness.add("u")
+    harness.add_topic("t").bytes_in = 1000
+    harness.add_topic("u")
     await harness.take_sample(5)
     harness.traffic.remove_topic("t")
-    harness.add("u").bytes_in = 50
+    harness.add_topic("u").bytes_in = 50
     await harness.take_sample(5)
-    harness.add("t").bytes_in = 10
+    harness.add_topic("t").bytes_in = 10
     await harness.take_sample(5)
     harness.traffic.remove_topic("t")
-    harness.add("t").bytes_in = 5
+    harness.add_topic("t").bytes_in = 5
     await harness.take_sample(5)
     assert [sample.bytes_in for sample in harness.sampler.history] == [200, 10, 2, 0]
 
@@ -89,7 +89,7 @@ async def test_event_loop_stalls_are_counted(harness: SamplerHarness) -> None:
 
 
 async def test_history_is_bounded(harness: SamplerHarness) -> None:
-    stats = harness.add("t")
+    stats = harness.add_topic("t")
     for number in range(MAX_SAMPLES + 3):
         stats.bytes_in += 5 * number
         await harness.take_sample(5)
@@ -107,7 +107,7 @@ async def test_sampling_many_topics_yields_to_event_loop(
 
     monkeypatch.setattr("odradek.broker.monitoring.sampler.asyncio.sleep", sleep)
     for number in range(3 * TOPICS_PER_YIELD):
-        harness.add(f"t{number}").bytes_in = 1
+        harness.add_topic(f"t{number}").bytes_in = 1
     await harness.take_sample(5)
     assert sleeps == [0, 0, 0]
     assert harness.sampler.history[-1].bytes_in == pytest.approx(3 * TOPICS_PER_YIELD / 5)

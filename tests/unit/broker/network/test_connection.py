@@ -34,7 +34,12 @@ def frame(payload: bytes) -> bytes:
 
 
 class EchoDispatcher:
-    """Echoes each frame. Certain payload prefixes and suffixes trigger other behaviour."""
+    """Echoes each frame, unless its payload selects another behaviour.
+
+    Prefixes: "wait" suspends until its future in `gates` completes, "write" does the same and survives a disconnect,
+    "poll" becomes a delayed request, "close" closes the connection, "silent" has no response, and "file<N>" responds
+    with a file region of N bytes. The suffix "mute" mutes the connection.
+    """
 
     def __init__(self) -> None:
         self.seen: list[bytes] = []
@@ -52,7 +57,7 @@ class EchoDispatcher:
 
     def execute(self, data: memoryview, connection: Connection) -> tuple[bool, Any]:
         connection.context.survives_disconnect = bytes(data).startswith(b"write")
-        if bytes(data).startswith(b"park"):
+        if bytes(data).startswith(b"poll"):
             self.seen.append(bytes(data))
             self.delayed.append(FakeDelayedRequest())
             return False, self.delayed[-1]
@@ -69,7 +74,7 @@ class EchoDispatcher:
         if data.endswith(b"mute"):
             connection.mute(self.throttle_ms)
         if data.startswith(b"close"):
-            raise CloseConnection("asked to")
+            raise CloseConnection("close requested by the test")
         if data.startswith(b"silent"):
             return []
         if data.startswith(b"file"):
@@ -113,18 +118,18 @@ class FakePageLoader:
     def __init__(self, max_prefetch_bytes: int = 4 << 20) -> None:
         self.max_prefetch_bytes = max_prefetch_bytes
         self.loaded: list[tuple[int, int]] = []
-        self.hints: list[tuple[int, int]] = []
+        self.prefetched_ranges: list[tuple[int, int]] = []
         self.loading: asyncio.Future[None] | None = None
 
     async def load(self, region: Region, position: int, size: int, prefetch_end: int) -> None:
         self.loaded.append((position, size))
         if prefetch_end:
-            self.hints.append((position, prefetch_end))
+            self.prefetched_ranges.append((position, prefetch_end))
         if self.loading is not None:
             await self.loading
 
     def read_ahead(self, region: Region, position: int, end: int) -> None:
-        self.hints.append((position, end))
+        self.prefetched_ranges.append((position, end))
 
 
 class Peer:
@@ -209,21 +214,21 @@ async def test_pending_request_blocks_later_requests(peer: Peer) -> None:
 
 
 async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
-    await peer.send(frame(b"park") + frame(b"next"))
+    await peer.send(frame(b"poll") + frame(b"next"))
     await peer.wait_until(lambda: bool(peer.echo.delayed))
-    assert peer.echo.seen == [b"park"] and peer.connection.is_busy()
-    peer.connection.complete_delayed_request([frame(b"park")])
-    assert await peer.receive(16) == frame(b"park") + frame(b"next")
+    assert peer.echo.seen == [b"poll"] and peer.connection.is_busy()
+    peer.connection.complete_delayed_request([frame(b"poll")])
+    assert await peer.receive(16) == frame(b"poll") + frame(b"next")
     assert not peer.connection.is_busy()
 
 
 async def test_delayed_request_ends_on_failure_or_disconnect(peer: Peer) -> None:
-    await peer.send(frame(b"park"))
+    await peer.send(frame(b"poll"))
     await peer.wait_until(lambda: bool(peer.echo.delayed))
-    peer.connection.fail_delayed_request(CloseConnection("it cannot be answered"))
+    peer.connection.fail_delayed_request(CloseConnection("delayed request failed"))
     assert peer.closed == [peer.connection]
     other = Peer()
-    await other.send(frame(b"park"))
+    await other.send(frame(b"poll"))
     await other.wait_until(lambda: bool(other.echo.delayed))
     other.client_socket.close()
     await other.wait_until(lambda: other.closed == [other.connection])
@@ -413,7 +418,7 @@ async def test_mute_sends_current_response_and_pauses_processing(peer: Peer) -> 
     await peer.send(frame(b"four"))
     await asyncio.sleep(0.01)
     assert peer.echo.seen == [b"one", b"mute"]
-    assert peer.connection.is_busy(), "it is not idle"
+    assert peer.connection.is_busy(), "a muted connection must not count as idle"
 
 
 @pytest.mark.parametrize("first", [b"mute", b"wait mute"])
@@ -479,7 +484,7 @@ async def test_single_frame_response_survives_partial_send(peer: Peer) -> None:
     large = frame(bytes(100_000))
     await peer.send(large)
     await peer.wait_until(lambda: bool(peer.echo.seen))
-    assert peer.connection.is_busy(), "the socket took all of it"
+    assert peer.connection.is_busy(), "expected a partial send"
     await peer.send(frame(b"next"))
     assert await peer.receive(len(large) + 8) == large + frame(b"next")
 

@@ -17,52 +17,52 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.region import FileRegion
 
 
-async def test_load_hints_before_reading_and_prefetch_pins_file(
+async def test_load_calls_fadvise_before_reading_and_prefetch_keeps_file_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    done: list[tuple[str, int, int]] = []
+    calls: list[tuple[str, int, int]] = []
 
-    def note(kind: str, fd: int, position: int, size: int) -> None:
+    def record_call(kind: str, fd: int, position: int, size: int) -> None:
         assert threading.current_thread() is not threading.main_thread()
         assert fd >= 0
-        done.append((kind, position, size))
+        calls.append((kind, position, size))
 
-    monkeypatch.setattr(prefetch, "load", lambda *args: note("load", *args))
-    monkeypatch.setattr(prefetch, "advise_will_need", lambda *args: note("hint", *args))
+    monkeypatch.setattr(prefetch, "load", lambda *args: record_call("load", *args))
+    monkeypatch.setattr(prefetch, "advise_will_need", lambda *args: record_call("hint", *args))
     path = tmp_path / "log"
     path.write_bytes(bytes(100))
     file = PosixFileSystem().open(str(path))
     region = FileRegion(file, 0, 100)
-    pools, tasks = Executors(), TaskOwner("test")
-    loader = ExecutorPageLoader(pools, tasks, 10, pytest.fail)
+    executors, tasks = Executors(), TaskOwner("test")
+    loader = ExecutorPageLoader(executors, tasks, 10, pytest.fail)
     await loader.load(region, 5, 20, 45)
     await loader.load(region, 25, 20, 0)
-    assert done == [("hint", 5, 45), ("load", 5, 20), ("load", 25, 20)]
+    assert calls == [("hint", 5, 45), ("load", 5, 20), ("load", 25, 20)]
     loader.read_ahead(region, 45, 90)
     region.release()
     file.close()
     assert file.fd >= 0
     while len(tasks):
         await next(iter(tasks._tasks))
-    assert done[3:] == [("hint", 45, 90)]
+    assert calls[3:] == [("hint", 45, 90)]
     assert file.fd < 0
-    pools.close()
+    executors.close()
 
 
 async def test_read_error_is_reported_as_storage_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(fd: int, position: int, size: int) -> None:
+    def raise_io_error(fd: int, position: int, size: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(prefetch, "load", refuse)
+    monkeypatch.setattr(prefetch, "load", raise_io_error)
     path = tmp_path / "log"
     path.write_bytes(bytes(100))
     file = PosixFileSystem().open(str(path))
     region = FileRegion(file, 0, 100)
-    pools, failures = Executors(), []
-    loader = ExecutorPageLoader(pools, TaskOwner("test"), 10, failures.append)
+    executors, failures = Executors(), []
+    loader = ExecutorPageLoader(executors, TaskOwner("test"), 10, failures.append)
     with pytest.raises(StorageFailure, match="Input/output error"):
         await loader.load(region, 0, 100, 0)
     assert [failure.path for failure in failures] == [str(path)]
     region.release()
     file.close()
-    pools.close()
+    executors.close()

@@ -35,13 +35,13 @@ class Region:
 class FakePageLoader:
     def __init__(self, max_prefetch_bytes: int) -> None:
         self.max_prefetch_bytes = max_prefetch_bytes
-        self.hints: list[tuple[int, int]] = []
+        self.prefetched_ranges: list[tuple[int, int]] = []
 
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
-        raise AssertionError("the connection does this")
+        raise AssertionError("SendQueue must not call load()")
 
     def read_ahead(self, region: Any, position: int, end: int) -> None:
-        self.hints.append((position, end))
+        self.prefetched_ranges.append((position, end))
 
 
 class PrefetchHarness:
@@ -67,105 +67,107 @@ class PrefetchHarness:
 
     def send(self, position: int, size: int, *, is_cold: bool = False, fd: int | None = None) -> list[tuple[int, int]]:
         """Send a region and return the resulting (start, end) prefetch ranges, cold loads first."""
-        self.page_loader.hints.clear()
+        self.page_loader.prefetched_ranges.clear()
         self.is_cold = is_cold
         self.send_queue.add([Region(self.fd if fd is None else fd, position, size)])
-        hints = []
+        ranges = []
         while self.send_queue.flush() is SendStatus.COLD:
-            _, at, _ = self.send_queue.cold_range()
+            _, start, _ = self.send_queue.cold_range()
             end = self.send_queue.plan_prefetch()
-            hints += [(at, end)] if end else []
+            ranges += [(start, end)] if end else []
             self.send_queue.mark_loaded()
-        return hints + self.page_loader.hints
+        return ranges + self.page_loader.prefetched_ranges
 
 
 @pytest.fixture
-def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PrefetchHarness]:
-    rig = PrefetchHarness(tmp_path / "log", monkeypatch)
-    yield rig
-    for sock in (rig.client_socket, rig.server_socket):
+def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PrefetchHarness]:
+    harness = PrefetchHarness(tmp_path / "log", monkeypatch)
+    yield harness
+    for sock in (harness.client_socket, harness.server_socket):
         sock.close()
-    os.close(rig.fd)
+    os.close(harness.fd)
 
 
-def test_cached_read_does_not_prefetch(rig: PrefetchHarness) -> None:
+def test_cached_read_does_not_prefetch(harness: PrefetchHarness) -> None:
     for number in range(5):
-        assert rig.send(number * MIB, MIB) == []
-    assert rig.send_queue._prefetch_ends is None
+        assert harness.send(number * MIB, MIB) == []
+    assert harness.send_queue._prefetch_ends is None
 
 
-def test_cold_read_prefetches_twice_its_size(rig: PrefetchHarness) -> None:
-    assert rig.send(3 * MIB, MIB, is_cold=True) == [(3 * MIB, 5 * MIB)]
-    assert rig.send(20 * MIB, 3 * MIB, is_cold=True) == [(20 * MIB, 26 * MIB)]
+def test_cold_read_prefetches_twice_its_size(harness: PrefetchHarness) -> None:
+    assert harness.send(3 * MIB, MIB, is_cold=True) == [(3 * MIB, 5 * MIB)]
+    assert harness.send(20 * MIB, 3 * MIB, is_cold=True) == [(20 * MIB, 26 * MIB)]
 
 
-def test_prefetch_size_is_bounded(rig: PrefetchHarness) -> None:
-    assert rig.send(0, 8 * MIB, is_cold=True) == [(0, 12 * MIB)]
-    rig.page_loader.max_prefetch_bytes = 0
-    assert rig.send(30 * MIB, MIB, is_cold=True) == [(30 * MIB, 31 * MIB)]
+def test_prefetch_size_is_bounded(harness: PrefetchHarness) -> None:
+    assert harness.send(0, 8 * MIB, is_cold=True) == [(0, 12 * MIB)]
+    harness.page_loader.max_prefetch_bytes = 0
+    assert harness.send(30 * MIB, MIB, is_cold=True) == [(30 * MIB, 31 * MIB)]
 
 
-def test_prefetch_follows_sequential_reads_and_stops_on_seek(rig: PrefetchHarness) -> None:
-    rig.send(0, MIB, is_cold=True)
-    assert rig.send(MIB, MIB) == [(2 * MIB, 3 * MIB)]
-    assert rig.send(2 * MIB, MIB) == [(3 * MIB, 4 * MIB)]
-    assert rig.send(3 * MIB, 1000) == []
-    assert rig.send(3 * MIB + 1000, MIB) == [(4 * MIB, 5 * MIB + 1000)]
-    assert rig.send(30 * MIB, MIB) == []
-    assert rig.send(31 * MIB, MIB) == []
-    assert not rig.send_queue._prefetch_ends
+def test_prefetch_follows_sequential_reads_and_stops_on_seek(harness: PrefetchHarness) -> None:
+    harness.send(0, MIB, is_cold=True)
+    assert harness.send(MIB, MIB) == [(2 * MIB, 3 * MIB)]
+    assert harness.send(2 * MIB, MIB) == [(3 * MIB, 4 * MIB)]
+    assert harness.send(3 * MIB, 1000) == []
+    assert harness.send(3 * MIB + 1000, MIB) == [(4 * MIB, 5 * MIB + 1000)]
+    assert harness.send(30 * MIB, MIB) == []
+    assert harness.send(31 * MIB, MIB) == []
+    assert not harness.send_queue._prefetch_ends
 
 
 @pytest.mark.parametrize("size", [1000, MIB])
-def test_caught_up_consumer_does_not_prefetch(rig: PrefetchHarness, size: int) -> None:
-    os.truncate(rig.path, 2 * MIB)
-    rig.send(0, MIB, is_cold=True)
+def test_caught_up_consumer_does_not_prefetch(harness: PrefetchHarness, size: int) -> None:
+    os.truncate(harness.path, 2 * MIB)
+    harness.send(0, MIB, is_cold=True)
     for position in range(MIB, 5 * MIB, size):
-        os.truncate(rig.path, position + size)
-        assert rig.send(position, size) == []
-    assert not rig.send_queue._prefetch_ends
+        os.truncate(harness.path, position + size)
+        assert harness.send(position, size) == []
+    assert not harness.send_queue._prefetch_ends
 
 
-def test_small_reads_do_not_prefetch(rig: PrefetchHarness) -> None:
-    rig.send(0, MIB, is_cold=True)
-    assert not any(rig.send(MIB + number * 1000, 1000) for number in range(2000))
-    assert not rig.send_queue._prefetch_ends
+def test_small_reads_do_not_prefetch(harness: PrefetchHarness) -> None:
+    harness.send(0, MIB, is_cold=True)
+    assert not any(harness.send(MIB + number * 1000, 1000) for number in range(2000))
+    assert not harness.send_queue._prefetch_ends
 
 
-def test_zero_prefetch_limit_hints_only_requested_range(rig: PrefetchHarness) -> None:
-    rig.page_loader.max_prefetch_bytes = 0
-    rig.send(0, MIB, is_cold=True)
-    assert rig.send(MIB, MIB) == []
-    assert rig.send(2 * MIB, MIB, is_cold=True) == [(2 * MIB, 3 * MIB)]
+def test_zero_prefetch_limit_prefetches_only_requested_range(harness: PrefetchHarness) -> None:
+    harness.page_loader.max_prefetch_bytes = 0
+    harness.send(0, MIB, is_cold=True)
+    assert harness.send(MIB, MIB) == []
+    assert harness.send(2 * MIB, MIB, is_cold=True) == [(2 * MIB, 3 * MIB)]
 
 
-def test_partly_cached_region_prefetches_from_first_cold_chunk(rig: PrefetchHarness) -> None:
-    rig.is_cold = False
-    rig.send_queue.add([Region(rig.fd, 0, 3 * MIB)])
-    rig.send_queue._send_region(rig.send_queue._items[0])
-    rig.is_cold = True
-    assert rig.send_queue.flush() is SendStatus.COLD
-    assert rig.send_queue.cold_range()[1] == MIB
-    assert rig.send_queue.plan_prefetch() == 5 * MIB
+def test_partly_cached_region_prefetches_from_first_cold_chunk(harness: PrefetchHarness) -> None:
+    harness.is_cold = False
+    harness.send_queue.add([Region(harness.fd, 0, 3 * MIB)])
+    harness.send_queue._send_region(harness.send_queue._items[0])
+    harness.is_cold = True
+    assert harness.send_queue.flush() is SendStatus.COLD
+    assert harness.send_queue.cold_range()[1] == MIB
+    assert harness.send_queue.plan_prefetch() == 5 * MIB
 
 
-def test_prefetch_state_is_per_file_and_bounded(rig: PrefetchHarness) -> None:
-    files = [os.dup(rig.fd) for _ in range(MAX_PREFETCH_FILES + 10)]
+def test_prefetch_state_is_per_file_and_bounded(harness: PrefetchHarness) -> None:
+    files = [os.dup(harness.fd) for _ in range(MAX_PREFETCH_FILES + 10)]
     for fd in files:
-        assert rig.send(0, MIB, is_cold=True, fd=fd) == [(0, 2 * MIB)]
-    assert rig.send_queue._prefetch_ends is not None and len(rig.send_queue._prefetch_ends) == MAX_PREFETCH_FILES
-    assert rig.send(MIB, MIB, fd=files[0]) == []
-    assert rig.send(MIB, MIB, fd=files[-1]) == [(2 * MIB, 3 * MIB)]
+        assert harness.send(0, MIB, is_cold=True, fd=fd) == [(0, 2 * MIB)]
+    assert (
+        harness.send_queue._prefetch_ends is not None and len(harness.send_queue._prefetch_ends) == MAX_PREFETCH_FILES
+    )
+    assert harness.send(MIB, MIB, fd=files[0]) == []
+    assert harness.send(MIB, MIB, fd=files[-1]) == [(2 * MIB, 3 * MIB)]
     for fd in files:
         os.close(fd)
 
 
-def test_memory_region_skips_residency_check(rig: PrefetchHarness) -> None:
-    rig.is_cold = True
-    rig.send_queue.add([MemoryRegion(b"tail", 7)])
-    assert rig.send_queue.flush() is SendStatus.DRAINED
-    assert rig.client_socket.recv(10) == b"tail"
-    assert rig.residency_checks == 0
+def test_memory_region_skips_residency_check(harness: PrefetchHarness) -> None:
+    harness.is_cold = True
+    harness.send_queue.add([MemoryRegion(b"tail", 7)])
+    assert harness.send_queue.flush() is SendStatus.DRAINED
+    assert harness.client_socket.recv(10) == b"tail"
+    assert harness.residency_checks == 0
 
 
 def test_memory_regions_are_sent_in_order() -> None:
@@ -213,9 +215,9 @@ class SendfileSpy:
 
 @pytest.fixture
 def spy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SendfileSpy]:
-    small = SendfileSpy(tmp_path / "small", monkeypatch)
-    yield small
-    small.close()
+    sendfile_spy = SendfileSpy(tmp_path / "small", monkeypatch)
+    yield sendfile_spy
+    sendfile_spy.close()
 
 
 @pytest.mark.pure  # compiled modules cannot be monkeypatched
@@ -241,11 +243,11 @@ def test_regions_over_copy_limits_use_sendfile(spy: SendfileSpy) -> None:
 
 
 def test_small_uncached_region_is_not_copied(spy: SendfileSpy, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> int:
+    def raise_would_block(*_: object) -> int:
         raise BlockingIOError
 
     region = spy.region(0, 100)
-    monkeypatch.setattr(os, "preadv", refuse)
+    monkeypatch.setattr(os, "preadv", raise_would_block)
     spy.send_queue.add([region])
     assert spy.send_queue.flush() is SendStatus.COLD
     assert spy.send_queue.cold_range() == (region, 0, 100)

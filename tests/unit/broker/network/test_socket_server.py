@@ -119,241 +119,243 @@ class ServerHarness:
 
 
 @pytest.fixture
-async def rig() -> AsyncIterator[ServerHarness]:
-    rig = ServerHarness()
-    yield rig
-    for peer in rig.peers:
+async def harness() -> AsyncIterator[ServerHarness]:
+    harness = ServerHarness()
+    yield harness
+    for peer in harness.peers:
         peer.close()
-    rig.server.stop_accepting()
-    rig.echo.gate.cancel()
-    await rig.server.drain(1000)
-    await rig.scheduler.close()
+    harness.server.stop_accepting()
+    harness.echo.gate.cancel()
+    await harness.server.drain(1000)
+    await harness.scheduler.close()
 
 
-async def test_port_0_is_replaced_in_bound_and_advertised_address(rig: ServerHarness) -> None:
-    first, second = rig.open(listener("A"), listener("B", advertised=1234))
+async def test_port_0_is_replaced_in_bound_and_advertised_address(harness: ServerHarness) -> None:
+    first, second = harness.open(listener("A"), listener("B", advertised=1234))
     assert first.port == first.advertised_port > 0
     assert second.port > 0 and second.advertised_port == 1234
     assert (first.advertised_host, first.name) == ("broker.example", "A")
 
 
-async def test_connection_records_its_listener(rig: ServerHarness) -> None:
-    first, second = rig.open(listener("A"), listener("B"))
+async def test_connection_records_its_listener(harness: ServerHarness) -> None:
+    first, second = harness.open(listener("A"), listener("B"))
     for bound in (second, first):
-        assert await rig.round_trip(await rig.connect(bound), b"hello") == frame(b"hello")
-    assert rig.echo.listener_names == ["B", "A"]
+        assert await harness.round_trip(await harness.connect(bound), b"hello") == frame(b"hello")
+    assert harness.echo.listener_names == ["B", "A"]
 
 
-async def test_controller_listeners_use_separate_dispatcher(rig: ServerHarness) -> None:
-    bound = rig.bind(listener("A"), controller_listeners=(listener("C"),))
+async def test_controller_listeners_use_separate_dispatcher(harness: ServerHarness) -> None:
+    bound = harness.bind(listener("A"), controller_listeners=(listener("C"),))
     assert [item.name for item in bound] == ["A"]
-    (controllers,) = rig.server.controller_listeners
+    (controllers,) = harness.server.controller_listeners
     assert controllers.port
     controller_echo = EchoDispatcher()
-    rig.server.open(rig.echo, controller_echo)
+    harness.server.open(harness.echo, controller_echo)
     for item in (*bound, controllers):
-        assert await rig.round_trip(await rig.connect(item), b"hello") == frame(b"hello")
-    assert (rig.echo.listener_names, controller_echo.listener_names) == (["A"], ["C"])
+        assert await harness.round_trip(await harness.connect(item), b"hello") == frame(b"hello")
+    assert (harness.echo.listener_names, controller_echo.listener_names) == (["A"], ["C"])
 
 
-async def test_connections_are_refused_between_bind_and_open(rig: ServerHarness) -> None:
+async def test_connections_are_refused_between_bind_and_open(harness: ServerHarness) -> None:
     """Ports are bound early so that a second broker fails before it starts a long recovery."""
-    (bound,) = rig.bind()
+    (bound,) = harness.bind()
     with pytest.raises(ConnectionRefusedError):
-        await rig.connect(bound)
-    rig.server.open(rig.echo)
-    assert await rig.round_trip(await rig.connect(bound), b"hello") == frame(b"hello")
+        await harness.connect(bound)
+    harness.server.open(harness.echo)
+    assert await harness.round_trip(await harness.connect(bound), b"hello") == frame(b"hello")
 
 
-async def test_bind_error_identifies_listener_and_address(rig: ServerHarness) -> None:
-    (bound,) = rig.open()
+async def test_bind_error_identifies_listener_and_address(harness: ServerHarness) -> None:
+    (bound,) = harness.open()
     config = NetworkConfig(listeners=(listener("B", port=bound.port),))
-    second_server = SocketServer(config, rig.scheduler, UnusedPageLoader(), rates=rig.rates)
+    second_server = SocketServer(config, harness.scheduler, UnusedPageLoader(), rates=harness.rates)
     with pytest.raises(OSError, match=rf"listeners: B cannot bind 127\.0\.0\.1:{bound.port}"):
         second_server.bind()
 
 
-async def test_listen_error_identifies_listener_and_address(rig: ServerHarness) -> None:
-    (bound,) = rig.bind()
+async def test_listen_error_identifies_listener_and_address(harness: ServerHarness) -> None:
+    (bound,) = harness.bind()
     config = NetworkConfig(listeners=(listener("B", port=bound.port),))
-    second_server = SocketServer(config, rig.scheduler, UnusedPageLoader(), rates=rig.rates)
+    second_server = SocketServer(config, harness.scheduler, UnusedPageLoader(), rates=harness.rates)
     second_server.bind()
-    rig.server.open(rig.echo)
+    harness.server.open(harness.echo)
     with pytest.raises(
         OSError, match=rf"listeners: B cannot listen on 127\.0\.0\.1:{bound.port}: Address already in use"
     ):
-        second_server.open(rig.echo)
+        second_server.open(harness.echo)
     second_server.stop_accepting()
 
 
-async def test_max_connections_rejects_until_a_connection_closes(rig: ServerHarness) -> None:
-    (bound,) = rig.open(limits=ConnectionLimits(max_connections=2))
-    peers = [await rig.connect(bound) for _ in range(2)]
+async def test_max_connections_rejects_until_a_connection_closes(harness: ServerHarness) -> None:
+    (bound,) = harness.open(limits=ConnectionLimits(max_connections=2))
+    peers = [await harness.connect(bound) for _ in range(2)]
     for peer in peers:
-        await rig.round_trip(peer, b"hello")
-    assert await rig.is_closed(await rig.connect(bound))
-    assert (rig.server.connection_count, rig.server.accepted_count) == (2, 2)
+        await harness.round_trip(peer, b"hello")
+    assert await harness.is_closed(await harness.connect(bound))
+    assert (harness.server.connection_count, harness.server.accepted_count) == (2, 2)
     peers[0].close()
-    await rig.wait_until(lambda: rig.server.connection_count == 1)
-    assert await rig.round_trip(await rig.connect(bound), b"hello") == frame(b"hello")
-    assert rig.server.accepted_count == 3
+    await harness.wait_until(lambda: harness.server.connection_count == 1)
+    assert await harness.round_trip(await harness.connect(bound), b"hello") == frame(b"hello")
+    assert harness.server.accepted_count == 3
 
 
-async def test_updated_limits_apply_only_to_new_connections(rig: ServerHarness) -> None:
-    (bound,) = rig.open(limits=ConnectionLimits(max_connections=1))
-    first = await rig.connect(bound)
-    await rig.round_trip(first, b"hello")
-    rig.server.update_limits(ConnectionLimits(max_connections=2))
-    assert await rig.round_trip(await rig.connect(bound), b"hello") == frame(b"hello")
-    rig.server.update_limits(ConnectionLimits(max_connections=9, max_connections_per_ip_overrides=(("127.0.0.1", 1),)))
-    assert await rig.is_closed(await rig.connect(bound))
-    assert await rig.round_trip(first, b"hello") == frame(b"hello")
+async def test_updated_limits_apply_only_to_new_connections(harness: ServerHarness) -> None:
+    (bound,) = harness.open(limits=ConnectionLimits(max_connections=1))
+    first = await harness.connect(bound)
+    await harness.round_trip(first, b"hello")
+    harness.server.update_limits(ConnectionLimits(max_connections=2))
+    assert await harness.round_trip(await harness.connect(bound), b"hello") == frame(b"hello")
+    harness.server.update_limits(
+        ConnectionLimits(max_connections=9, max_connections_per_ip_overrides=(("127.0.0.1", 1),))
+    )
+    assert await harness.is_closed(await harness.connect(bound))
+    assert await harness.round_trip(first, b"hello") == frame(b"hello")
 
 
-async def test_per_ip_limit_overrides(rig: ServerHarness) -> None:
-    (bound,) = rig.open(
+async def test_per_ip_limit_overrides(harness: ServerHarness) -> None:
+    (bound,) = harness.open(
         limits=ConnectionLimits(max_connections_per_ip=1, max_connections_per_ip_overrides=(("127.0.0.2", 2),))
     )
-    await rig.round_trip(await rig.connect(bound), b"hello")
-    assert await rig.is_closed(await rig.connect(bound))
+    await harness.round_trip(await harness.connect(bound), b"hello")
+    assert await harness.is_closed(await harness.connect(bound))
     for expected in (True, True, False):
         peer = socket.socket()
         peer.setblocking(False)
         peer.bind(("127.0.0.2", 0))
-        rig.peers.append(peer)
-        await rig.loop.sock_connect(peer, ("127.0.0.1", bound.port))
+        harness.peers.append(peer)
+        await harness.loop.sock_connect(peer, ("127.0.0.1", bound.port))
         if expected:
-            assert await rig.round_trip(peer, b"hello") == frame(b"hello")
+            assert await harness.round_trip(peer, b"hello") == frame(b"hello")
         else:
-            assert await rig.is_closed(peer)
+            assert await harness.is_closed(peer)
 
 
-async def test_reserved_file_descriptors_are_not_used_for_connections(rig: ServerHarness) -> None:
+async def test_reserved_file_descriptors_are_not_used_for_connections(harness: ServerHarness) -> None:
     highest = max(map(int, os.listdir("/proc/self/fd")))
-    rig.first_reserved_fd = highest + 10
-    (bound,) = rig.open()
-    peers = [await rig.connect(bound)]
-    assert await rig.round_trip(peers[0], b"first") == frame(b"first")
-    for _ in range(highest + 10):  # lower numbers that are free go first
-        peers.append(await rig.connect(bound))
-        if await rig.round_trip(peers[-1], b"next") != frame(b"next"):
+    harness.first_reserved_fd = highest + 10
+    (bound,) = harness.open()
+    peers = [await harness.connect(bound)]
+    assert await harness.round_trip(peers[0], b"first") == frame(b"first")
+    for _ in range(highest + 10):  # the kernel reuses free lower descriptors first
+        peers.append(await harness.connect(bound))
+        if await harness.round_trip(peers[-1], b"next") != frame(b"next"):
             break
     else:
-        pytest.fail("every connection was let in")
-    assert rig.server.connection_count == len(peers) - 1
-    assert await rig.round_trip(peers[0], b"again") == frame(b"again")
+        pytest.fail("no connection was rejected")
+    assert harness.server.connection_count == len(peers) - 1
+    assert await harness.round_trip(peers[0], b"again") == frame(b"again")
     for peer in peers[1:]:
         peer.close()
-    await rig.wait_until(lambda: rig.server.connection_count == 1)
-    assert await rig.round_trip(await rig.connect(bound), b"room") == frame(b"room")
+    await harness.wait_until(lambda: harness.server.connection_count == 1)
+    assert await harness.round_trip(await harness.connect(bound), b"room") == frame(b"room")
 
 
-async def test_idle_timeout_skips_connections_with_pending_requests(rig: ServerHarness) -> None:
-    (bound,) = rig.open(connections_max_idle_ms=30)
-    idle, waiting = await rig.connect(bound), await rig.connect(bound)
-    await rig.loop.sock_sendall(waiting, frame(b"wait"))
-    assert await rig.is_closed(idle)
-    assert rig.server.connection_count == 1
-    rig.echo.gate.set_result(None)
-    assert await rig.receive(waiting) == frame(b"wait")
-    assert await rig.is_closed(waiting)
+async def test_idle_timeout_skips_connections_with_pending_requests(harness: ServerHarness) -> None:
+    (bound,) = harness.open(connections_max_idle_ms=30)
+    idle, waiting = await harness.connect(bound), await harness.connect(bound)
+    await harness.loop.sock_sendall(waiting, frame(b"wait"))
+    assert await harness.is_closed(idle)
+    assert harness.server.connection_count == 1
+    harness.echo.gate.set_result(None)
+    assert await harness.receive(waiting) == frame(b"wait")
+    assert await harness.is_closed(waiting)
 
 
-async def test_negative_max_idle_disables_timeout(rig: ServerHarness) -> None:
-    (bound,) = rig.open(connections_max_idle_ms=-1)
-    peer = await rig.connect(bound)
-    assert await rig.round_trip(peer, b"hello") == frame(b"hello")
-    assert not rig.scheduler._jobs._tasks
+async def test_negative_max_idle_disables_timeout(harness: ServerHarness) -> None:
+    (bound,) = harness.open(connections_max_idle_ms=-1)
+    peer = await harness.connect(bound)
+    assert await harness.round_trip(peer, b"hello") == frame(b"hello")
+    assert not harness.scheduler._jobs._tasks
 
 
-async def test_drain_completes_only_requests_in_progress(rig: ServerHarness) -> None:
-    (bound,) = rig.open()
-    idle, busy = await rig.connect(bound), await rig.connect(bound)
-    await rig.round_trip(idle, b"hello")
-    await rig.loop.sock_sendall(busy, frame(b"wait") + frame(b"never"))
-    await rig.wait_until(lambda: len(rig.echo.listener_names) == 2)
-    rig.server.stop_accepting()
-    draining = asyncio.ensure_future(rig.server.drain(60_000))
-    assert await rig.is_closed(idle)
+async def test_drain_completes_only_requests_in_progress(harness: ServerHarness) -> None:
+    (bound,) = harness.open()
+    idle, busy = await harness.connect(bound), await harness.connect(bound)
+    await harness.round_trip(idle, b"hello")
+    await harness.loop.sock_sendall(busy, frame(b"wait") + frame(b"never"))
+    await harness.wait_until(lambda: len(harness.echo.listener_names) == 2)
+    harness.server.stop_accepting()
+    draining = asyncio.ensure_future(harness.server.drain(60_000))
+    assert await harness.is_closed(idle)
     with pytest.raises(ConnectionRefusedError):
-        await rig.connect(bound)
+        await harness.connect(bound)
     assert not draining.done()
-    rig.echo.gate.set_result(None)
-    assert await rig.receive(busy) == frame(b"wait")
-    assert await rig.is_closed(busy)
+    harness.echo.gate.set_result(None)
+    assert await harness.receive(busy) == frame(b"wait")
+    assert await harness.is_closed(busy)
     await asyncio.wait_for(draining, 5)
-    assert rig.server.connection_count == 0
-    assert len(rig.echo.listener_names) == 2
+    assert harness.server.connection_count == 0
+    assert len(harness.echo.listener_names) == 2
 
 
-async def test_a_drain_ends_at_its_deadline(rig: ServerHarness) -> None:
-    (bound,) = rig.open()
-    peer = await rig.connect(bound)
-    await rig.loop.sock_sendall(peer, frame(b"wait"))
-    await rig.wait_until(lambda: len(rig.echo.listener_names) == 1)
-    rig.server.stop_accepting()
-    await asyncio.wait_for(rig.server.drain(20), 5)
-    assert rig.echo.gate.cancelled(), "closing the connection cancels its request"
-    assert await rig.is_closed(peer)
+async def test_a_drain_ends_at_its_deadline(harness: ServerHarness) -> None:
+    (bound,) = harness.open()
+    peer = await harness.connect(bound)
+    await harness.loop.sock_sendall(peer, frame(b"wait"))
+    await harness.wait_until(lambda: len(harness.echo.listener_names) == 1)
+    harness.server.stop_accepting()
+    await asyncio.wait_for(harness.server.drain(20), 5)
+    assert harness.echo.gate.cancelled(), "closing the connection cancels its request"
+    assert await harness.is_closed(peer)
 
 
 async def test_rejection_log_includes_limit_and_is_rate_limited(
-    rig: ServerHarness, caplog: pytest.LogCaptureFixture
+    harness: ServerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (bound,) = rig.open(listener(), limits=ConnectionLimits(max_connections=1))
-    await rig.round_trip(await rig.connect(bound), b"first")
+    (bound,) = harness.open(listener(), limits=ConnectionLimits(max_connections=1))
+    await harness.round_trip(await harness.connect(bound), b"first")
     with caplog.at_level("WARNING"):
         for _ in range(5):
-            assert await rig.is_closed(await rig.connect(bound))
+            assert await harness.is_closed(await harness.connect(bound))
     (line,) = [record.getMessage() for record in caplog.records]
-    assert "limit=max.connections=1 refused=1" in line
+    assert "limit=max.connections=1 total_refused=1" in line
 
 
-async def test_listener_rate_limit_pauses_accepting(rig: ServerHarness) -> None:
-    first, second = rig.open(
+async def test_listener_rate_limit_pauses_accepting(harness: ServerHarness) -> None:
+    first, second = harness.open(
         listener("A"),
         listener("B"),
         limits=ConnectionLimits(listener_overrides=(("a", ListenerLimits(max_connection_creation_rate=100)),)),
     )
-    rig.rates.update_limits(
+    harness.rates.update_limits(
         ConnectionLimits(listener_overrides=(("a", ListenerLimits(max_connection_creation_rate=1)),))
     )
     for _ in range(10):
-        assert await rig.round_trip(await rig.connect(first), b"in time") == frame(b"in time")
-    started = rig.loop.time()
-    late, later = await rig.connect(first), await rig.connect(first)
-    responses = asyncio.gather(rig.round_trip(late, b"late"), rig.round_trip(later, b"later"))
-    assert await rig.round_trip(await rig.connect(second), b"other") == frame(b"other")
+        assert await harness.round_trip(await harness.connect(first), b"in time") == frame(b"in time")
+    started = harness.loop.time()
+    late, later = await harness.connect(first), await harness.connect(first)
+    responses = asyncio.gather(harness.round_trip(late, b"late"), harness.round_trip(later, b"later"))
+    assert await harness.round_trip(await harness.connect(second), b"other") == frame(b"other")
     assert not responses.done()
-    rig.now_ms += 60_000
+    harness.now_ms += 60_000
     assert await responses == [frame(b"late"), frame(b"later")]
-    assert rig.loop.time() - started >= 0.99
+    assert harness.loop.time() - started >= 0.99
 
 
-async def test_ip_over_rate_limit_is_closed_after_throttle_time(rig: ServerHarness) -> None:
-    (bound,) = rig.open()
-    rig.rates.update_quotas({(("ip", "127.0.0.1"),): {"connection_creation_rate": 10.0}})
+async def test_ip_over_rate_limit_is_closed_after_throttle_time(harness: ServerHarness) -> None:
+    (bound,) = harness.open()
+    harness.rates.update_quotas({(("ip", "127.0.0.1"),): {"connection_creation_rate": 10.0}})
     for _ in range(100):
-        peer = await rig.connect(bound)
-        assert await rig.round_trip(peer, b"hello") == frame(b"hello")
-    started = rig.loop.time()
-    assert await rig.is_closed(await rig.connect(bound))
-    assert rig.loop.time() - started >= 0.09
-    assert rig.server.accepted_count == 100
+        peer = await harness.connect(bound)
+        assert await harness.round_trip(peer, b"hello") == frame(b"hello")
+    started = harness.loop.time()
+    assert await harness.is_closed(await harness.connect(bound))
+    assert harness.loop.time() - started >= 0.09
+    assert harness.server.accepted_count == 100
 
 
-async def test_stop_accepting_closes_throttled_sockets(rig: ServerHarness) -> None:
-    (bound,) = rig.open(limits=ConnectionLimits(max_connection_creation_rate=1))
+async def test_stop_accepting_closes_throttled_sockets(harness: ServerHarness) -> None:
+    (bound,) = harness.open(limits=ConnectionLimits(max_connection_creation_rate=1))
     for _ in range(10):
-        await rig.round_trip(await rig.connect(bound), b"hello")
-    peer = await rig.connect(bound)
-    await rig.wait_until(lambda: bool(rig.rates.throttled_ms))
-    rig.server.stop_accepting()
-    assert await rig.is_closed(peer)
+        await harness.round_trip(await harness.connect(bound), b"hello")
+    peer = await harness.connect(bound)
+    await harness.wait_until(lambda: bool(harness.rates.throttled_ms))
+    harness.server.stop_accepting()
+    assert await harness.is_closed(peer)
 
 
-async def test_listener_limit_and_inter_broker_exemption(rig: ServerHarness) -> None:
-    inner, outer = rig.open(
+async def test_listener_limit_and_inter_broker_exemption(harness: ServerHarness) -> None:
+    inter_broker, external = harness.open(
         listener("PLAINTEXT"),
         listener("OUTER"),
         limits=ConnectionLimits(
@@ -361,28 +363,30 @@ async def test_listener_limit_and_inter_broker_exemption(rig: ServerHarness) -> 
             listener_overrides=(("outer", ListenerLimits(max_connections=2)), ("plaintext", ListenerLimits())),
         ),
     )
-    open_peers = [await rig.connect(outer) for _ in range(2)]
+    open_peers = [await harness.connect(external) for _ in range(2)]
     for peer in open_peers:
-        assert await rig.round_trip(peer, b"hello") == frame(b"hello")
-    assert await rig.is_closed(await rig.connect(outer))
+        assert await harness.round_trip(peer, b"hello") == frame(b"hello")
+    assert await harness.is_closed(await harness.connect(external))
     for _ in range(3):
-        assert await rig.round_trip(await rig.connect(inner), b"broker") == frame(b"broker")
+        assert await harness.round_trip(await harness.connect(inter_broker), b"broker") == frame(b"broker")
     open_peers[0].close()
-    await rig.wait_until(lambda: rig.server.connection_count == 4)
-    assert await rig.is_closed(await rig.connect(outer)), "the broker-wide limit still applies to other listeners"
+    await harness.wait_until(lambda: harness.server.connection_count == 4)
+    assert await harness.is_closed(await harness.connect(external)), (
+        "the broker-wide limit still applies to other listeners"
+    )
 
 
 @pytest.mark.parametrize("address", [None, ("127.0.0.1", 1)])
 async def test_connection_reset_before_accept_is_not_an_error(
-    rig: ServerHarness, monkeypatch: pytest.MonkeyPatch, address: tuple[str, int] | None
+    harness: ServerHarness, monkeypatch: pytest.MonkeyPatch, address: tuple[str, int] | None
 ) -> None:
     """On macOS such a connection may have no peer address, and setsockopt fails, as on this Unix socket."""
     errors: list[object] = []
-    rig.loop.set_exception_handler(lambda loop, context: errors.append(context))
+    harness.loop.set_exception_handler(lambda loop, context: errors.append(context))
     reset_socket, peer = socket.socketpair()
     peer.close()
     backlog, accept = [(reset_socket, address)], socket.socket.accept
     monkeypatch.setattr(socket.socket, "accept", lambda sock: backlog.pop() if backlog else accept(sock))
-    (bound,) = rig.open()
-    assert await rig.round_trip(await rig.connect(bound), b"hello")
+    (bound,) = harness.open()
+    assert await harness.round_trip(await harness.connect(bound), b"hello")
     assert (errors, reset_socket.fileno()) == ([], -1)

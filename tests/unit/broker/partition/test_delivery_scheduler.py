@@ -1,4 +1,8 @@
-"""The delivery scheduler's timer and partition tracking."""
+"""The delivery scheduler's timer and partition tracking.
+
+With `delivery.mode=scheduled`, a batch is pending until its timestamp is due, and is then released to consumers.
+Lateness is the metric for the release time minus the due time.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +157,7 @@ async def test_clock_jump_above_uncertainty_logs_warning(
     broker.shift_wall_clock(by_ms)
     broker.advance_ms(3000)
     (line,) = caplog.records
-    assert line.levelno == logging.WARNING and f"by_ms={by_ms}" in line.message and line.message.endswith(word)
+    assert line.levelno == logging.WARNING and f"jump_ms={by_ms}" in line.message and line.message.endswith(word)
 
 
 async def test_clock_jump_within_uncertainty_is_not_logged(
@@ -172,36 +176,36 @@ async def test_processing_yields_after_each_time_slice() -> None:
     harness = DeliverySchedulerHarness()
     for _ in range(7):
         harness.add_partition(50)
-    assert harness.run_next() == 50
+    assert harness.fire_next_timer() == 50
     processed_counts = [len(harness.released)]
     while len(harness.released) < 7:
-        assert harness.run_next() == 0
+        assert harness.fire_next_timer() == 0
         processed_counts.append(len(harness.released))
     assert processed_counts == [3, 6, 7]
     assert harness.stats.wakeups == 1
-    assert harness.run_next() == 1000
+    assert harness.fire_next_timer() == 1000
 
 
 async def test_timer_is_armed_once_after_processing() -> None:
     harness = DeliverySchedulerHarness()
-    for then_ms in (900, 800, 700, 800):
-        harness.add_partition(50).next_due_ms = then_ms
-    harness.run_next()
-    assert [delay_ms for delay_ms, _ in harness.calls] == [0]
-    harness.run_next()
-    (delay_ms, _), at_ms = harness.calls[0], harness.clock.now_ms()
-    assert len(harness.calls) == 1 and at_ms + delay_ms == 700
+    for next_due_ms in (900, 800, 700, 800):
+        harness.add_partition(50).next_due_ms = next_due_ms
+    harness.fire_next_timer()
+    assert [delay_ms for delay_ms, _ in harness.pending_timers] == [0]
+    harness.fire_next_timer()
+    (delay_ms, _), at_ms = harness.pending_timers[0], harness.clock.now_ms()
+    assert len(harness.pending_timers) == 1 and at_ms + delay_ms == 700
 
 
 async def test_partition_due_during_processing_waits_for_next_wakeup() -> None:
     harness = DeliverySchedulerHarness()
     for _ in range(4):
         harness.add_partition(50)
-    harness.run_next()
+    harness.fire_next_timer()
     harness.add_partition(51)
-    harness.run_next()
+    harness.fire_next_timer()
     assert len(harness.released) == 4
-    assert harness.run_next() == 1
+    assert harness.fire_next_timer() == 1
     assert len(harness.released) == 5 and harness.stats.wakeups == 2
 
 
@@ -211,24 +215,24 @@ async def test_failing_partition_is_isolated_and_retried(
     harness = DeliverySchedulerHarness()
     first, _ = harness.add_partition(50), harness.add_partition(50)
     first.fails = True
-    harness.run_next()
-    assert harness.released == ["t-0", "t-1"] and "out of order" in caplog.text
-    assert harness.deliveries.stalled_partitions == [first]
+    harness.fire_next_timer()
+    assert harness.released == ["t-0", "t-1"] and "injected failure" in caplog.text
+    assert harness.scheduler.stalled_partitions == [first]
     first.fails = False
-    assert harness.run_next() == 1000
+    assert harness.fire_next_timer() == 1000
     assert harness.released == ["t-0", "t-1", "t-0"]
-    assert not harness.deliveries.stalled_partitions
+    assert not harness.scheduler.stalled_partitions
 
 
 async def test_retry_runs_after_backward_clock_jump() -> None:
     harness = DeliverySchedulerHarness()
     first = harness.add_partition(50)
     first.fails = True
-    harness.run_next()
+    harness.fire_next_timer()
     harness.clock.wall_offset_ms = -HOUR_MS
     first.fails = False
-    harness.run_next()
-    harness.run_next()
+    harness.fire_next_timer()
+    harness.fire_next_timer()
     assert harness.released == ["t-0", "t-0"]
 
 
@@ -236,40 +240,40 @@ async def test_stalled_partition_is_cleared_on_leadership_loss() -> None:
     harness = DeliverySchedulerHarness()
     first, _ = harness.add_partition(50), harness.add_partition(500)
     first.fails = True
-    harness.run_next()
+    harness.fire_next_timer()
     first.delivery = None
-    harness.deliveries.reschedule(first)  # type: ignore[arg-type]
-    assert not harness.deliveries.stalled_partitions
+    harness.scheduler.reschedule(first)  # type: ignore[arg-type]
+    assert not harness.scheduler.stalled_partitions
 
 
 async def test_rescheduling_same_due_time_processes_once() -> None:
     harness = DeliverySchedulerHarness()
     stub = harness.add_partition(50)
-    harness.deliveries.reschedule(stub)  # type: ignore[arg-type]
-    harness.run_next()
+    harness.scheduler.reschedule(stub)  # type: ignore[arg-type]
+    harness.fire_next_timer()
     assert harness.released == ["t-0"]
 
 
 async def test_removing_last_partition_cancels_pending_processing() -> None:
     harness = DeliverySchedulerHarness()
     stubs = [harness.add_partition(50) for _ in range(4)]
-    harness.run_next()
+    harness.fire_next_timer()
     for stub in stubs:
         stub.delivery = None
-        harness.deliveries.reschedule(stub)  # type: ignore[arg-type]
-    assert not harness.calls
+        harness.scheduler.reschedule(stub)  # type: ignore[arg-type]
+    assert not harness.pending_timers
     harness.add_partition(90)
-    assert harness.calls
+    assert harness.pending_timers
 
 
 async def test_partition_removed_while_queued_is_skipped() -> None:
     harness = DeliverySchedulerHarness()
     *_, last = [harness.add_partition(50) for _ in range(4)]
-    harness.run_next()
+    harness.fire_next_timer()
     last.delivery = None
-    harness.deliveries.reschedule(last)  # type: ignore[arg-type]
-    harness.run_next()
-    assert harness.released == ["t-0", "t-1", "t-2"] and len(harness.deliveries) == 3
+    harness.scheduler.reschedule(last)  # type: ignore[arg-type]
+    harness.fire_next_timer()
+    assert harness.released == ["t-0", "t-1", "t-2"] and len(harness.scheduler) == 3
 
 
 async def test_stale_heap_entries_are_bounded() -> None:
@@ -277,8 +281,8 @@ async def test_stale_heap_entries_are_bounded() -> None:
     stub = harness.add_partition(10_000_000)
     for due_ms in range(9_000_000, 9_000_000 - 3 * MAX_STALE_ENTRIES, -1):
         stub.due_ms = due_ms
-        harness.deliveries.reschedule(stub)  # type: ignore[arg-type]
-    assert len(harness.deliveries._heap) <= MAX_STALE_ENTRIES + 2
+        harness.scheduler.reschedule(stub)  # type: ignore[arg-type]
+    assert len(harness.scheduler._heap) <= MAX_STALE_ENTRIES + 2
 
 
 async def test_stale_due_time_causes_no_wakeup() -> None:
@@ -286,6 +290,6 @@ async def test_stale_due_time_causes_no_wakeup() -> None:
     harness.add_partition(50)
     later = harness.add_partition(700)
     later.due_ms = 900
-    harness.deliveries.reschedule(later)  # type: ignore[arg-type]
-    assert [harness.run_next(), harness.run_next()] == [50, 850]
+    harness.scheduler.reschedule(later)  # type: ignore[arg-type]
+    assert [harness.fire_next_timer(), harness.fire_next_timer()] == [50, 850]
     assert harness.released == ["t-0", "t-1"]

@@ -1,4 +1,7 @@
-"""Prioritization and failure handling of background delivery searches."""
+"""Prioritization and failure handling of the background searches for due records in scheduled topics.
+
+Lateness is the metric for the time from a batch becoming due to its release to consumers.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +23,14 @@ async def test_awaited_search_runs_first() -> None:
     stubs = [harness.add_partition(50) for _ in range(3)]
     for stub in stubs:
         stub.is_lagging = True
-    harness.run_next()
+    harness.fire_next_timer()
     assert not harness.searched
-    await harness.deliveries.catch_up(stubs[2])  # type: ignore[arg-type]
+    await harness.scheduler.catch_up(stubs[2])  # type: ignore[arg-type]
     assert harness.searched[0] == "t-2"
     await harness.wait_for_searches()
     assert sorted(harness.searched) == ["t-0", "t-1", "t-2"]
     assert harness.max_running == MAX_CONCURRENT_SEARCHES
-    await harness.deliveries.close()
+    await harness.scheduler.close()
 
 
 async def test_failing_search_is_isolated_and_retried(
@@ -37,25 +40,25 @@ async def test_failing_search_is_isolated_and_retried(
     first, second, _ = stubs = [harness.add_partition(50) for _ in range(3)]
     for stub in stubs:
         stub.is_lagging = True
-    harness.run_next()
+    harness.fire_next_timer()
     first.fails = second.fails = True
     await harness.wait_for_searches()
-    assert harness.searched == ["t-0", "t-1", "t-2"] and "out of order" in caplog.text
+    assert harness.searched == ["t-0", "t-1", "t-2"] and "injected failure" in caplog.text
     first.fails = second.fails = False
-    while harness.run_next() < 900:
+    while harness.fire_next_timer() < 900:
         pass
     await harness.wait_for_searches()
     assert harness.searched[3:] == ["t-0", "t-1"]
-    await harness.deliveries.close()
+    await harness.scheduler.close()
 
 
 async def test_partition_is_not_polled_during_search() -> None:
     harness = DeliverySchedulerHarness()
     harness.add_partition(50).is_lagging = True
-    harness.run_next()
-    harness.run_next()  # scheduled before the search was requested
-    assert harness.run_next() == 1000
-    await harness.deliveries.close()
+    harness.fire_next_timer()
+    harness.fire_next_timer()  # scheduled before the search was requested
+    assert harness.fire_next_timer() == 1000
+    await harness.scheduler.close()
 
 
 async def test_failed_search_backs_off_despite_fetches(
@@ -64,20 +67,20 @@ async def test_failed_search_backs_off_despite_fetches(
     harness = DeliverySchedulerHarness()
     stub = harness.add_partition(50)
     stub.is_lagging = True
-    harness.run_next()
+    harness.fire_next_timer()
     stub.fails = True
     await harness.wait_for_searches()
-    harness.run_next()
-    harness.deliveries.reschedule(stub)  # type: ignore[arg-type]
-    assert harness.run_next() >= 999
-    await harness.deliveries.close()
+    harness.fire_next_timer()
+    harness.scheduler.reschedule(stub)  # type: ignore[arg-type]
+    assert harness.fire_next_timer() >= 999
+    await harness.scheduler.close()
 
 
 async def test_closed_scheduler_tracks_nothing() -> None:
     harness = DeliverySchedulerHarness()
-    await harness.deliveries.close()
+    await harness.scheduler.close()
     harness.add_partition(50)
-    assert not harness.calls and not len(harness.deliveries)
+    assert not harness.pending_timers and not len(harness.scheduler)
 
 
 async def test_bulk_release_is_eventually_counted_in_lateness(tmp_path: Path) -> None:
@@ -120,8 +123,8 @@ async def test_failed_lateness_scan_is_skipped(
 async def test_search_without_progress_gives_up_after_max_attempts() -> None:
     harness = DeliverySchedulerHarness()
     stub = harness.add_partition(50)
-    stub.is_lagging = stub.stays_behind = True
-    harness.run_next()
+    stub.is_lagging = stub.keeps_lagging = True
+    harness.fire_next_timer()
     await harness.wait_for_searches()
-    assert harness.searched == ["t-0"] * MAX_SEARCH_ATTEMPTS and harness.deliveries.stalled_partitions == [stub]
-    await harness.deliveries.close()
+    assert harness.searched == ["t-0"] * MAX_SEARCH_ATTEMPTS and harness.scheduler.stalled_partitions == [stub]
+    await harness.scheduler.close()

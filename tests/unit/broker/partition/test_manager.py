@@ -80,8 +80,8 @@ def test_deleted_topic_is_removed_immediately_and_purged_after_delay(hosted: Par
 def test_topic_can_be_recreated_before_old_files_are_purged(hosted: PartitionHost) -> None:
     hosted.create("t").append(batch())
     hosted.delete("t")
-    again = hosted.create("t", incarnation=2)
-    assert (again.log.log_end_offset, again.topic_id) == (0, topic_id_for("t", 2))
+    recreated = hosted.create("t", incarnation=2)
+    assert (recreated.log.log_end_offset, recreated.topic_id) == (0, topic_id_for("t", 2))
 
 
 def restart(hosted: PartitionHost, tmp_path: Path) -> PartitionHost:
@@ -131,9 +131,9 @@ def test_partition_in_missing_directory_is_offline_and_not_recreated(tmp_path: P
     after.logs.close()
     missing_dir.unlink()
     (tmp_path / "away").rename(missing_dir)
-    again = PartitionHost(tmp_path / "a", tmp_path / "b")
-    again.publish_initial_image({"t": 1, "u": 1, "new": 1})
-    assert again.manager.get("u", 0).log.log_end_offset == 1
+    recovered = PartitionHost(tmp_path / "a", tmp_path / "b")
+    recovered.publish_initial_image({"t": 1, "u": 1, "new": 1})
+    assert recovered.manager.get("u", 0).log.log_end_offset == 1
 
 
 def test_topic_recreated_during_directory_outage_is_served_after_recovery(tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def host_with_future_log(tmp_path: Path) -> PartitionHost:
     return hosted
 
 
-def test_interrupted_swap_completes_when_metadata_has_future_directory(
+def test_interrupted_log_dir_move_completes_when_metadata_has_future_directory(
     tmp_path: Path,
 ) -> None:
     hosted = host_with_future_log(tmp_path)
@@ -213,7 +213,7 @@ def test_directory_failure_takes_only_its_partitions_offline(tmp_path: Path) -> 
     assert (len(hosted.manager), hosted.manager.offline_count) == (2, 2)
     assert waiter.changed == {lost[0]}
     hosted.manager.handle_storage_failure(StorageFailure("once more", lost[1].log.path))
-    assert hosted.failed_dirs == [lost_dir], "reported once"
+    assert hosted.failed_dirs == [lost_dir], "the directory failure is reported only once"
     for partition in lost:
         with pytest.raises(PartitionOffline):
             hosted.manager.get(*partition.tp)
@@ -286,7 +286,7 @@ def test_partition_is_offline_without_usable_directory(hosted: PartitionHost) ->
 
 async def test_internal_topic_scan_starts_at_log_start_offset(hosted: PartitionHost) -> None:
     hosted.create("__consumer_offsets", epoch=3)
-    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.pools.run_io)
+    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
     assert [await log.append(0, bytes(batch(b"%d" % n))) for n in range(3)] == [1, 2, 3]
     assert [int.from_bytes(data[:8], "big") async for data in log.scan(0)] == [0, 1, 2]
     hosted.manager.get("__consumer_offsets", 0).log.increment_log_start_offset(2)

@@ -50,7 +50,7 @@ async def end_transaction(
     )
 
 
-def bounds(partition: Partition) -> tuple[int, int]:
+def lso_and_high_watermark(partition: Partition) -> tuple[int, int]:
     return partition.fetch_upper_bound(READ_COMMITTED), partition.fetch_upper_bound(READ_UNCOMMITTED)
 
 
@@ -67,14 +67,14 @@ async def test_open_transaction_blocks_read_committed_until_marker(hosted: Parti
     partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
     append(partition, b"a")
     append(partition, b"b", b"c", producer_id=8)
-    assert bounds(partition) == (0, 3)
+    assert lso_and_high_watermark(partition) == (0, 3)
     waiter = RecordingWatcher()
     partition.waiters.add(waiter)
     await end_transaction(writer, producer_id=8)
-    assert bounds(partition) == (0, 4)
+    assert lso_and_high_watermark(partition) == (0, 4)
     waiter.changed.clear()
     await end_transaction(writer)
-    assert bounds(partition) == (5, 5)
+    assert lso_and_high_watermark(partition) == (5, 5)
     assert waiter.changed == {partition}
 
 
@@ -124,7 +124,7 @@ async def test_a_marker_waits_for_a_log_that_is_being_replaced(hosted: Partition
     assert not task.done() and partition.log.log_end_offset == 1
     partition.durability.end_log_replacement()
     await task
-    assert bounds(partition) == (2, 2)
+    assert lso_and_high_watermark(partition) == (2, 2)
 
 
 async def test_state_topic_markers_are_delegated_to_coordinator(hosted: PartitionHost) -> None:
@@ -153,4 +153,4 @@ async def test_late_batch_after_abort_is_rejected(hosted: PartitionHost) -> None
         )  # fmt: skip
         with pytest.raises(InvalidTxnState):
             partition.append(batch)
-    assert bounds(partition) == (2, 2)
+    assert lso_and_high_watermark(partition) == (2, 2)

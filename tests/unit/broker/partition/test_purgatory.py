@@ -150,11 +150,12 @@ async def test_operations_expire_in_order_and_never_early() -> None:
     for wait_ms, operation in operations.items():
         purgatory.add(operation, wait_ms)
     await wait_until_expired(operations[30])
-    ended = [operations[wait_ms].expired_at for wait_ms in (1, 10, 30)]
+    expiry_times = [operations[wait_ms].expired_at for wait_ms in (1, 10, 30)]
     assert all(
-        at is not None and at >= start_time + wait_ms / 1000 for at, wait_ms in zip(ended, (1, 10, 30), strict=True)
+        at is not None and at >= start_time + wait_ms / 1000
+        for at, wait_ms in zip(expiry_times, (1, 10, 30), strict=True)
     )
-    assert ended == sorted(at for at in ended if at is not None)
+    assert expiry_times == sorted(at for at in expiry_times if at is not None)
     assert operations[60_000].expired_at is None
     purgatory.expire_all()
     assert operations[60_000].expired_at is not None and not tracked_operations(purgatory)
@@ -170,8 +171,8 @@ async def test_operation_added_during_expiry_still_expires() -> None:
             super().expire()
             purgatory.add(first, 1)
 
-    again = ChainingOperation(purgatory)
-    purgatory.add(again, 1)
+    chaining = ChainingOperation(purgatory)
+    purgatory.add(chaining, 1)
     purgatory.add(later, 20)
     await wait_until_expired(first)
     await wait_until_expired(later)
@@ -240,7 +241,7 @@ async def test_mass_expiry_is_spread_over_iterations() -> None:
     purgatory.add(later, 11)
     loop.now = 0.010
     loop.fire()
-    ended = [sum(operation.expired_at is not None for operation in operations)]
+    expired_counts = [sum(operation.expired_at is not None for operation in operations)]
     loop.now = 0.011
     loop.fire()
     removed = next(operation for operation in operations if operation.expired_at is None)
@@ -248,11 +249,11 @@ async def test_mass_expiry_is_spread_over_iterations() -> None:
     while loop.soon:
         assert len(loop.soon) == 1
         loop.run_once()
-        ended.append(sum(operation.expired_at is not None for operation in operations))
+        expired_counts.append(sum(operation.expired_at is not None for operation in operations))
     assert (
-        ended[0] == MAX_OPERATIONS_PER_ITERATION
-        and ended[1] - ended[0] <= MAX_OPERATIONS_PER_ITERATION
-        and ended[-1] == len(operations) - 1
+        expired_counts[0] == MAX_OPERATIONS_PER_ITERATION
+        and expired_counts[1] - expired_counts[0] <= MAX_OPERATIONS_PER_ITERATION
+        and expired_counts[-1] == len(operations) - 1
     )
     assert removed.expired_at is None and later.expired_at is not None and not tracked_operations(purgatory)
 

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.quota import manager as manager_module
 from odradek.broker.quota import clients as clients_module
-from odradek.broker.quota import manager as kind_module
 from odradek.broker.quota.clients import ClientQuotas, RequestMeter
 from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, QuotaKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows
 from odradek.broker.runtime.tasks import start_inline
 
-ANN = "User:ann"
-ANY_ID = (("client-id", None),)
+PRINCIPAL = "User:ann"
+DEFAULT_CLIENT_ENTITY = (("client-id", None),)
 
 
 class QuotaHarness:
@@ -25,10 +25,10 @@ class QuotaHarness:
         self.now_ns = 5_000_000_000
         self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: self.now_ns)
 
-    def set(self, **values: float) -> None:
-        self.quotas.update_quotas({ANY_ID: values} if values else {})
+    def set_default_quotas(self, **values: float) -> None:
+        self.quotas.update_quotas({DEFAULT_CLIENT_ENTITY: values} if values else {})
 
-    def meter(self, request_bytes: int = 0, client_id: str = "app", principal: str = ANN) -> RequestMeter:
+    def meter(self, request_bytes: int = 0, client_id: str = "app", principal: str = PRINCIPAL) -> RequestMeter:
         return self.quotas.create_meter(principal, client_id, request_bytes, self.now_ns)
 
     def produce(self, request_bytes: int, *, expects_response: bool = True, **client: Any) -> int:
@@ -49,11 +49,11 @@ def test_quotas_are_active_while_any_client_has_one(harness: QuotaHarness) -> No
     assert not harness.quotas.is_active
     harness.quotas.update_quotas({(("ip", None),): {"connection_creation_rate": 1.0}})
     assert not harness.quotas.is_active
-    harness.set(consumer_byte_rate=1)
+    harness.set_default_quotas(consumer_byte_rate=1)
     assert harness.quotas.is_active and not harness.quotas.has_request_quota
-    harness.set(request_percentage=1)
+    harness.set_default_quotas(request_percentage=1)
     assert harness.quotas.is_active and harness.quotas.has_request_quota
-    harness.set()
+    harness.set_default_quotas()
     assert not harness.quotas.is_active
 
 
@@ -64,17 +64,17 @@ def test_has_quota_only_for_matching_clients(harness: QuotaHarness, monkeypatch:
     )
     for _ in range(2):
         assert (
-            harness.quotas.has_quota(ANN, "app")
+            harness.quotas.has_quota(PRINCIPAL, "app")
             and harness.quotas.has_quota("User:bob", "")
             and harness.quotas.has_quota("User:bob", "x")
         )
-        assert not harness.quotas.has_quota(ANN, "x") and not harness.quotas.has_quota(ANN, "")
-    harness.set(request_percentage=1)
-    assert harness.quotas.has_quota(ANN, "x") and not harness.quotas.has_quota("User:bob", "")
+        assert not harness.quotas.has_quota(PRINCIPAL, "x") and not harness.quotas.has_quota(PRINCIPAL, "")
+    harness.set_default_quotas(request_percentage=1)
+    assert harness.quotas.has_quota(PRINCIPAL, "x") and not harness.quotas.has_quota("User:bob", "")
 
 
 def test_produce_is_throttled_after_burst_allowance(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=100)
+    harness.set_default_quotas(producer_byte_rate=100)
     assert harness.produce(1_000) == 0
     assert harness.produce(500) == 5_000
     assert harness.produce(500, client_id="other") == 0
@@ -85,22 +85,22 @@ def test_user_quota_is_shared_across_client_ids(harness: QuotaHarness) -> None:
     assert harness.produce(1_000, client_id="a") == 0
     assert harness.produce(100, client_id="b") == 1_000
     assert harness.produce(9_000, client_id="a", principal="User:bob") == 0
-    assert harness.produce(1, client_id="", principal=ANN) > 0
+    assert harness.produce(1, client_id="", principal=PRINCIPAL) > 0
 
 
 def test_updated_quota_applies_to_recorded_usage(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=1_000)
+    harness.set_default_quotas(producer_byte_rate=1_000)
     harness.produce(5_000)
-    harness.set(producer_byte_rate=100)
+    harness.set_default_quotas(producer_byte_rate=100)
     assert harness.produce(0) == 40_000
-    harness.set(producer_byte_rate=1_000, consumer_byte_rate=1)
+    harness.set_default_quotas(producer_byte_rate=1_000, consumer_byte_rate=1)
     assert harness.produce(0) == 0
-    harness.set(consumer_byte_rate=1)
+    harness.set_default_quotas(consumer_byte_rate=1)
     assert harness.quotas.produce.sensor_count == 0
 
 
 def test_longest_throttle_wins_and_is_attributed_to_its_quota(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=100, request_percentage=1)
+    harness.set_default_quotas(producer_byte_rate=100, request_percentage=1)
     meter = harness.meter(1_100)
     harness.advance_ms(200)
     meter.record_produce(expects_response=True)
@@ -110,35 +110,35 @@ def test_longest_throttle_wins_and_is_attributed_to_its_quota(harness: QuotaHarn
 
 
 def test_acks_0_is_exempt_only_from_request_time_quota(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=100, request_percentage=0.001)
+    harness.set_default_quotas(producer_byte_rate=100, request_percentage=0.001)
     assert harness.produce(1_000, expects_response=False) == 0
     assert harness.produce(100, expects_response=False) == 1_000
 
 
 def test_request_time_throttle_is_capped_at_one_window(harness: QuotaHarness) -> None:
-    harness.set(request_percentage=1)
+    harness.set_default_quotas(request_percentage=1)
     meter = harness.meter()
     harness.advance_ms(100)
-    assert meter.record_and_get_throttle_ms() == 0  # 10 % for a second is 1 % for ten
+    assert meter.record_and_get_throttle_ms() == 0  # 100 ms is exactly 1% of the 10 s measurement period
     meter = harness.meter()
     harness.advance_ms(5)
-    assert meter.record_and_get_throttle_ms() == 495  # the rate began with the end of the first request, 5 ms ago
+    assert meter.record_and_get_throttle_ms() == 495  # 105 ms needs 10,500 ms at 1%; the period is 10,005 ms
     meter = harness.meter()
     harness.advance_ms(900)
     assert meter.record_and_get_throttle_ms() == 1_000
 
 
 def test_response_encoding_time_counts_against_next_request(harness: QuotaHarness) -> None:
-    harness.set(request_percentage=1)
+    harness.set_default_quotas(request_percentage=1)
     meter = harness.meter()
     assert meter.record_and_get_throttle_ms() == 0
     harness.advance_ms(105)
     meter.finish()
-    assert harness.meter().record_and_get_throttle_ms() == 395  # the rate began with the first response, 105 ms ago
+    assert harness.meter().record_and_get_throttle_ms() == 395  # 105 ms needs 10,500 ms at 1%; the period is 10,105 ms
 
 
 def test_exempt_request_time_is_not_recorded(harness: QuotaHarness) -> None:
-    harness.set(request_percentage=0.001)
+    harness.set_default_quotas(request_percentage=0.001)
     meter = harness.meter()
     meter.exempt()
     harness.advance_ms(500)
@@ -148,7 +148,7 @@ def test_exempt_request_time_is_not_recorded(harness: QuotaHarness) -> None:
 
 
 async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
-    harness.set(request_percentage=1)
+    harness.set_default_quotas(request_percentage=1)
     gate = asyncio.get_running_loop().create_future()
     meter = harness.meter()
 
@@ -173,11 +173,11 @@ async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
     harness.advance_ms(60_000)
     failing.set_exception(ZeroDivisionError())
     assert await task == "value"
-    assert meter.record_and_get_throttle_ms() == 500  # 105 ms, over a rate that has just begun
+    assert meter.record_and_get_throttle_ms() == 500  # 105 ms needs 10,500 ms at 1%; the period is 10,000 ms
 
 
 def test_throttled_fetch_is_not_recorded(harness: QuotaHarness) -> None:
-    harness.set(consumer_byte_rate=100)
+    harness.set_default_quotas(consumer_byte_rate=100)
     meter = harness.meter()
     assert meter.fetch_limit_bytes() == 1_000
     assert meter.try_record_fetch(lambda: 900) and meter.record_and_get_throttle_ms() == 0
@@ -189,7 +189,7 @@ def test_throttled_fetch_is_not_recorded(harness: QuotaHarness) -> None:
 
 
 def test_oversized_first_fetch_is_allowed_and_later_fetches_throttled(harness: QuotaHarness) -> None:
-    harness.set(consumer_byte_rate=100)
+    harness.set_default_quotas(consumer_byte_rate=100)
     for _ in range(2):
         meter = harness.meter()
         assert meter.try_record_fetch(lambda: 5_000) and meter.record_and_get_throttle_ms() == 0
@@ -200,7 +200,7 @@ def test_oversized_first_fetch_is_allowed_and_later_fetches_throttled(harness: Q
 
 
 def test_request_time_quota_also_throttles_fetch(harness: QuotaHarness) -> None:
-    harness.set(consumer_byte_rate=1_000_000, request_percentage=0.01)
+    harness.set_default_quotas(consumer_byte_rate=1_000_000, request_percentage=0.01)
     meter = harness.meter()
     harness.advance_ms(2)
     assert not meter.try_record_fetch(lambda: 300)
@@ -209,14 +209,14 @@ def test_request_time_quota_also_throttles_fetch(harness: QuotaHarness) -> None:
 
 
 def test_response_size_is_computed_only_with_fetch_quota(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=1)
+    harness.set_default_quotas(producer_byte_rate=1)
     meter = harness.meter()
     assert meter.fetch_limit_bytes() == INT_MAX
     assert meter.try_record_fetch(lambda: pytest.fail("no fetch quota is configured"))
 
 
 def test_strict_quota_rejects_after_one_overdraft(harness: QuotaHarness) -> None:
-    harness.set(controller_mutation_rate=2)
+    harness.set_default_quotas(controller_mutation_rate=2)
     meter = harness.meter()
     quota = meter.new_mutation_quota(strict=True)
     assert quota is not None
@@ -230,7 +230,7 @@ def test_strict_quota_rejects_after_one_overdraft(harness: QuotaHarness) -> None
 
 
 def test_strict_quota_does_not_throttle_overdrawing_request(harness: QuotaHarness) -> None:
-    harness.set(controller_mutation_rate=2)
+    harness.set_default_quotas(controller_mutation_rate=2)
     meter = harness.meter()
     quota = meter.new_mutation_quota(strict=True)
     assert quota is not None and quota.try_record(50)
@@ -238,7 +238,7 @@ def test_strict_quota_does_not_throttle_overdrawing_request(harness: QuotaHarnes
 
 
 def test_permissive_quota_accepts_all_and_throttles(harness: QuotaHarness) -> None:
-    harness.set(controller_mutation_rate=2)
+    harness.set_default_quotas(controller_mutation_rate=2)
     meter = harness.meter()
     quota = meter.new_mutation_quota(strict=False)
     assert quota is not None
@@ -248,7 +248,7 @@ def test_permissive_quota_accepts_all_and_throttles(harness: QuotaHarness) -> No
 
 
 def test_implicit_mutations_do_not_throttle_request(harness: QuotaHarness) -> None:
-    harness.set(controller_mutation_rate=2)
+    harness.set_default_quotas(controller_mutation_rate=2)
     meter = harness.meter()
     quota = meter.new_implicit_mutation_quota(strict=True)
     assert quota is not None
@@ -258,7 +258,7 @@ def test_implicit_mutations_do_not_throttle_request(harness: QuotaHarness) -> No
 
 
 def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=100)
+    harness.set_default_quotas(producer_byte_rate=100)
     harness.produce(2_000, client_id="idle")
     harness.advance_ms(SENSOR_EXPIRY_MS - 1)
     harness.produce(1, client_id="busy")
@@ -270,9 +270,9 @@ def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:
 
 
 def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kind_module, "MAX_SENSORS", 2)
-    monkeypatch.setattr(kind_module, "MAX_CACHED_CLIENTS", 2)
-    harness.set(producer_byte_rate=100)
+    monkeypatch.setattr(manager_module, "MAX_SENSORS", 2)
+    monkeypatch.setattr(manager_module, "MAX_CACHED_CLIENTS", 2)
+    harness.set_default_quotas(producer_byte_rate=100)
     for client_id in ("a", "b", "a", "c", "a"):
         harness.produce(400, client_id=client_id)
     assert {key.client_id for key, _ in harness.quotas.produce.most_throttled(9)} == {"a", "c"}
@@ -280,8 +280,8 @@ def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatc
 
 
 def test_total_key_length_limits_sensor_count(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kind_module, "MAX_TOTAL_KEY_LENGTH", 100)
-    harness.set(producer_byte_rate=100)
+    monkeypatch.setattr(manager_module, "MAX_TOTAL_KEY_LENGTH", 100)
+    harness.set_default_quotas(producer_byte_rate=100)
     for name in "abc":
         harness.produce(1, client_id=40 * name)
     assert {key.client_id[0] for key, _ in harness.quotas.produce.most_throttled(9)} == {"b", "c"}
@@ -290,7 +290,7 @@ def test_total_key_length_limits_sensor_count(harness: QuotaHarness, monkeypatch
 
 
 def test_long_client_ids_are_not_cached(harness: QuotaHarness) -> None:
-    harness.set(producer_byte_rate=100)
-    for client_id, is_remembered in ((MAX_CACHED_NAME_LENGTH * "x", True), ((MAX_CACHED_NAME_LENGTH + 1) * "x", False)):
-        assert harness.quotas.has_quota(ANN, client_id)
-        assert ((ANN, client_id) in harness.quotas._has_quota_cache) is is_remembered
+    harness.set_default_quotas(producer_byte_rate=100)
+    for client_id, is_cached in ((MAX_CACHED_NAME_LENGTH * "x", True), ((MAX_CACHED_NAME_LENGTH + 1) * "x", False)):
+        assert harness.quotas.has_quota(PRINCIPAL, client_id)
+        assert ((PRINCIPAL, client_id) in harness.quotas._has_quota_cache) is is_cached

@@ -72,10 +72,10 @@ def test_inter_broker_listener_is_exempt_from_broker_rate(harness: RateHarness) 
     assert harness.connect("INTERNAL", 21) == [0] * 20 + [500]
 
 
-def test_a_single_listener_is_not_protected() -> None:
-    bench = RateHarness("INTERNAL")
-    bench.rates.update_limits(ConnectionLimits(max_connection_creation_rate=1))
-    assert bench.connect("INTERNAL", 11)[-1] > 0
+def test_sole_listener_is_not_exempt_from_broker_rate() -> None:
+    harness = RateHarness("INTERNAL")
+    harness.rates.update_limits(ConnectionLimits(max_connection_creation_rate=1))
+    assert harness.connect("INTERNAL", 11)[-1] > 0
 
 
 def test_listener_rate_does_not_affect_other_listeners(harness: RateHarness) -> None:
@@ -92,7 +92,7 @@ def test_rejected_ip_connection_is_not_counted(harness: RateHarness) -> None:
         delay_ms = harness.rates.record_listener_connection("PUBLIC")
         ip_throttle_ms = harness.rates.record_ip_connection("PUBLIC", LOCALHOST)
         assert (delay_ms, ip_throttle_ms) == (0, 0 if attempt < 10 else 1_000)
-    assert harness.connect("PUBLIC", 11) == [0] * 10 + [500], "ten were let in before"
+    assert harness.connect("PUBLIC", 11) == [0] * 10 + [500], "only the ten admitted connections count"
     assert harness.rates.throttled_ms["PUBLIC", "ip"] == 4_000
     assert harness.connect_from("10.0.0.9", 50) == [0] * 50
 
@@ -105,11 +105,11 @@ def test_default_ip_quota_applies_per_address(harness: RateHarness) -> None:
 
 
 def test_ip_addresses_are_normalized() -> None:
-    bench = RateHarness()
-    bench.rates.update_quotas({(("ip", "0:0:0:0:0:0:0:1"),): {"connection_creation_rate": 1.0}})
-    assert bench.connect_from("::1", 11)[-1] > 0
-    bench.rates.update_quotas({(("ip", "10.0.0.1"),): {"connection_creation_rate": 1.0}})
-    assert bench.connect_from("::ffff:10.0.0.1", 11)[-1] > 0
+    harness = RateHarness()
+    harness.rates.update_quotas({(("ip", "0:0:0:0:0:0:0:1"),): {"connection_creation_rate": 1.0}})
+    assert harness.connect_from("::1", 11)[-1] > 0
+    harness.rates.update_quotas({(("ip", "10.0.0.1"),): {"connection_creation_rate": 1.0}})
+    assert harness.connect_from("::ffff:10.0.0.1", 11)[-1] > 0
 
 
 def test_host_name_quota_applies_after_resolution(harness: RateHarness) -> None:

@@ -120,7 +120,7 @@ def test_throttle_time_reduces_rate_to_quota() -> None:
     assert rate.total * 1000 / (10_000 + throttle_ms) == pytest.approx(1_000)
 
 
-def test_window_expires_one_span_after_last_event() -> None:
+def test_window_expires_span_ms_after_last_event() -> None:
     rate = SampledRate(WINDOWS, 0)
     rate.record(500, 0)
     rate.record(500, 900)

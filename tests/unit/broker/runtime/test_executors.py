@@ -37,7 +37,7 @@ async def test_cancellation_waits_for_running_call() -> None:
 
 
 @pytest.mark.parametrize("failure", [StorageFailure("no disk", "/data"), KeyError("a bug")])
-async def test_failure_of_abandoned_call_is_logged_once(failure: Exception, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_after_cancellation_is_logged_once(failure: Exception, caplog: pytest.LogCaptureFixture) -> None:
     executors = Executors()
     started, release = threading.Event(), threading.Event()
     unhandled: list[dict[str, Any]] = []
@@ -60,7 +60,7 @@ async def test_failure_of_abandoned_call_is_logged_once(failure: Exception, capl
     gc.collect()
     assert unhandled == []
     [record] = caplog.records
-    assert record.getMessage() == f"abandoned call failed pool=dir reason={failure}"
+    assert record.getMessage() == f"I/O failed after its task was cancelled executor=dir reason={failure}"
     assert (record.exc_info is None) == isinstance(failure, StorageFailure)
 
 

@@ -41,9 +41,9 @@ def test_descriptors_are_reserved_for_files(limit: int, expected: int) -> None:
 
 
 def test_thread_predicate_is_true_only_in_creating_thread() -> None:
-    is_owner_thread = current_thread_predicate()
-    results = [is_owner_thread()]
-    other = threading.Thread(target=lambda: results.append(is_owner_thread()))
+    is_creating_thread = current_thread_predicate()
+    results = [is_creating_thread()]
+    other = threading.Thread(target=lambda: results.append(is_creating_thread()))
     other.start()
     other.join()
     assert results == [True, False]

@@ -40,9 +40,9 @@ def test_configured_levels_apply_only_to_broker_loggers(stream: io.StringIO) -> 
     broker_logger, kafka_logger = logging.getLogger("odradek.made.up"), logging.getLogger("kafka.server.KafkaApis")
     set_initial_levels([("root", "OFF"), ("odradek.made", "DEBUG"), (kafka_logger.name, "ALL")])
     try:
-        broker_logger.debug("heard")
-        kafka_logger.critical("not heard")
-        assert [line.split(" ", 2)[2] for line in stream.getvalue().splitlines()] == ["DEBUG odradek.made.up heard"]
+        broker_logger.debug("logged")
+        kafka_logger.critical("not logged")
+        assert [line.split(" ", 2)[2] for line in stream.getvalue().splitlines()] == ["DEBUG odradek.made.up logged"]
     finally:
         logging.getLogger("odradek.made").setLevel(logging.NOTSET)
 

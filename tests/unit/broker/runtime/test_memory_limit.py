@@ -10,7 +10,7 @@ GIB = 1 << 30
 PHYSICAL_BYTES = 64 * GIB
 
 
-def limit(files: dict[str, str]) -> int:
+def detect_limit(files: dict[str, str]) -> int:
     def read(path: str) -> str:
         if path not in files:
             raise FileNotFoundError(path)
@@ -46,7 +46,7 @@ def limit(files: dict[str, str]) -> int:
     ],
 )
 def test_lowest_limit_in_cgroup_hierarchy_applies(expected: int, files: dict[str, str]) -> None:
-    assert limit(files) == expected
+    assert detect_limit(files) == expected
 
 
 def test_limit_is_detected_on_this_machine() -> None:

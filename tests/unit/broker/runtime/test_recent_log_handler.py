@@ -22,7 +22,7 @@ def test_broker_warnings_and_errors_are_buffered_newest_first(lines: RecentLogHa
     logging.getLogger("odradek.broker.x").info("all is well")
     logging.getLogger("odradek.broker.x").warning("degraded topic=%s", "t")
     logging.getLogger("odradek.storage.y").error("lost")
-    logging.getLogger("a.host.program").error("a secret of its own")
+    logging.getLogger("a.host.program").error("message from the host application")
     entries = lines.newest_first()
     assert [(entry.level, entry.logger, entry.text, entry.times) for entry in entries] == [
         ("ERROR", "odradek.storage.y", "lost", 1),

@@ -37,14 +37,14 @@ class Harness:
 
 @pytest.fixture
 async def harness():
-    rig = Harness()
-    yield rig
-    await rig.tasks.close()
+    harness = Harness()
+    yield harness
+    await harness.tasks.close()
 
 
 async def test_quotas_are_set_updated_and_removed(harness: Harness) -> None:
     harness.publish({(("client-id", "app"),): {"producer_byte_rate": 100.0}})
-    assert harness.produce(400) == 0, "two windows of two seconds"
+    assert harness.produce(400) == 0, "400 bytes over two 2-second quota windows is within the quota"
     assert harness.produce(100) == 1_000
     harness.publish({(("client-id", "app"),): {"producer_byte_rate": 200.0}})
     assert harness.produce(100) == 0
@@ -62,12 +62,12 @@ async def test_controller_mutation_quota_uses_its_own_windows(harness: Harness) 
 async def test_ip_quotas_apply_to_addresses_and_resolved_host_names(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def look_up(host: str, port: object) -> list[tuple[object, ...]]:
+    async def fake_getaddrinfo(host: str, port: object) -> list[tuple[object, ...]]:
         if host == "nowhere.example":
             raise OSError("unknown")
         return [(0, 0, 0, "", ("10.0.0.7", 0))]
 
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo)
     harness.publish(
         {
             (("ip", "a.example"),): {"connection_creation_rate": 1.0},

@@ -53,9 +53,9 @@ class Harness:
 
 @pytest.fixture
 def harness(tmp_path: Path):
-    rig = Harness(tmp_path)
-    yield rig
-    rig.logs.close(clean=False)
+    harness = Harness(tmp_path)
+    yield harness
+    harness.logs.close(clean=False)
 
 
 def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
@@ -89,28 +89,28 @@ def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Har
 
 def test_accepts_replicas_evaluates_unpublished_image(tmp_path: Path) -> None:
     """The controller plans commands on images that are not published yet."""
-    rig = Harness(tmp_path, cordoned_log_dirs="*")
-    rig.publisher.apply(rig.image())
-    assert rig.logs.cordoned == {rig.a, rig.b}
-    assert not rig.publisher.accepts_replicas(rig.image())
-    assert rig.publisher.accepts_replicas(rig.image(cordoned_log_dirs=""))
-    assert rig.logs.cordoned == {rig.a, rig.b}
-    rig.logs.close(clean=False)
+    harness = Harness(tmp_path, cordoned_log_dirs="*")
+    harness.publisher.apply(harness.image())
+    assert harness.logs.cordoned == {harness.a, harness.b}
+    assert not harness.publisher.accepts_replicas(harness.image())
+    assert harness.publisher.accepts_replicas(harness.image(cordoned_log_dirs=""))
+    assert harness.logs.cordoned == {harness.a, harness.b}
+    harness.logs.close(clean=False)
 
 
 def test_delivery_config_conflict_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Static configs take effect without being validated against existing topics."""
-    rig = Harness(tmp_path, log_cleanup_policy="compact")
+    harness = Harness(tmp_path, log_cleanup_policy="compact")
     topics = {
         (TOPIC_RESOURCE, name): {"delivery.mode": mode} for name, mode in (("t", "scheduled"), ("u", "immediate"))
     }
     image = MetadataImage("c", configs=topics)
-    rig.publisher.apply(image)
-    rig.publisher.apply(image)
+    harness.publisher.apply(image)
+    harness.publisher.apply(image)
     assert [record.getMessage().partition(" reason=")[0] for record in caplog.records] == [
         "ignoring config that conflicts with scheduled delivery topic=t"
     ]
-    rig.publisher.apply(MetadataImage("c"))
-    rig.publisher.apply(image)
+    harness.publisher.apply(MetadataImage("c"))
+    harness.publisher.apply(image)
     assert len(caplog.records) == 2, "the conflict was resolved in between"
-    rig.logs.close(clean=False)
+    harness.logs.close(clean=False)

@@ -1,3 +1,5 @@
+"""Tests for the formats of checkpoint files, `partition.metadata`, `meta.properties` and the clean shutdown file."""
+
 import pytest
 
 from odradek.storage.checkpoints.checkpoint_file import read_offsets, write_offsets

@@ -74,13 +74,13 @@ def test_abort_marker_with_data_retains_index_entry():
     transactions = CleanedTransactionMetadata([txn])
     transactions.on_batch_read(data(10, 7))
     assert not transactions.on_control_batch_read(marker(20, 7), ControlRecordType.ABORT)
-    assert transactions.retained == [txn]
+    assert transactions.retained_aborted_txns == [txn]
 
 
 def test_abort_marker_without_data_is_discardable_and_unindexed():
     transactions = CleanedTransactionMetadata([AbortedTxn(7, 10, 20, 21)])
     assert transactions.on_control_batch_read(marker(20, 7), ControlRecordType.ABORT)
-    assert transactions.retained == []
+    assert transactions.retained_aborted_txns == []
     assert CleanedTransactionMetadata([]).on_control_batch_read(marker(20, 7), ControlRecordType.ABORT)
 
 
@@ -155,7 +155,7 @@ def test_marker_with_latest_producer_epoch_is_retained_empty():
     assert not check_retention(batch_filter, data(10, 7, epoch=3)).retain_empty
 
 
-def test_last_batch_of_round_is_retained_empty():
+def test_last_batch_of_cleanable_range_is_retained_empty():
     assert check_retention(make_filter(), batch(90, last_delta=9)).retain_empty
     assert not check_retention(make_filter(), batch(90, last_delta=8)).retain_empty
 

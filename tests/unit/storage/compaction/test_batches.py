@@ -11,13 +11,13 @@ from odradek.protocol.records.keys import scan_record_keys
 from odradek.protocol.records.record import iter_records
 from odradek.storage.compaction.batches import build_empty_batch, rebuild_batch
 
-T = 1_700_000_000_000
-HORIZON = T + 123_456_789
+TIMESTAMP_MS = 1_700_000_000_000
+HORIZON = TIMESTAMP_MS + 123_456_789
 RECORDS = [
-    (b"a", b"1", [("h", b"x")], T + 5),
-    (b"b", None, [], T + 3),
-    (b"c", b"3", [], T + 900),
-    (b"d", b"4", [], T + 3),
+    (b"a", b"1", [("h", b"x")], TIMESTAMP_MS + 5),
+    (b"b", None, [], TIMESTAMP_MS + 3),
+    (b"c", b"3", [], TIMESTAMP_MS + 900),
+    (b"d", b"4", [], TIMESTAMP_MS + 3),
 ]
 
 
@@ -57,12 +57,12 @@ def test_header_preserves_offset_epoch_and_producer_fields(codec):
 
 def test_timestamps_derive_from_retained_records_without_delete_horizon():
     new = parse_header(rebuild(build(), 1, 3))
-    assert (new.base_timestamp, new.max_timestamp) == (T + 3, T + 3)
+    assert (new.base_timestamp, new.max_timestamp) == (TIMESTAMP_MS + 3, TIMESTAMP_MS + 3)
 
 
 def test_delete_horizon_sets_base_timestamp_and_attribute():
     new = parse_header(rebuild(build(), 1, 2, horizon=HORIZON))
-    assert (new.base_timestamp, new.max_timestamp, new.attributes & 0x40) == (HORIZON, T + 900, 0x40)
+    assert (new.base_timestamp, new.max_timestamp, new.attributes & 0x40) == (HORIZON, TIMESTAMP_MS + 900, 0x40)
 
 
 def test_delete_horizon_survives_later_rebuild():
@@ -70,7 +70,7 @@ def test_delete_horizon_survives_later_rebuild():
     second = rebuild(first, 0)
     header = parse_header(second)
     assert (header.base_timestamp, header.attributes & 0x40) == (HORIZON, 0x40)
-    assert [(record.key, record.timestamp) for record in iter_records(second)] == [(b"b", T + 3)]
+    assert [(record.key, record.timestamp) for record in iter_records(second)] == [(b"b", TIMESTAMP_MS + 3)]
 
 
 @pytest.mark.parametrize("horizon", [None, HORIZON])
@@ -78,9 +78,9 @@ def test_log_append_time_is_preserved(horizon):
     batch = build(timestamp_type=TimestampType.LOG_APPEND_TIME)
     new = rebuild(batch, 0, 1, horizon=horizon)
     header = parse_header(new)
-    assert [record.timestamp for record in iter_records(new)] == [T + 900] * 2
+    assert [record.timestamp for record in iter_records(new)] == [TIMESTAMP_MS + 900] * 2
     assert header.timestamp_type is TimestampType.LOG_APPEND_TIME
-    assert header.base_timestamp == (T + 900 if horizon is None else HORIZON)
+    assert header.base_timestamp == (TIMESTAMP_MS + 900 if horizon is None else HORIZON)
 
 
 def test_missing_timestamps_are_preserved():

@@ -172,20 +172,22 @@ def test_task_includes_only_producers_with_cleanable_last_batch(open_log, put, c
     assert task.active_producers == (LastRecord(9, 1, 0),)
 
 
-def sizes(*rows):
+def segment_sizes(*rows):
     return [SegmentSizes(SourceSegment(base, log), index, time) for base, log, index, time in rows]
 
 
-def bases(groups):
+def base_offsets(groups):
     return [[source.base_offset for source in group] for group in groups]
 
 
 def group(segments, *, log=100, index=100, end=1000):
-    return bases(group_segments(segments, segment_bytes=log, segment_index_bytes=index, end_offset=end))
+    return base_offsets(group_segments(segments, segment_bytes=log, segment_index_bytes=index, end_offset=end))
 
 
 def test_adjacent_segments_are_grouped_up_to_segment_bytes():
-    segments = sizes((0, 40, 0, 0), (10, 60, 0, 0), (20, 1, 0, 0), (30, 100, 0, 0), (40, 200, 0, 0), (50, 1, 0, 0))
+    segments = segment_sizes(
+        (0, 40, 0, 0), (10, 60, 0, 0), (20, 1, 0, 0), (30, 100, 0, 0), (40, 200, 0, 0), (50, 1, 0, 0)
+    )
     assert group(segments) == [[0, 10], [20], [30], [40], [50]]
 
 
@@ -194,22 +196,22 @@ def test_both_indexes_must_fit(column):
     rows = [[0, 1, 0, 0], [10, 1, 0, 0], [20, 1, 0, 0]]
     for row in rows:
         row[column] = 50
-    assert group(sizes(*rows)) == [[0, 10], [20]]
+    assert group(segment_sizes(*rows)) == [[0, 10], [20]]
 
 
 def test_group_offset_range_must_fit_in_31_bits():
     max_relative_offset = (1 << 31) - 1
-    segments = sizes((0, 1, 0, 0), (10, 1, 0, 0))
+    segments = segment_sizes((0, 1, 0, 0), (10, 1, 0, 0))
     assert group(segments, end=max_relative_offset + 1) == [[0, 10]]
     assert group(segments, end=max_relative_offset + 2) == [[0], [10]]
-    assert group(sizes((0, 1, 0, 0), (10, 1, 0, 0), (max_relative_offset + 1, 1, 0, 0)), end=1 << 40) == [
+    assert group(segment_sizes((0, 1, 0, 0), (10, 1, 0, 0), (max_relative_offset + 1, 1, 0, 0)), end=1 << 40) == [
         [0, 10],
         [max_relative_offset + 1],
     ]
 
 
 def test_empty_segment_is_grouped_regardless_of_offset():
-    assert group(sizes((0, 1, 0, 0), (1 << 40, 0, 0, 0)), end=1 << 41) == [[0, 1 << 40]]
+    assert group(segment_sizes((0, 1, 0, 0), (1 << 40, 0, 0, 0)), end=1 << 41) == [[0, 1 << 40]]
 
 
 def test_no_segments_yields_no_groups():

@@ -26,7 +26,7 @@ from tests.unit.storage.compaction.conftest import COMPACT
 CODECS = range(5)
 
 
-def pairs(log):
+def offsets_keys_values(log):
     return [(record.offset, record.key, record.value) for record in stored_records(read_all(log))]
 
 
@@ -44,7 +44,7 @@ def test_latest_value_per_key_keeps_its_offset(open_log, put, fs, clock):
     put(log, (b"a", b"3"))
     result = clean(log, fs, clock)
     assert result.end_offset == 5
-    assert pairs(log) == [(2, b"a", b"2"), (3, b"b", b"2"), (4, b"c", b"1"), (5, b"a", b"3")]
+    assert offsets_keys_values(log) == [(2, b"a", b"2"), (3, b"b", b"2"), (4, b"c", b"1"), (5, b"a", b"3")]
     assert log.log_end_offset == 6
 
 
@@ -73,7 +73,7 @@ def test_records_without_a_key_are_dropped_and_counted(open_log, put, fs, clock)
     put(log, (b"a", b"1"), (None, b"x"), (b"", b"2"), roll=True)
     put(log, (None, b"y"), (b"c", b"1"))
     result = clean(log, fs, clock)
-    assert pairs(log) == [(0, b"a", b"1"), (2, b"", b"2"), (3, None, b"y"), (4, b"c", b"1")]
+    assert offsets_keys_values(log) == [(0, b"a", b"1"), (2, b"", b"2"), (3, None, b"y"), (4, b"c", b"1")]
     assert result.stats.invalid_records == 1
 
 
@@ -96,7 +96,7 @@ def test_dirty_records_supersede_clean_records(open_log, put, fs, clock):
     put(log, (b"z", b"z"))
     result = clean(log, fs, clock, checkpoint=2)
     assert result.end_offset == 3
-    assert pairs(log)[:-1] == [(1, b"b", b"1"), (2, b"a", b"2")]
+    assert offsets_keys_values(log)[:-1] == [(1, b"b", b"1"), (2, b"a", b"2")]
 
 
 def test_active_segment_records_do_not_supersede(open_log, put, fs, clock):
@@ -104,10 +104,10 @@ def test_active_segment_records_do_not_supersede(open_log, put, fs, clock):
     put(log, (b"a", b"1"), roll=True)
     put(log, (b"a", b"2"))
     clean(log, fs, clock)
-    assert pairs(log) == [(0, b"a", b"1"), (1, b"a", b"2")]
+    assert offsets_keys_values(log) == [(0, b"a", b"1"), (1, b"a", b"2")]
 
 
-# --- the map is too small ---
+# --- full offset map ---
 
 
 @pytest.mark.parametrize("keys", [2, 3, 5, 8])
@@ -142,7 +142,7 @@ def test_records_beyond_offset_map_are_retained(open_log, put, fs, clock):
     cleaner = SMALL_CLEANER_CONFIG._replace(dedupe_buffer_size=3 * SLOT_BYTES, io_buffer_load_factor=0.9)
     result = clean(log, fs, clock, cleaner=cleaner)
     assert result.end_offset == 2
-    assert [offset for offset, *_ in pairs(log)] == [0, 1, 2, 3, 4, 5]
+    assert [offset for offset, *_ in offsets_keys_values(log)] == [0, 1, 2, 3, 4, 5]
 
 
 def test_offset_map_too_small_for_one_key_raises_uncleanable(open_log, put, fs, clock):
@@ -173,11 +173,11 @@ def test_tombstone_is_retained_until_delete_horizon(open_log, put, fs, clock):
     put(log, (b"z", b"1"))
     clock.now += 4999
     clean(log, fs, clock)
-    assert (1, b"k", None) in pairs(log)
+    assert (1, b"k", None) in offsets_keys_values(log)
     assert headers(log)[0].base_timestamp == first[0].base_timestamp
     clock.now += 1
     clean(log, fs, clock)
-    assert [key for _, key, _ in pairs(log)] == [b"x", b"y", b"z"]
+    assert [key for _, key, _ in offsets_keys_values(log)] == [b"x", b"y", b"z"]
 
 
 def test_superseded_tombstone_is_removed_immediately(open_log, put, fs, clock):
@@ -185,7 +185,7 @@ def test_superseded_tombstone_is_removed_immediately(open_log, put, fs, clock):
     put(log, (b"k", None), (b"k", b"v"), roll=True)
     put(log, (b"z", b"z"))
     clean(log, fs, clock)
-    assert pairs(log)[:-1] == [(1, b"k", b"v")]
+    assert offsets_keys_values(log)[:-1] == [(1, b"k", b"v")]
     assert not headers(log)[0].attributes & DELETE_HORIZON_BIT
 
 
@@ -194,9 +194,9 @@ def test_zero_delete_retention_removes_tombstones_on_second_pass(open_log, put, 
     put(log, (b"k", None), (b"l", b"1"), roll=True)
     put(log, (b"z", b"z"))
     clean(log, fs, clock)
-    assert (0, b"k", None) in pairs(log)
+    assert (0, b"k", None) in offsets_keys_values(log)
     clean(log, fs, clock)
-    assert (0, b"k", None) not in pairs(log)
+    assert (0, b"k", None) not in offsets_keys_values(log)
 
 
 def test_tombstones_beyond_offset_map_get_delete_horizon(open_log, put, fs, clock):
@@ -211,7 +211,7 @@ def test_tombstones_beyond_offset_map_get_delete_horizon(open_log, put, fs, cloc
 # --- batches without records ---
 
 
-def test_last_batch_of_round_is_retained_empty(open_log, put, fs, clock):
+def test_last_batch_of_cleanable_range_is_retained_empty(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
     put(log, (b"a", b"1"), (b"b", b"1"))
     put(log, (b"b", None), roll=True)
@@ -251,7 +251,7 @@ def test_batch_larger_than_io_buffer_is_cleaned(open_log, put, fs, clock):
     put(log, (b"z", b"z"))
     log.config = replace(log.config, max_message_bytes=1000)
     clean(log, fs, clock, cleaner=CleanerConfig(io_buffer_size=100))
-    assert [(key, len(value)) for _, key, value in pairs(log)] == [
+    assert [(key, len(value)) for _, key, value in offsets_keys_values(log)] == [
         (b"big", 300_000),
         (b"big2", 200_000),
         (b"a", 1),
@@ -270,7 +270,7 @@ def test_segment_larger_than_segment_bytes_is_not_split(open_log, put, fs, clock
     assert [segment for segment in file_names(log) if segment.endswith(".log")] == [
         f"{base:020d}.log" for base in (0, 10, 20)
     ]
-    assert len(pairs(log)) == 21
+    assert len(offsets_keys_values(log)) == 21
 
 
 @pytest.mark.parametrize("where", ["map", "rewrite"])
@@ -356,10 +356,10 @@ def test_missing_or_corrupt_offset_index_is_tolerated(open_log, put, fs, clock, 
     else:
         fs.write_file(path, content)
     assert log.cleaning.install(run_cleaning(task, fs, clock))
-    assert pairs(log) == [(3, b"a", b"3"), (4, b"z", b"z")]
+    assert offsets_keys_values(log) == [(3, b"a", b"3"), (4, b"z", b"z")]
 
 
-# --- the files ---
+# --- output files ---
 
 
 def test_output_has_modification_time_of_last_source(open_log, put, fs, clock):
@@ -422,7 +422,7 @@ def test_output_indexes_respect_segment_index_bytes(open_log, put, fs, clock):
     clean(log, fs, clock)
     assert os.path.getsize(os.path.join(log.path, f"{0:020d}.index")) == 32
     assert os.path.getsize(os.path.join(log.path, f"{0:020d}.timeindex")) == 36
-    assert len(pairs(log)) == 21
+    assert len(offsets_keys_values(log)) == 21
 
 
 def test_stale_cleaned_files_are_removed_before_pass(open_log, put, fs, clock):

@@ -9,7 +9,7 @@ from odradek.protocol.records.control import ControlRecordType, build_control_ba
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.compaction import clean
 from tests.unit.storage.compaction.conftest import COMPACT
-from tests.unit.storage.compaction.test_rewrite import headers, pairs
+from tests.unit.storage.compaction.test_rewrite import headers, offsets_keys_values
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_aborted_data_is_removed_and_marker_two_passes_later(
     end_transaction(log, 7, is_abort=False, roll=True)
     put(log, (b"z", b"z"))
     clean(log, fs, clock)
-    assert [key for _, key, _ in pairs(log)] == [b"a", b"y", b"z"]
+    assert [key for _, key, _ in offsets_keys_values(log)] == [b"a", b"y", b"z"]
     assert log.transactions.collect_aborted(0, 10) == [(7, 0)]
     assert [header.base_offset for header in headers(log)] == [2, 3, 4, 5, 6]
     clean(log, fs, clock)
@@ -84,7 +84,7 @@ def test_aborted_values_supersede_nothing(open_log, put, append_transactional, e
     end_transaction(log, 7, is_abort=True, roll=True)
     put(log, (b"z", b"z"))
     clean(log, fs, clock)
-    assert pairs(log) == [(0, b"a", b"kept"), (3, b"z", b"z")]
+    assert offsets_keys_values(log) == [(0, b"a", b"kept"), (3, b"z", b"z")]
 
 
 def test_abort_marker_in_active_segment_identifies_aborted_data(
@@ -95,7 +95,7 @@ def test_abort_marker_in_active_segment_identifies_aborted_data(
     append_transactional(log, 7, (b"a", b"aborted"), roll=True)
     end_transaction(log, 7, is_abort=True)
     clean(log, fs, clock)
-    assert pairs(log) == [(0, b"a", b"kept")]
+    assert offsets_keys_values(log) == [(0, b"a", b"kept")]
     assert log.transactions.collect_aborted(0, 3) == [(7, 1)]
 
 
@@ -109,7 +109,7 @@ def test_checkpoint_inside_aborted_transaction_still_removes_its_data(
     end_transaction(log, 7, is_abort=True, roll=True)
     put(log, (b"z", b"z"))
     clean(log, fs, clock, checkpoint=2)
-    assert pairs(log) == [(0, b"a", b"kept"), (4, b"z", b"z")]
+    assert offsets_keys_values(log) == [(0, b"a", b"kept"), (4, b"z", b"z")]
 
 
 def test_interleaved_transactions_are_tracked_separately(
@@ -127,7 +127,7 @@ def test_interleaved_transactions_are_tracked_separately(
     end_transaction(log, 1, is_abort=False, roll=True)
     put(log, (b"z", b"z"))
     clean(log, fs, clock)
-    assert [(key, value) for _, key, value in pairs(log)] == [
+    assert [(key, value) for _, key, value in offsets_keys_values(log)] == [
         (b"a", b"committed"),
         (b"c", b"committed"),
         (b"z", b"z"),
@@ -153,7 +153,7 @@ def test_marker_with_latest_producer_epoch_is_retained(open_log, put, append_tra
 
 def test_unknown_control_records_are_retained(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
-    batch = build_control_batch([(ControlRecordType.LEADER_CHANGE, b"what it is")], timestamp=clock.now)
+    batch = build_control_batch([(ControlRecordType.LEADER_CHANGE, b"some value")], timestamp=clock.now)
     log.append(batch, leader_epoch=0, origin=AppendOrigin.RAFT)
     put(log, (b"a", b"1"), roll=True)
     put(log, (b"z", b"z"))

@@ -1,4 +1,4 @@
-"""Tests for installing cleaned segments while a log is read, appended to, truncated or closed."""
+"""Tests for replacing segments with cleaned ones while a log is read, appended to, truncated or closed."""
 
 import os
 from dataclasses import replace
@@ -48,7 +48,7 @@ def test_log_is_fully_readable_after_each_step(dirty_log, fs, clock):
     assert len(stored_records(read_all(log))) == 5
 
 
-def test_pinned_region_keeps_old_bytes(dirty_log, fs, clock):
+def test_in_flight_read_still_sees_replaced_segment(dirty_log, fs, clock):
     log = dirty_log()
     before = log.read(0, max_bytes=1 << 20, max_offset=log.log_end_offset, min_one_batch=True)
     clean(log, fs, clock)
@@ -164,8 +164,8 @@ def test_several_outputs_of_one_group_are_installed_together(open_log, put, fs, 
     for n in range(6):
         put(log, (b"k%d" % n, b"v" * 10), roll=n == 2)
     log.roll()
-    marker = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
-    put(log, (b"x", b"aborted"), **marker)
+    producer_fields = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
+    put(log, (b"x", b"aborted"), **producer_fields)
     log.append(
         build_marker(is_abort=True, producer_id=7, producer_epoch=0, coordinator_epoch=0, timestamp=clock.now),
         leader_epoch=0,
@@ -216,9 +216,9 @@ def test_result_is_discarded_after_full_truncation(dirty_log, put, fs, clock):
 def test_result_is_discarded_after_retention_deletes_sources(dirty_log, fs, clock):
     log = dirty_log(replace(COMPACT, cleanup_policy=frozenset({"compact", "delete"}), retention_bytes=0))
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
-    removal = log.delete_old_segments(clock.now)
-    removal.rename()
-    log.complete_deletion(removal)
+    deletion = log.delete_old_segments(clock.now)
+    deletion.rename()
+    log.complete_deletion(deletion)
     before = read_all(log)
     assert not log.cleaning.install(result)
     assert_nothing_installed(log, before)

@@ -1,4 +1,9 @@
-"""Advancing the delivery watermark: I/O cost, work limits and the background search."""
+"""Advancing the delivery watermark: I/O cost, work limits and the background search.
+
+With scheduled delivery, a batch is pending (hidden from consumers) until its timestamp is due. The watermark is the
+offset of the first pending batch, and the batches below it are released. It is lagging if an advance reached its work
+limit before finding that batch.
+"""
 
 from itertools import pairwise
 

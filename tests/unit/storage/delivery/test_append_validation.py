@@ -155,7 +155,7 @@ def test_monotonic_schedule_rejects_earlier_timestamp(open_scheduled_log):
     log = open_scheduled_log(delivery_schedule_monotonic=True, delivery_max_delay_ms=-1)
     for timestamp in (NOW + 100, NOW + 100):
         append(log, timestamp=timestamp)
-    with pytest.raises(InvalidTimestamp, match=r"delivery\.schedule\.monotonic forbids") as exc_info:
+    with pytest.raises(InvalidTimestamp, match=r"delivery\.schedule\.monotonic=true") as exc_info:
         append(log, timestamp=NOW + 99)
     assert not exc_info.value.record_errors
     append(log, timestamp=LONG_MAX)
@@ -281,7 +281,7 @@ def test_timestamp_in_seconds_is_accepted_with_hourly_warning(open_scheduled_log
         (0, {"retention_ms": -1}),
         (0, {"retention_ms": 1000, "cleanup_policy": frozenset[str]()}),
     ],
-    ids=["no time", "young enough", "no limit", "no deletion"],
+    ids=["no timestamp", "within retention", "unlimited retention", "no delete policy"],
 )
 def test_no_warning_for_batch_within_retention(open_scheduled_log, caplog, timestamp, options):
     append(open_scheduled_log(**options), timestamp=timestamp)
@@ -290,11 +290,11 @@ def test_no_warning_for_batch_within_retention(open_scheduled_log, caplog, times
 
 def test_error_message_includes_date_when_representable(open_scheduled_log):
     log = open_scheduled_log(delivery_max_delay_ms=1000, delivery_schedule_monotonic=True)
-    with pytest.raises(InvalidTimestamp, match=r"at 1796760716185 \(2026-12-08 20:11:56 UTC\), which is \d+ ms from"):
+    with pytest.raises(InvalidTimestamp, match=r"time 1796760716185 \(2026-12-08 20:11:56 UTC\) is \d+ ms from"):
         append(log, timestamp=1796760716185)
     for far_future_ms in (253_402_300_800_000, LONG_MAX):
-        with pytest.raises(InvalidTimestamp, match=rf"at {far_future_ms}, which is"):
+        with pytest.raises(InvalidTimestamp, match=rf"time {far_future_ms} is"):
             append(log, timestamp=far_future_ms)
     append(log, timestamp=NOW)
-    with pytest.raises(InvalidTimestamp, match=rf"at -1, before one .* at {NOW} \(\d+-\d+-\d+ \d+:\d+:\d+ UTC\); "):
+    with pytest.raises(InvalidTimestamp, match=rf"time -1 is earlier .* time {NOW} \(\d+-\d+-\d+ \d+:\d+:\d+ UTC\) "):
         append(log, timestamp=-1)

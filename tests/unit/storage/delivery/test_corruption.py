@@ -1,4 +1,8 @@
-"""The delivery watermark releases due batches before unreadable data and holds back the rest."""
+"""The delivery watermark releases due batches before unreadable data and holds back the rest.
+
+The watermark is the offset below which consumers may read a topic with scheduled delivery. A batch is pending until its
+timestamp is due, and is released when the watermark passes it.
+"""
 
 import errno
 import logging
@@ -21,7 +25,7 @@ HEADER_CORRUPTIONS = {
     "no length": (8, bytes(4)),
     "a length beyond the end": (8, (1 << 30).to_bytes(4, "big")),
     "a negative length": (8, (-5).to_bytes(4, "big", signed=True)),
-    "an unknown format": (16, b"\x07"),
+    "an unknown magic": (16, b"\x07"),
     "a lower offset": (0, bytes(8)),
     "an offset beyond the segment": (0, (1 << 40).to_bytes(8, "big")),
     "a negative delta": (23, b"\xff\xff\xff\x00"),
@@ -263,7 +267,7 @@ def reopen_with_index(opener, log: PartitionLog, start: int, index: bytes, confi
 
 WRONG_INDEXES = {
     "into a batch": OFFSET_ENTRY.pack(1, 5) + OFFSET_ENTRY.pack(9, 9 * BATCH_SIZE),
-    "to a batch that is too far": OFFSET_ENTRY.pack(1, 6 * BATCH_SIZE) + OFFSET_ENTRY.pack(9, 9 * BATCH_SIZE),
+    "past the target batch": OFFSET_ENTRY.pack(1, 6 * BATCH_SIZE) + OFFSET_ENTRY.pack(9, 9 * BATCH_SIZE),
     "to the last batch": OFFSET_ENTRY.pack(1, 9 * BATCH_SIZE) + OFFSET_ENTRY.pack(2, 9 * BATCH_SIZE),
     "into the last batch": OFFSET_ENTRY.pack(1, 9 * BATCH_SIZE + 30) + OFFSET_ENTRY.pack(2, 9 * BATCH_SIZE + 30),
 }

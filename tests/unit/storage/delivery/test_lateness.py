@@ -1,4 +1,8 @@
-"""Lateness is reported exactly once for each batch that was observed as pending."""
+"""Lateness is reported exactly once for each batch that was observed as pending.
+
+With scheduled delivery, a batch is pending (hidden from consumers) until its timestamp is due. Lateness is a metric:
+the time at which the batch was released to consumers minus the time at which it was due.
+"""
 
 import random
 from collections import Counter

@@ -1,4 +1,7 @@
-"""Spot checks detect time indexes that understate timestamps, and such indexes are then ignored."""
+"""Spot checks detect time indexes that understate timestamps, and such indexes are then ignored.
+
+With scheduled delivery, trusting such an index would release batches to consumers before their timestamps are due.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -12,18 +15,18 @@ from tests.support.sim.logs import NOW, batch, delivery_state, fill, search_unti
 UNCERTAINTY_MS = 250
 BATCH_SIZE = len(batch())
 LATER = NOW + 3_600_000
-PER_SEGMENT = 100
+BATCHES_PER_SEGMENT = 100
 
 
 def time_index_path(log: PartitionLog, base: int = 0) -> Path:
     return Path(log.path) / f"{base:020}.timeindex"
 
 
-def build_log(scheduled, timestamps, interval: int = BATCH_SIZE) -> PartitionLog:
+def build_log(open_scheduled_log, timestamps, interval: int = BATCH_SIZE) -> PartitionLog:
     """Build a log with one sealed segment followed by one due batch."""
-    log = scheduled(segment_bytes=PER_SEGMENT * BATCH_SIZE, index_interval_bytes=interval)
+    log = open_scheduled_log(segment_bytes=BATCHES_PER_SEGMENT * BATCH_SIZE, index_interval_bytes=interval)
     fill(log, timestamps)
-    assert len(timestamps) == PER_SEGMENT
+    assert len(timestamps) == BATCHES_PER_SEGMENT
     fill(log, [NOW])
     assert log.segment_count == 2
     return log
@@ -33,9 +36,9 @@ def build_log(scheduled, timestamps, interval: int = BATCH_SIZE) -> PartitionLog
 def watermark_after_restart(request, open_scheduled_log) -> Callable[[PartitionLog, int], tuple[int, int | None]]:
     """Return a function that reopens a log and returns its watermark and pending timestamp."""
 
-    def finder(log: PartitionLog, now_ms: int) -> tuple[int, int | None]:
+    def reopen_and_advance(log: PartitionLog, now_ms: int) -> tuple[int, int | None]:
         reopened_log = open_scheduled_log(
-            clean=True, high_watermark=log.high_watermark, segment_bytes=PER_SEGMENT * BATCH_SIZE
+            clean=True, high_watermark=log.high_watermark, segment_bytes=BATCHES_PER_SEGMENT * BATCH_SIZE
         )
         if request.param:
             search = reopened_log.delivery.plan_search(now_ms)
@@ -43,13 +46,13 @@ def watermark_after_restart(request, open_scheduled_log) -> Callable[[PartitionL
         search_until_caught_up(reopened_log, now_ms)
         return delivery_state(reopened_log)
 
-    return finder
+    return reopen_and_advance
 
 
-RISING = [NOW + i * 1000 for i in range(PER_SEGMENT)]
-STEEP_AT_THE_END = [NOW] * 90 + [NOW + 5000] + [NOW] * 8 + [LATER]
-MIXED = [NOW + i * 7919 % 1000 for i in range(PER_SEGMENT)]
-LATE_ONCE = [NOW + 1, LATER] + [NOW] * 98
+RISING = [NOW + i * 1000 for i in range(BATCHES_PER_SEGMENT)]
+MAX_IN_LAST_BATCH = [NOW] * 90 + [NOW + 5000] + [NOW] * 8 + [LATER]
+MIXED = [NOW + i * 7919 % 1000 for i in range(BATCHES_PER_SEGMENT)]
+MAX_IN_SECOND_BATCH = [NOW + 1, LATER] + [NOW] * 98
 
 
 @pytest.mark.parametrize("kept", [1, 2, 20, 40])
@@ -63,7 +66,7 @@ def test_stale_index_releases_nothing_early(open_scheduled_log, watermark_after_
     assert watermark_after_restart(log, claimed + UNCERTAINTY_MS) == (due, NOW + due * 1000)
 
 
-@pytest.mark.parametrize("timestamps", [STEEP_AT_THE_END, LATE_ONCE])
+@pytest.mark.parametrize("timestamps", [MAX_IN_LAST_BATCH, MAX_IN_SECOND_BATCH])
 def test_missing_last_entry_is_detected(open_scheduled_log, watermark_after_restart, timestamps):
     log = build_log(open_scheduled_log, timestamps)
     log.close()
@@ -71,13 +74,15 @@ def test_missing_last_entry_is_detected(open_scheduled_log, watermark_after_rest
     index.write_bytes(index.read_bytes()[: -TIME_ENTRY.size])
     pending = timestamps.index(LATER)
     assert watermark_after_restart(log, NOW + 5000 + UNCERTAINTY_MS) == (pending, LATER)
-    assert watermark_after_restart(log, LATER + UNCERTAINTY_MS) == (PER_SEGMENT + 1, None)
+    assert watermark_after_restart(log, LATER + UNCERTAINTY_MS) == (BATCHES_PER_SEGMENT + 1, None)
 
 
 def test_index_from_another_log_releases_nothing_early(open_scheduled_log, watermark_after_restart):
-    log = build_log(open_scheduled_log, [NOW + 1000 * (i % 7) for i in range(PER_SEGMENT)])
+    log = build_log(open_scheduled_log, [NOW + 1000 * (i % 7) for i in range(BATCHES_PER_SEGMENT)])
     log.close()
-    time_index_path(log).write_bytes(TIME_ENTRY.pack(NOW - 5000, 40) + TIME_ENTRY.pack(NOW - 100, PER_SEGMENT - 1))
+    time_index_path(log).write_bytes(
+        TIME_ENTRY.pack(NOW - 5000, 40) + TIME_ENTRY.pack(NOW - 100, BATCHES_PER_SEGMENT - 1)
+    )
     assert watermark_after_restart(log, NOW + UNCERTAINTY_MS) == (1, NOW + 1000)
 
 
@@ -105,7 +110,9 @@ def test_inconsistent_index_is_logged_once(open_scheduled_log, caplog):
     log.close()
     index = time_index_path(log)
     index.write_bytes(index.read_bytes()[: 5 * TIME_ENTRY.size])
-    log = open_scheduled_log(clean=True, high_watermark=log.high_watermark, segment_bytes=PER_SEGMENT * BATCH_SIZE)
+    log = open_scheduled_log(
+        clean=True, high_watermark=log.high_watermark, segment_bytes=BATCHES_PER_SEGMENT * BATCH_SIZE
+    )
     for second in (20, 60):
         log.delivery.reset_to(0)
         search_until_caught_up(log, NOW + second * 1000 + UNCERTAINTY_MS)
@@ -114,12 +121,14 @@ def test_inconsistent_index_is_logged_once(open_scheduled_log, caplog):
     assert "is inconsistent" in log_entry and str(index) in log_entry
 
 
-@pytest.mark.parametrize("timestamps", [RISING, RISING[::-1], STEEP_AT_THE_END, LATE_ONCE, [0] * 100, MIXED])
+@pytest.mark.parametrize("timestamps", [RISING, RISING[::-1], MAX_IN_LAST_BATCH, MAX_IN_SECOND_BATCH, [0] * 100, MIXED])
 def test_correct_index_is_trusted_for_any_timestamp_order(open_scheduled_log, timestamps, caplog):
     log = build_log(open_scheduled_log, timestamps)
     log.close()
-    log = open_scheduled_log(clean=True, high_watermark=log.high_watermark, segment_bytes=PER_SEGMENT * BATCH_SIZE)
+    log = open_scheduled_log(
+        clean=True, high_watermark=log.high_watermark, segment_bytes=BATCHES_PER_SEGMENT * BATCH_SIZE
+    )
     caplog.clear()
     assert log.delivery.advance(LATER + UNCERTAINTY_MS)
-    assert delivery_state(log) == (PER_SEGMENT + 1, None)
+    assert delivery_state(log) == (BATCHES_PER_SEGMENT + 1, None)
     assert not caplog.messages

@@ -1,4 +1,9 @@
-"""The delivery watermark under appends, truncation, retention, restarts and log directory moves."""
+"""The delivery watermark under appends, truncation, retention, restarts and log directory moves.
+
+With scheduled delivery, a batch is pending (hidden from consumers) until its timestamp plus the clock uncertainty has
+passed. The watermark is the offset of the first pending batch, and the batches below it are released. Lateness is the
+release time minus the due time.
+"""
 
 from dataclasses import replace
 
@@ -274,7 +279,7 @@ def test_scheduled_log_accepts_null_keys_despite_compact_policy(open_scheduled_l
     assert log.log_end_offset == 1
 
 
-# --- restarts, modes, moves ---
+# --- restarts, delivery mode changes and log directory moves ---
 
 
 def test_restart_recomputes_watermark(open_scheduled_log):

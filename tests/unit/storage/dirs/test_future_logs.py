@@ -1,4 +1,8 @@
-"""Tests for creating, promoting and dropping future logs."""
+"""Tests for creating, promoting and dropping future logs.
+
+A log directory move copies a log into a future log in bounded steps. The swap then retires the current log (renames it
+to `-delete`) and promotes the future log in its place.
+"""
 
 import errno
 import os
@@ -233,9 +237,9 @@ def test_deleted_future_log_segments_are_unlinked_before_and_after_swap(manager,
     copy_all(manager.logs[TP], future, max_bytes=1)
 
     def apply_retention() -> None:
-        removal = future.log.delete_old_segments(clock.now)
-        removal.rename()
-        future.log.complete_deletion(removal)
+        deletion = future.log.delete_old_segments(clock.now)
+        deletion.rename()
+        future.log.complete_deletion(deletion)
 
     apply_retention()
     assert len(manager.deletions) == 0, "a future log has its own deletion queue"

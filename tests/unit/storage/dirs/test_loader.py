@@ -1,3 +1,5 @@
+"""Tests for loading the logs of a directory at startup: progress, ordering and failures."""
+
 import os
 
 import pytest
@@ -36,7 +38,7 @@ def config_for(tp: TopicPartition) -> LogConfig:
     return CONFIG
 
 
-def fill(manager: LogManager, count: int, *, clean: bool) -> None:
+def create_logs_and_close(manager: LogManager, count: int, *, clean: bool) -> None:
     """Create logs with 1 to `count` batches, then shut down."""
     manager.load_all(config_for)
     for number in range(count):
@@ -51,7 +53,7 @@ def run_worker(loader: LogDirLoader) -> None:
 
 
 def test_progress_is_accurate_during_loading(start_manager, tmp_path):
-    fill(start_manager(tmp_path), 3, clean=False)
+    create_logs_and_close(start_manager(tmp_path), 3, clean=False)
     manager = start_manager(tmp_path)
     seen = []
 
@@ -92,7 +94,7 @@ def test_bytes_to_scan_excludes_segments_below_recovery_point(start_manager, tmp
 
 
 def test_clean_startup_scans_only_with_validate_on_open(start_manager, tmp_path):
-    fill(start_manager(tmp_path), 3, clean=True)
+    create_logs_and_close(start_manager(tmp_path), 3, clean=True)
     manager = start_manager(tmp_path)
     manager.load_all(config_for)
     assert (manager.loaders[0].bytes_to_scan, manager.stats.scanned_bytes) == (0, 0)
@@ -103,7 +105,7 @@ def test_clean_startup_scans_only_with_validate_on_open(start_manager, tmp_path)
 
 
 def test_logs_are_registered_in_listing_order(start_manager, tmp_path):
-    fill(start_manager(tmp_path), 6, clean=True)
+    create_logs_and_close(start_manager(tmp_path), 6, clean=True)
     manager = start_manager(tmp_path)
     (loader,) = manager.begin_loading(config_for)
     loader.prepare()
@@ -115,7 +117,7 @@ def test_logs_are_registered_in_listing_order(start_manager, tmp_path):
 
 def test_load_failure_affects_only_its_directory(start_manager, tmp_path):
     for name in ("a", "b"):
-        fill(start_manager(tmp_path / name), 2, clean=False)
+        create_logs_and_close(start_manager(tmp_path / name), 2, clean=False)
     os.rename(tmp_path / "b/t-0", tmp_path / "b/u-0")
     os.rename(tmp_path / "b/t-1", tmp_path / "b/u-1")
     manager = start_manager(tmp_path / "a")
@@ -138,7 +140,7 @@ def test_load_failure_affects_only_its_directory(start_manager, tmp_path):
 
 
 def test_first_failure_in_listing_order_is_reported(start_manager, tmp_path, monkeypatch):
-    fill(start_manager(tmp_path), 4, clean=False)
+    create_logs_and_close(start_manager(tmp_path), 4, clean=False)
     manager = start_manager(tmp_path)
 
     def failing(tp: TopicPartition) -> LogConfig:
@@ -150,14 +152,14 @@ def test_first_failure_in_listing_order_is_reported(start_manager, tmp_path, mon
     loader.prepare()
     third = loader._queue[2]
     run_worker(loader)
-    third.failure = StorageFailure("as if another thread had been faster")
+    third.failure = StorageFailure("simulated earlier failure in another thread")
     assert str(loader.first_failure()) == str(TopicPartition("t", 1))
     assert loader.remaining_log_count > 0, "loading must stop after a failure"
 
 
 @pytest.mark.parametrize("was_clean", [True, False])
 def test_aborted_startup_writes_no_clean_shutdown_file_or_checkpoints(start_manager, tmp_path, was_clean):
-    fill(start_manager(tmp_path / "a"), 2, clean=was_clean)
+    create_logs_and_close(start_manager(tmp_path / "a"), 2, clean=was_clean)
     (tmp_path / "a/recovery-point-offset-checkpoint").write_bytes(b"0\n2\nt 0 1\nt 1 2\n")
     before = (tmp_path / "a/recovery-point-offset-checkpoint").read_bytes()
     manager = start_manager(tmp_path / "a")
@@ -180,7 +182,7 @@ def test_aborted_startup_writes_no_clean_shutdown_file_or_checkpoints(start_mana
 
 
 def test_duplicates_are_rejected_before_recovery(start_manager, tmp_path):
-    fill(start_manager(tmp_path / "a", tmp_path / "b"), 1, clean=False)
+    create_logs_and_close(start_manager(tmp_path / "a", tmp_path / "b"), 1, clean=False)
     (holder,) = [name for name in ("a", "b") if (tmp_path / name / "t-0").exists()]
     other = "b" if holder == "a" else "a"
     (tmp_path / other / "t-0").mkdir()

@@ -45,8 +45,8 @@ def start_manager(faulty, clock, rng):
 def open_log_dir(fs, path) -> LogDir:
     log_dir = LogDir(fs, str(path))
     log_dir.open()
-    log_dir.assign_identity("cluster", 1, SeededRng(1))
-    log_dir.write_identity()
+    log_dir.init_meta_properties("cluster", 1, SeededRng(1))
+    log_dir.persist_meta_properties()
     return log_dir
 
 

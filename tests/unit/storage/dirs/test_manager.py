@@ -1,3 +1,5 @@
+"""Tests for LogManager: directory validation, log creation and deletion, checkpoints and shutdown."""
+
 import os
 import shutil
 from contextlib import nullcontext
@@ -38,7 +40,7 @@ def kill(manager: LogManager) -> None:
     manager.close(clean=False)
 
 
-def test_new_directory_is_formatted_and_keeps_identity(start_manager, tmp_path):
+def test_new_directory_is_formatted_and_keeps_meta_properties(start_manager, tmp_path):
     manager = start_manager(tmp_path / "deep" / "a")
     first = manager.dirs[0].properties
     assert len(first.cluster_id) == 22
@@ -173,7 +175,7 @@ def test_interrupted_deletions_resume_at_startup(start_manager, tmp_path):
 
 
 def test_interrupted_deletions_wait_until_all_directories_are_online(start_manager, tmp_path):
-    """The log may have been retired by a move whose future log is in the offline directory."""
+    """A log directory move may have renamed the log to `-delete` while its copy is in the offline directory."""
     leftover = tmp_path / "a" / f"t-0.{'0a' * 16}-delete"
     leftover.mkdir(parents=True)
     (leftover / "00000000000000000000.log").write_bytes(b"records")
@@ -264,8 +266,8 @@ def test_inconsistent_meta_properties_are_rejected(start_manager, tmp_path):
 
 @pytest.mark.parametrize(("number", "is_rejected"), [(0, True), (1, True), (2, True), (99, True), (100, False)])
 def test_reserved_directory_id_is_rejected(start_manager, tmp_path, number, is_rejected):
-    identity = format_uuid(number.to_bytes(16, "big"))
-    (tmp_path / "meta.properties").write_text(f"version=1\ncluster.id=x\nnode.id=1\ndirectory.id={identity}\n")
+    directory_id = format_uuid(number.to_bytes(16, "big"))
+    (tmp_path / "meta.properties").write_text(f"version=1\ncluster.id=x\nnode.id=1\ndirectory.id={directory_id}\n")
     with pytest.raises(InconsistentDirs, match=r"reserved directory\.id") if is_rejected else nullcontext():
         start_manager(tmp_path)
 
@@ -275,13 +277,13 @@ def test_directory_with_metadata_log_is_not_reformatted(start_manager, tmp_path,
     kill(start_manager(tmp_path))
     (tmp_path / "__cluster_metadata-0").mkdir()
     (tmp_path / "__cluster_metadata-0" / "quorum-state").write_bytes(b"{}")
-    identity = (tmp_path / "meta.properties").read_bytes()
+    original_properties = (tmp_path / "meta.properties").read_bytes()
     (tmp_path / "meta.properties").unlink()
     if damage == "empty":
         (tmp_path / "meta.properties").touch()
     with pytest.raises(InconsistentDirs, match=r"meta\.properties is missing or empty"):
         start_manager(tmp_path)
-    (tmp_path / "meta.properties").write_bytes(identity)
+    (tmp_path / "meta.properties").write_bytes(original_properties)
     assert start_manager(tmp_path).dirs[0].is_online
 
 
@@ -348,8 +350,10 @@ def test_close_failure_skips_clean_shutdown_file_only_in_its_directory(start_man
     append(second)
     shutil.rmtree(first.path)
     manager.close()
-    with_marker = [path.name for path in (tmp_path / "a", tmp_path / "b") if (path / ".kafka_cleanshutdown").exists()]
-    assert with_marker == [os.path.basename(os.path.dirname(second.path))]
+    cleanly_closed_dirs = [
+        path.name for path in (tmp_path / "a", tmp_path / "b") if (path / ".kafka_cleanshutdown").exists()
+    ]
+    assert cleanly_closed_dirs == [os.path.basename(os.path.dirname(second.path))]
 
 
 def test_longest_topic_name_can_be_deleted_and_recreated(start_manager, tmp_path):

@@ -109,7 +109,7 @@ def test_torn_future_log_is_recovered_from_recovery_point(manager_with_move, sta
 
 @pytest.mark.parametrize("is_clean", [True, False])
 def test_lone_future_log_in_assigned_directory_is_promoted(manager_with_move, start, tmp_path, is_clean):
-    """This is the state after a crash between the two renames of a swap."""
+    """This is the state after a crash between renaming the current log and renaming the future log."""
     catch_up(manager_with_move, manager_with_move.future_logs[TP])
     manager_with_move.retire(TP)
     if is_clean:
@@ -299,15 +299,15 @@ def test_clean_shutdown_flushes_future_logs(manager_with_move, start, tmp_path):
     assert (manager.future_logs[TP].log.recovery_point, manager.future_logs[TP].log.log_end_offset) == (9, 9)
 
 
-@pytest.mark.parametrize("clean_stops_later", [0, 2])
+@pytest.mark.parametrize("later_clean_shutdowns", [0, 2])
 def test_unflushed_future_log_data_is_recopied_after_unclean_shutdown(
-    manager_with_move, start, tmp_path, clean_stops_later
+    manager_with_move, start, tmp_path, later_clean_shutdowns
 ):
     """A power failure may have lost batches in the middle, which later clean shutdowns do not repair."""
     copy_all(manager_with_move.logs[TP], manager_with_move.future_logs[TP])
     manager_with_move.checkpoint_recovery_points()
     manager = start()
-    for _ in range(clean_stops_later):
+    for _ in range(later_clean_shutdowns):
         reconcile(manager, assigned_dir=0)
         manager.close()
         manager = start()

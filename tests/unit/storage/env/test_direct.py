@@ -1,9 +1,11 @@
+"""Tests for disk block reservation and O_DIRECT writes."""
+
 import errno
 import os
 
 import pytest
 
-from odradek._platform import direct_block_bytes, reserve_blocks
+from odradek._platform import get_direct_io_alignment, reserve_blocks
 from odradek.storage.env import posix
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
 from odradek.storage.env.posix import PosixFileSystem
@@ -52,7 +54,7 @@ def test_failed_reserve_reports_errno():
         with pytest.raises(OSError) as exc_info:
             reserve_blocks(write_fd, 4096)
         assert exc_info.value.errno in (errno.ESPIPE, errno.ENODEV)
-        assert direct_block_bytes(write_fd) is None
+        assert get_direct_io_alignment(write_fd) is None
     finally:
         os.close(read_fd)
         os.close(write_fd)

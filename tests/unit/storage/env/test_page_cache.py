@@ -44,7 +44,7 @@ def covered(hints: list[tuple[int, int]]) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize(
-    ("position", "window", "max_bytes", "end", "calls"),
+    ("position", "read_bytes", "max_bytes", "end", "calls"),
     [
         (5000, MIB, 4 * MIB, 5000 + 2 * MIB, 16),
         (0, 8 * MIB, 4 * MIB, 12 * MIB, 96),
@@ -54,8 +54,8 @@ def covered(hints: list[tuple[int, int]]) -> tuple[int, int]:
         (40 * MIB, MIB, 4 * MIB, None, 0),
     ],
 )
-def test_range_is_advised_in_chunks_up_to_end_of_file(fd, hints, position, window, max_bytes, end, calls):
-    advise_will_need(fd, position, read_ahead_end(position, window, max_bytes))
+def test_range_is_advised_in_chunks_up_to_end_of_file(fd, hints, position, read_bytes, max_bytes, end, calls):
+    advise_will_need(fd, position, read_ahead_end(position, read_bytes, max_bytes))
     assert len(hints) == calls
     if end is not None:
         assert covered(hints) == (position, end)

@@ -10,7 +10,7 @@ import pytest
 
 from odradek.storage.env.posix import PosixFileSystem
 
-KINDS = ("pipe", "socket", "device", "folder")
+KINDS = ("pipe", "socket", "device", "directory")
 
 
 @pytest.fixture(params=KINDS)

@@ -372,7 +372,7 @@ def test_metadata_log_appends_multiple_batches(open_log):
 
 
 def test_multi_batch_append_tolerates_full_index(open_log):
-    # 4 offset entries; 2 time entries plus the final one
+    # The indexes have room for 4 offset entries and 3 time entries, one of which is reserved for the roll.
     log = open_log(index_interval_bytes=0, segment_index_bytes=36)
     for base_offset in (0, 8):
         batches = [

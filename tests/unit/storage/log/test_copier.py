@@ -1,4 +1,7 @@
-"""Copying a live log to a future log: steps, divergence, log start offset and failures."""
+"""Copying a live log to a future log: steps, divergence, log start offset and failures.
+
+A step (`CopyStep`) copies one byte range of the source log.
+"""
 
 import random
 from dataclasses import replace
@@ -178,7 +181,7 @@ def test_copy_rebuilds_producer_and_transaction_state(open_log_pair):
     assert producer_state(target) == producer_state(log)
     assert target.append(
         batch(producer_id=9, producer_epoch=1, base_sequence=11), leader_epoch=0
-    ).is_duplicate  # a retry that comes after the swap
+    ).is_duplicate  # A producer retry that arrives after the future log has replaced the source.
 
 
 def test_trailing_offset_gap_is_preserved(open_log_pair):
@@ -414,7 +417,7 @@ def test_preallocated_log_is_copied_up_to_written_end(open_log_pair):
     log.direct_writes.enable_deferred_writes()
     for _ in range(3):
         log.append(batch(value=b"v" * 5000), leader_epoch=0)
-    has_pending_writes = log.direct_writes.has_unwritten  # not on every file system
+    has_pending_writes = log.direct_writes.has_unwritten  # False if the file system does not support direct I/O.
     copier = LogCopier(log, target)
     run_step(copier)
     run_step(copier)

@@ -144,19 +144,19 @@ def test_direct_open_failure_falls_back_to_buffered_io(open_direct, monkeypatch)
 def test_failed_write_leaves_log_unchanged(open_direct, monkeypatch):
     log = open_direct()
     append(log, 3)
-    tail = log._state.segments.active.log.direct_appender
-    before = (log.log_end_offset, tail.written_bytes, tail.partial_block, read_all(log))
+    appender = log._state.segments.active.log.direct_appender
+    before = (log.log_end_offset, appender.written_bytes, appender.partial_block, read_all(log))
 
     def torn_write(buffers, position):
         content = b"".join(map(bytes, buffers))
-        type(tail.direct).write_at(tail.direct, content[:BLOCK].replace(b"v", b"x"), position)
+        type(appender.direct).write_at(appender.direct, content[:BLOCK].replace(b"v", b"x"), position)
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(tail.direct, "writev_at", torn_write, raising=False)
+    monkeypatch.setattr(appender.direct, "writev_at", torn_write, raising=False)
     with pytest.raises(StorageFailure):
         log.append(batch(20), leader_epoch=0)
     monkeypatch.undo()
-    assert (log.log_end_offset, tail.written_bytes, tail.partial_block, read_all(log)) == before
+    assert (log.log_end_offset, appender.written_bytes, appender.partial_block, read_all(log)) == before
     append(log)
     assert file_size(log, 0) == BLOCK
     log.close_without_flush()

@@ -137,6 +137,6 @@ def test_index_padding_is_not_loaded_as_entries(open_log, is_clean):
     segment = log._state.segments.active
     segment.ensure_indexes_loaded()
     assert (segment.offset_index.file.count, segment.time_index.file.count) == (4, 4)
-    for n in range(2):  # the bytes since the last entry are counted from the restart on
+    for n in range(2):  # The count of bytes since the last index entry restarts at 0 when the log is reopened.
         append(log, timestamp=NOW + 5 + n)
     assert (segment.offset_index.file.count, segment.offset_index.last_offset) == (5, 6)

@@ -30,7 +30,7 @@ def test_assign_removes_conflicting_entries(cache):
     assert cache.entries() == [(0, 0), (5, 5)]
 
 
-def test_end_offsets(cache):
+def test_end_offset_for_epoch(cache):
     assert cache.end_offset_for(0, 10) == (-1, -1)
     cache.assign(2, 4)
     cache.assign(5, 8)
@@ -44,7 +44,7 @@ def test_end_offsets(cache):
     assert cache.epoch_for_offset(8) == 5
 
 
-def test_truncations(cache, fs, tmp_path):
+def test_truncation_removes_epoch_entries(cache, fs, tmp_path):
     for epoch, start in ((0, 0), (3, 5), (7, 9)):
         cache.assign(epoch, start)
     cache.truncate_from_end(9)

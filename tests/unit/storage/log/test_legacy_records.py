@@ -15,10 +15,10 @@ from odradek.protocol.records.compression import (
     fix_lz4_header_checksum,
 )
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.protocol.records.legacy import iter_legacy_records
+from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.storage.errors import CorruptRecord
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.segment.log_file import parse_any_header
+from odradek.storage.segment.log_file import parse_header_any_magic
 from tests.support.batches import legacy_message
 from tests.support.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
 from tests.support.sim.logs import NOW, TP, append, batch_headers
@@ -73,12 +73,12 @@ def open_legacy_log(fs, clock, rng, tmp_path):
 def test_decodes_java_message_sets(magic, codec, has_append_time):
     messages = split_messages(GOLDEN[magic, codec, has_append_time])
     assert len(messages) == (3 if codec == "none" else 1)
-    records = [record for message in messages for record in iter_legacy_records(message)]
+    records = [record for message in messages for record in decode_legacy_records(message)]
     assert [record.offset for record in records] == [100, 101, 102]
     assert [(record.key, record.value) for record in records] == list(RECORDS)
     times = [-1] * 3 if not magic else [APPEND_TIME_MS] * 3 if has_append_time else list(TIMESTAMPS)
     assert [record.timestamp for record in records] == times
-    headers = [parse_any_header(message, 0) for message in messages]
+    headers = [parse_header_any_magic(message, 0) for message in messages]
     assert max(header.max_timestamp for header in headers) == max(times)
     assert [header.last_offset for header in headers] == ([100, 101, 102] if codec == "none" else [102])
 
@@ -106,9 +106,9 @@ def test_only_v0_tolerates_wrong_lz4_header_checksum(has_content_size):
         message = legacy_message(bytes(compressed), magic=magic, attributes=3, offset=9)
         if magic:
             with pytest.raises(CorruptBatch):
-                iter_legacy_records(message)
+                decode_legacy_records(message)
         else:
-            assert [record.offset for record in iter_legacy_records(message)] == [9]
+            assert [record.offset for record in decode_legacy_records(message)] == [9]
 
 
 @pytest.mark.parametrize("short", [b"", b"\x04\x22\x4d\x18", bytes(20), b"\x04\x22\x4d\x18\x68\x40\x00"])
@@ -134,16 +134,16 @@ INNER = legacy_message(b"v", magic=1, offset=0) + legacy_message(b"v", magic=1, 
 )
 def test_malformed_wrappers_are_corrupt(message):
     with pytest.raises(CorruptBatch):
-        iter_legacy_records(message)
+        decode_legacy_records(message)
 
 
 def test_wrapper_offset_zero_keeps_inner_offsets():
-    assert [record.offset for record in iter_legacy_records(wrapper(INNER, offset=0))] == [0, 1]
-    assert [record.offset for record in iter_legacy_records(wrapper(INNER, offset=9))] == [8, 9]
+    assert [record.offset for record in decode_legacy_records(wrapper(INNER, offset=0))] == [0, 1]
+    assert [record.offset for record in decode_legacy_records(wrapper(INNER, offset=9))] == [8, 9]
 
 
 def test_undefined_attribute_bits_are_ignored():
-    header = parse_any_header(legacy_message(b"v", magic=1, attributes=0x70, offset=3), 0)
+    header = parse_header_any_magic(legacy_message(b"v", magic=1, attributes=0x70, offset=3), 0)
     assert not header.is_control and not header.is_transactional and not header.codec
 
 
@@ -189,7 +189,7 @@ def mixed_log() -> tuple[bytes, list[tuple[int, int, int]]]:
             for message in split_messages(with_last_offset(golden, offset + 3)):
                 count = 1 if key[1] == "none" else 3
                 if not key[0] and key[1] != "none":
-                    continue  # the inner offsets of v0 are absolute: they cannot be moved
+                    continue  # The inner offsets of a v0 wrapper are absolute, so it cannot be renumbered.
                 offset += count
                 message = struct.pack(">q", offset) + message[8:]
                 locations.append((offset - count + 1, offset, len(content)))
@@ -242,7 +242,7 @@ def read_all_bytes(log: PartitionLog) -> bytes:
         data += chunk
         last = chunk
         while last:
-            header = parse_any_header(last, 0)
+            header = parse_header_any_magic(last, 0)
             offset = header.next_offset
             last = last[header.size_bytes :]
     return data

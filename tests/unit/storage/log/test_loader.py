@@ -29,8 +29,8 @@ def crash(log) -> None:
     log.close_without_flush()
 
 
-def segment_path(log, base: int, kind: str) -> str:
-    return os.path.join(log.path, f"{base:020d}{kind}")
+def segment_path(log, base: int, extension: str) -> str:
+    return os.path.join(log.path, f"{base:020d}{extension}")
 
 
 def assert_log_intact(log, count: int) -> None:
@@ -103,9 +103,10 @@ class ReadCountingFile(PosixFile):
 @pytest.mark.parametrize(
     ("clean", "validate", "recovery_point", "expected"),
     [
-        (True, False, 0, {30: 1}),  # from the last index entry, to find the log end
-        (True, True, 0, {30: 5}),  # the active segment
-        (False, False, 25, {10: 1, 20: 10, 30: 5}),  # from the recovery point, plus the previous segment's tail
+        (True, False, 0, {30: 1}),  # Reads from the last index entry, to find the log end.
+        (True, True, 0, {30: 5}),  # Reads the whole active segment.
+        # Reads from the recovery point, plus the end of the previous segment.
+        (False, False, 25, {10: 1, 20: 10, 30: 5}),
         (False, True, 0, {0: 10, 10: 10, 20: 10, 30: 5}),
     ],
 )
@@ -201,8 +202,8 @@ def test_corrupt_and_missing_indexes_are_rebuilt(open_log, recovery_point, clean
 
 
 def copy_segment(log, base: int, suffix: str) -> None:
-    for kind in (".log", ".index", ".timeindex"):
-        shutil.copy(segment_path(log, base, kind), segment_path(log, base, kind + suffix))
+    for extension in (".log", ".index", ".timeindex"):
+        shutil.copy(segment_path(log, base, extension), segment_path(log, base, extension + suffix))
 
 
 def test_half_written_cleaner_output_is_removed(open_log):
@@ -211,7 +212,7 @@ def test_half_written_cleaner_output_is_removed(open_log):
     copy_segment(log, 0, ".cleaned")
     with open(segment_path(log, 0, ".log.cleaned"), "r+b") as file:
         file.truncate(3 * BATCH_SIZE)
-    copy_segment(log, 0, ".swap")  # of the same unfinished split
+    copy_segment(log, 0, ".swap")  # This file belongs to the same unfinished split.
     reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
     assert_log_intact(reopened_log, 35)
     assert not [name for name in file_names(reopened_log) if "cleaned" in name or "swap" in name]
@@ -223,8 +224,8 @@ def test_complete_swaps_are_installed(open_log, keep_originals):
     log.close()
     copy_segment(log, 0, ".swap")
     if not keep_originals:
-        for kind in (".log", ".index", ".timeindex"):
-            os.unlink(segment_path(log, 0, kind))
+        for extension in (".log", ".index", ".timeindex"):
+            os.unlink(segment_path(log, 0, extension))
     reopened_log = open_log(clean=True, **SMALL_SEGMENTS)
     assert_log_intact(reopened_log, 35)
     assert not [name for name in file_names(reopened_log) if "swap" in name]
@@ -416,14 +417,14 @@ def test_topic_id_is_persisted_and_checked(open_log):
 
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("clean", [True, False])
-@pytest.mark.parametrize("kind", [".log", ".index", ".timeindex", ".txnindex", ".snapshot"])
-def test_fifo_named_like_segment_file_warns_without_blocking(open_log, caplog, kind, clean):
+@pytest.mark.parametrize("extension", [".log", ".index", ".timeindex", ".txnindex", ".snapshot"])
+def test_fifo_named_like_segment_file_warns_without_blocking(open_log, caplog, extension, clean):
     log = build_log(open_log)
     if clean:
         log.close()
     else:
         crash(log)
-    path = segment_path(log, 10, kind)
+    path = segment_path(log, 10, extension)
     if os.path.exists(path):
         os.unlink(path)
     os.mkfifo(path)

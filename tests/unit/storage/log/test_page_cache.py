@@ -1,4 +1,4 @@
-"""The page cache budget evicts full pages in FIFO order across all logs."""
+"""The limit on page cache usage (the budget) evicts full pages in FIFO order across all logs."""
 
 from mmap import PAGESIZE
 
@@ -17,8 +17,8 @@ def files(fs) -> tuple[LogFile, LogFile]:
     return LogFile(fs, "/a"), LogFile(fs, "/b")
 
 
-def pages(*drops: PageEviction) -> list[tuple[str, int, int]]:
-    return [(drop.path, drop.position // PAGESIZE, drop.size // PAGESIZE) for drop in drops]
+def pages(*evictions: PageEviction) -> list[tuple[str, int, int]]:
+    return [(eviction.path, eviction.position // PAGESIZE, eviction.size // PAGESIZE) for eviction in evictions]
 
 
 def test_oldest_page_is_evicted_over_budget(files):

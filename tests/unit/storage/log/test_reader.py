@@ -1,7 +1,7 @@
 import pytest
 
 from odradek.config.views import LogConfig
-from odradek.protocol.records.legacy import iter_legacy_records
+from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.storage.errors import InvalidRecord, OffsetOutOfRange
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.logs import NOW, append, batch, batch_headers, read_all, read_base_offsets
@@ -134,7 +134,7 @@ def test_lagging_consumer_reads_everything_in_order(open_log):
 
 def test_legacy_messages_are_read(open_log):
     plain = bytes.fromhex("000000000000000700000018000000000100000000000000002affffffff000000026869")
-    assert [tuple(r)[:4] for r in iter_legacy_records(plain)] == [(7, 42, None, b"hi")]
+    assert [tuple(r)[:4] for r in decode_legacy_records(plain)] == [(7, 42, None, b"hi")]
 
 
 def test_search_rejects_record_over_decompression_limit(open_log):

@@ -217,7 +217,7 @@ def test_size_limit_applies_before_and_after_recompression(open_log, codec):
 @pytest.mark.parametrize("target", ["producer", "uncompressed"])
 def test_decompressed_record_limit_is_exact_and_only_for_compressed_batches(open_log, codec, target):
     record = Record(b"v" * 107, None, (), NOW)
-    body = len(batches.encode_record(record, 0, NOW)) - 2  # less the length, a varint of two bytes
+    body = len(batches.encode_record(record, 0, NOW)) - 2  # Exclude the two-byte length varint.
     assert body == 114
     sent = batches.build([Record(b"small", None, (), NOW), record], codec=CODECS[codec])
     log = open_log(compression_type=target, max_decompressed_message_bytes=body)

@@ -224,9 +224,9 @@ def test_segments_per_deletion_are_bounded(open_small):
     assert second.segment_count == 2
     assert log.delete_old_segments(LATER) is None
     assert log.first_segment_base_offset == 0
-    for removal in (second, first):
-        removal.rename()
-        log.complete_deletion(removal)
+    for deletion in (second, first):
+        deletion.rename()
+        log.complete_deletion(deletion)
     assert log.first_segment_base_offset == log.log_start_offset == MAX_SEGMENTS_PER_DECISION + 2
 
 

@@ -36,8 +36,8 @@ class FakeSegment:
         return self.largest_timestamp
 
 
-def segments(*newest: int, size: int = 10) -> list[FakeSegment]:
-    return [FakeSegment(10 * index, size, timestamp) for index, timestamp in enumerate(newest)]
+def segments(*largest_timestamps: int, size: int = 10) -> list[FakeSegment]:
+    return [FakeSegment(10 * index, size, timestamp) for index, timestamp in enumerate(largest_timestamps)]
 
 
 def decide(

@@ -31,9 +31,9 @@ def first_segment_files(log) -> list[str]:
 
 def test_detached_segment_is_hidden_but_pinned_region_stays_readable(log):
     result = log.read(0, max_bytes=1 << 20, max_offset=6, min_one_batch=True)
-    removal = detach_oldest(log, 1)
-    removal.rename()
-    log.complete_deletion(removal)
+    deletion = detach_oldest(log, 1)
+    deletion.rename()
+    log.complete_deletion(deletion)
     assert len(result.region.read()) == 2 * BATCH_SIZE
     result.region.release()
     assert read_base_offsets(log) == [2, 3, 4, 5]
@@ -42,21 +42,21 @@ def test_detached_segment_is_hidden_but_pinned_region_stays_readable(log):
 def test_files_and_snapshot_are_renamed_and_scheduled_after_delay(log, clock, fs):
     (fs_path := log.path + f"/{0:020d}.snapshot")
     PosixFileSystem().write_file(fs_path, b"")
-    removal = detach_oldest(log, 1)
-    removal.rename()
+    deletion = detach_oldest(log, 1)
+    deletion.rename()
     assert first_segment_files(log) == [
         f"{0:020d}{kind}.deleted" for kind in (".index", ".log", ".snapshot", ".timeindex")
     ]
-    log.complete_deletion(removal)
+    log.complete_deletion(deletion)
     deletions = log._state.deletions
     assert deletions.next_due_ms() == clock.now + 1000
     assert sorted(deletions.pop_due(clock.now + 1000)) == [f"{log.path}/{name}" for name in first_segment_files(log)]
 
 
 def test_delay_change_does_not_affect_scheduled_unlinks(log, clock):
-    removal = detach_oldest(log, 1)
-    removal.rename()
-    log.complete_deletion(removal)
+    deletion = detach_oldest(log, 1)
+    deletion.rename()
+    log.complete_deletion(deletion)
     log.config = type(log.config)(file_delete_delay_ms=5)
     assert log._state.deletions.next_due_ms() == clock.now + 1000
 
@@ -68,10 +68,10 @@ def test_retained_snapshots_are_not_deleted(log):
 
 
 def test_first_base_offset_advances_only_after_renames(log):
-    removal = detach_oldest(log, 2)
+    deletion = detach_oldest(log, 2)
     assert log.first_segment_base_offset == 0
-    removal.rename()
-    log.complete_deletion(removal)
+    deletion.rename()
+    log.complete_deletion(deletion)
     assert log.first_segment_base_offset == 4
 
 
@@ -91,10 +91,10 @@ def test_dirty_directory_is_fsynced_before_first_rename(log, monkeypatch):
 
 
 def test_missing_directory_is_ignored(log):
-    removal = detach_oldest(log, 1)
+    deletion = detach_oldest(log, 1)
     shutil.rmtree(log.path)
-    removal.rename()
-    assert removal.renamed_paths == []
+    deletion.rename()
+    assert deletion.renamed_paths == []
 
 
 def test_failed_rename_raises_storage_failure(log, monkeypatch):
@@ -108,9 +108,9 @@ def test_failed_rename_raises_storage_failure(log, monkeypatch):
 
 
 def test_restart_removes_pending_deleted_files(log, open_log):
-    removal = detach_oldest(log, 1)
-    removal.rename()
-    log.complete_deletion(removal)
+    deletion = detach_oldest(log, 1)
+    deletion.rename()
+    log.complete_deletion(deletion)
     log.close()
     reopened_log = open_log(clean=True)
     assert first_segment_files(reopened_log) == []

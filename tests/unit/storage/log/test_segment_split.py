@@ -28,8 +28,8 @@ def abort_at(offset: int, producer_id: int) -> bytes:
     return bytes(data)
 
 
-def write(log, base: int, batches: list[bytes], kind: str = ".log") -> None:
-    with open(os.path.join(log.path, f"{base:020d}{kind}"), "wb") as file:
+def write(log, base: int, batches: list[bytes], extension: str = ".log") -> None:
+    with open(os.path.join(log.path, f"{base:020d}{extension}"), "wb") as file:
         file.write(b"".join(batches))
 
 
@@ -57,7 +57,7 @@ def segment_base_offsets(log) -> list[int]:
 
 CASES = {
     "in the middle": [*range(5), OVERFLOW + 3, OVERFLOW + 4],
-    "at the first offset that is too far": [0, OVERFLOW - 1, OVERFLOW],
+    "at the smallest overflowing offset": [0, OVERFLOW - 1, OVERFLOW],
     "with the first batch": [OVERFLOW + 1, OVERFLOW + 2],
     "twice": [0, OVERFLOW + 3, OVERFLOW + 9, 3 * OVERFLOW, 3 * OVERFLOW + 1],
 }

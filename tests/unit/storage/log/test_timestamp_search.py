@@ -1,4 +1,4 @@
-"""Timestamp searches: window sizes, I/O cost and concurrent log changes."""
+"""Timestamp searches: read sizes (scan windows), I/O cost and concurrent log changes."""
 
 import os
 import random
@@ -203,11 +203,11 @@ def test_segment_deletion_invalidates_search(open_log, clock):
         append(log, timestamp=NOW + number)
     before, after = log.plan_timestamp_search(NOW + 1, max_offset=20), log.plan_timestamp_search(NOW + 1, max_offset=20)
     clock.now += 1010
-    removal = log.delete_old_segments(clock.now)
+    deletion = log.delete_old_segments(clock.now)
     assert before.run().offset == 1
     assert not log.is_search_valid(before)
-    removal.rename()
-    log.complete_deletion(removal)
+    deletion.rename()
+    log.complete_deletion(deletion)
     with pytest.raises(LogClosed):
         after.run()
     assert not log.is_search_valid(after)

@@ -29,7 +29,10 @@ def read_aborted(log, offset, *, max_bytes=1 << 20):
 
 
 def append_two_aborted_transactions(log):
-    """0, 1: producer 1; 2: its abort; 3: plain; 4, 5: producer 2; 6: its abort; 7: plain."""
+    """Append two aborted transactions, each followed by a non-transactional batch.
+
+    Producer 1 writes offsets 0-1 and aborts at 2. Producer 2 writes offsets 4-5 and aborts at 6.
+    """
     write(log, 1, 2)
     append_marker(log, 1, is_abort=True)
     append(log)

@@ -1,4 +1,4 @@
-"""Writeback windows trigger fsyncs without moving the recovery point."""
+"""Writeback fsyncs the `.log` after every N appended bytes (a window) without moving the recovery point."""
 
 import pytest
 

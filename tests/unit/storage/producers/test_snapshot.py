@@ -116,7 +116,7 @@ def test_without_snapshots_replay_begins_at_the_log_start():
 
 
 def test_expired_producers_are_not_loaded_unless_their_transaction_is_open():
-    late = NOW + state_expiration()
+    late = NOW + default_expiration_ms()
     transactional_entry = golden_entry()
     transactional_entry.current_txn_first_offset = 5
     for entry, expected_ids in ((golden_entry(), []), (transactional_entry, [7])):
@@ -127,7 +127,7 @@ def test_expired_producers_are_not_loaded_unless_their_transaction_is_open():
         assert state.first_unstable_offset == (5 if expected_ids else None)
 
 
-def state_expiration() -> int:
+def default_expiration_ms() -> int:
     return manager().expiration_ms
 
 

@@ -96,14 +96,14 @@ def test_time_index_with_zero_tail_is_corrupt(fs, tmp_path, is_sound):
     index = TimeIndex(fs, str(path), 0, 800)
     index.load(path.stat().st_size)
     if is_sound:
-        index.sanity_check()  # from 1970, but in order
+        index.sanity_check()  # The timestamps are close to 0 but valid, because they ascend.
     else:
         with pytest.raises(CorruptIndex, match="out of order"):
             index.sanity_check()
 
 
 def test_negative_time_index_timestamp_is_corrupt(fs, tmp_path):
-    """Missing timestamps are never indexed, and such an entry would make the whole segment look due."""
+    """Missing timestamps are never indexed. Such an entry would make scheduled delivery expose records early."""
     path = tmp_path / "b.timeindex"
     path.write_bytes(bytes.fromhex("800000000000000000000001"))
     index = TimeIndex(fs, str(path), 0, 800)

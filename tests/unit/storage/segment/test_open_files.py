@@ -139,7 +139,7 @@ def test_segment_with_only_index_open_is_tracked(fs, clock, rng, tmp_path):
     logs = [open_partition(partition) for partition in range(12)]
     before = len(os.listdir("/proc/self/fd"))
     for log in logs:
-        assert log.plan_append_time_lookup([5]).run().keys() == {5}
+        assert log.plan_record_timestamp_lookup([5]).run().keys() == {5}
         assert 0 < len(cache) <= 3
     assert len(os.listdir("/proc/self/fd")) <= before + 3 * FILES_PER_SEGMENT
     for log in logs:

@@ -20,7 +20,7 @@ from tests.support.sim.logs import NOW, TP
 
 
 def random_batches(rand: random.Random, count: int) -> bytes:
-    """Batches of idempotent, transactional and plain producers, with markers, epochs, gaps and sizes mixed."""
+    """Generate batches of random sizes from all kinds of producers, with markers, epoch changes and offset gaps."""
     data, offset, epoch = bytearray(), 0, 0
     for _ in range(count):
         epoch += rand.random() < 0.02
@@ -129,7 +129,7 @@ def test_scan_stops_at_same_corruption_as_reference(fs, tmp_path, monkeypatch, s
         data[position:] = bytes(len(data) - position)
     expected, (result, scan_result, _) = reference_scan(bytes(data)), run_scan(fs, tmp_path, bytes(data))
     if kind == "flip" and result[0] > expected[0]:
-        pytest.skip("the byte lies outside of the checksum")
+        pytest.skip("the corrupted byte is not covered by the CRC")
     assert result[0] <= expected[0], "non-increasing offsets also stop the scan"
     if result[0] == expected[0]:
         assert result == expected

@@ -129,23 +129,23 @@ async def test_results_keep_request_order_with_errors(send_request: SendRequest,
 
 
 LOGGER_NAME = "tests.some.module"
-UNKNOWN = "tests.no.module"
-SUPPORTED = "DEBUG, ERROR, FATAL, INFO, TRACE, WARN"
+UNKNOWN_LOGGER = "tests.no.module"
+SUPPORTED_LEVELS = "DEBUG, ERROR, FATAL, INFO, TRACE, WARN"
 
 
 @pytest.fixture
 def some_logger() -> Iterator[logging.Logger]:
     """Provide a logger that only these tests use."""
-    found = logging.getLogger(LOGGER_NAME)
-    yield found
-    found.setLevel(logging.NOTSET)
+    logger = logging.getLogger(LOGGER_NAME)
+    yield logger
+    logger.setLevel(logging.NOTSET)
 
 
 @pytest.mark.parametrize(
     ("name", "change", "code", "message"),
     [
-        ("1", (UNKNOWN, "DEBUG", SET), 40, f"Logger {UNKNOWN} does not exist!"),
-        ("1", (UNKNOWN, None, DELETE), 40, f"Logger {UNKNOWN} does not exist!"),
+        ("1", (UNKNOWN_LOGGER, "DEBUG", SET), 40, f"Logger {UNKNOWN_LOGGER} does not exist!"),
+        ("1", (UNKNOWN_LOGGER, None, DELETE), 40, f"Logger {UNKNOWN_LOGGER} does not exist!"),
         ("1", ("kafka.server", "DEBUG", APPEND), 42, "APPEND operation is not allowed for the BROKER_LOGGER resource"),
         ("1", (LOGGER_NAME, "DEBUG", 9), 42, "Unknown operation type 9 is not allowed for the BROKER_LOGGER resource"),
         *(
@@ -154,7 +154,7 @@ def some_logger() -> Iterator[logging.Logger]:
                 (LOGGER_NAME, level, SET),
                 40,
                 f"Cannot set the log level of {LOGGER_NAME} to {level} as it is not a "
-                f"supported log level. Valid log levels are {SUPPORTED}",
+                f"supported log level. Valid log levels are {SUPPORTED_LEVELS}",
             )
             for level in ("debug", "LOUD", None)
         ),
@@ -225,8 +225,8 @@ async def test_exceeding_record_limit_fails_every_resource(
 async def test_change_is_visible_immediately_after_response(
     send_request: SendRequest, api: AlterConfigsApi, controller: Controller
 ) -> None:
-    live = DynamicBrokerConfig(ConfigResolver({}), NODE_ID)
-    describe_api = DescribeConfigsApi(lambda: controller.image, live.resolver, NODE_ID)
+    dynamic_config = DynamicBrokerConfig(ConfigResolver({}), NODE_ID)
+    describe_api = DescribeConfigsApi(lambda: controller.image, dynamic_config.resolver, NODE_ID)
 
     async def describe(resource_type: int, name: str, key: str) -> list[tuple[str | None, int, list[tuple[str, int]]]]:
         resource = DescribeConfigsResource(resource_type=resource_type, resource_name=name, configuration_keys=[key])

@@ -1,4 +1,4 @@
-"""Tests for AlterReplicaLogDirs with a fake move manager."""
+"""Tests for AlterReplicaLogDirs with a fake that records the requested log directory moves."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def request(*dirs: tuple[str, dict[str, list[int]]]) -> AlterReplicaLogDirsReque
 async def alter(
     manager: FakeMoveManager, *dirs: tuple[str, dict[str, list[int]]]
 ) -> list[tuple[str, list[tuple[int, int]]]]:
-    asked = request_context(ApiKey.ALTER_REPLICA_LOG_DIRS, 2)
-    response = await AlterLogDirsApi(manager.alter).alter_replica_log_dirs(request(*dirs), asked)
-    assert asked.survives_disconnect
+    context = request_context(ApiKey.ALTER_REPLICA_LOG_DIRS, 2)
+    response = await AlterLogDirsApi(manager.alter).alter_replica_log_dirs(request(*dirs), context)
+    assert context.survives_disconnect
     return [
         (topic.topic_name, [(item.partition_index, item.error_code) for item in topic.partitions])
         for topic in response.results
@@ -79,7 +79,7 @@ async def test_empty_request_returns_empty_response(dirs: tuple[tuple[str, dict[
 
 
 async def test_large_request_yields_to_event_loop() -> None:
-    async def refuse(tp: TopicPartition, path: str) -> None:
+    async def raise_offline(tp: TopicPartition, path: str) -> None:
         raise PartitionOffline(str(tp))
 
     iterations = 0
@@ -91,7 +91,7 @@ async def test_large_request_yields_to_event_loop() -> None:
             await asyncio.sleep(0)
 
     counter_task = asyncio.create_task(count_iterations())
-    asked = request_context(ApiKey.ALTER_REPLICA_LOG_DIRS, 2)
-    await AlterLogDirsApi(refuse).alter_replica_log_dirs(request(("/a", {"t": list(range(1_000))})), asked)
+    context = request_context(ApiKey.ALTER_REPLICA_LOG_DIRS, 2)
+    await AlterLogDirsApi(raise_offline).alter_replica_log_dirs(request(("/a", {"t": list(range(1_000))})), context)
     counter_task.cancel()
     assert iterations >= 1_000 // MOVE_BATCH_SIZE - 1

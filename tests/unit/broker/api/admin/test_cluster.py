@@ -79,15 +79,19 @@ async def test_describe_quorum_rejects_other_partitions(
     assert {item.error_code for topic in response.topics for item in topic.partitions} == {3}
 
 
-def update(name: str, level: int, kind: int = 1, *, down: bool = False) -> FeatureUpdateKey:
-    return FeatureUpdateKey(feature=name, max_version_level=level, upgrade_type=kind, allow_downgrade=down)
+def update(name: str, level: int, upgrade_type: int = 1, *, allow_downgrade: bool = False) -> FeatureUpdateKey:
+    return FeatureUpdateKey(
+        feature=name, max_version_level=level, upgrade_type=upgrade_type, allow_downgrade=allow_downgrade
+    )
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
 async def test_feature_updates_are_atomic(
     send_request: SendRequest, api: ClusterAdminApi, controller: Controller, version: int
 ) -> None:
-    request = UpdateFeaturesRequest(feature_updates=[update("metadata.version", 28, 2, down=True), update("x", 1)])
+    request = UpdateFeaturesRequest(
+        feature_updates=[update("metadata.version", 28, 2, allow_downgrade=True), update("x", 1)]
+    )
     response = await send_request(api, request, version)
     assert response.error_code == 95 and response.results == []
     assert "feature x" in response.error_message

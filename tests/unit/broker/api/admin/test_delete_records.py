@@ -23,14 +23,14 @@ class DeleteRecordsHarness:
 
     def __init__(self, hosted: PartitionHost) -> None:
         self.hosted = hosted
-        self.saved: list[dict[str, int]] = []
-        self.failing: str | None = None
-        self.api = DeleteRecordsApi(hosted.manager, self.save)
+        self.checkpoints: list[dict[str, int]] = []
+        self.failing_path: str | None = None
+        self.api = DeleteRecordsApi(hosted.manager, self.checkpoint)
 
-    async def save(self) -> None:
-        self.saved.append({f"{item.tp}": item.log.log_start_offset for item in self.hosted.manager})
-        if self.failing is not None:
-            self.hosted.manager.handle_storage_failure(StorageFailure("I/O error", self.failing))
+    async def checkpoint(self) -> None:
+        self.checkpoints.append({f"{item.tp}": item.log.log_start_offset for item in self.hosted.manager})
+        if self.failing_path is not None:
+            self.hosted.manager.handle_storage_failure(StorageFailure("I/O error", self.failing_path))
 
     async def delete(self, *entries: tuple[str, int, int], version: int = 2) -> list[tuple[int, int]]:
         """Delete up to each (topic, partition, offset) and return (error, low watermark) pairs."""
@@ -50,48 +50,48 @@ class DeleteRecordsHarness:
 
 
 @pytest.fixture
-def rig(hosted: PartitionHost) -> DeleteRecordsHarness:
+def harness(hosted: PartitionHost) -> DeleteRecordsHarness:
     return DeleteRecordsHarness(hosted)
 
 
-async def test_log_start_offset_is_checkpointed_before_response(rig: DeleteRecordsHarness) -> None:
-    partition = rig.create_partition()
-    assert await rig.delete(("t", 0, 4)) == [(0, 4)]
+async def test_log_start_offset_is_checkpointed_before_response(harness: DeleteRecordsHarness) -> None:
+    partition = harness.create_partition()
+    assert await harness.delete(("t", 0, 4)) == [(0, 4)]
     assert partition.log.log_start_offset == 4
-    assert rig.saved == [{"t-0": 4}]
-    assert rig.context.survives_disconnect
+    assert harness.checkpoints == [{"t-0": 4}]
+    assert harness.context.survives_disconnect
 
 
-async def test_offset_at_or_below_log_start_is_no_op(rig: DeleteRecordsHarness) -> None:
-    rig.create_partition()
-    await rig.delete(("t", 0, 4))
-    assert await rig.delete(("t", 0, 2), ("t", 0, 4), ("t", 0, 0)) == [(0, 4)] * 3
+async def test_offset_at_or_below_log_start_is_no_op(harness: DeleteRecordsHarness) -> None:
+    harness.create_partition()
+    await harness.delete(("t", 0, 4))
+    assert await harness.delete(("t", 0, 2), ("t", 0, 4), ("t", 0, 0)) == [(0, 4)] * 3
 
 
-async def test_minus_one_means_the_high_watermark(rig: DeleteRecordsHarness) -> None:
-    rig.create_partition()
-    assert await rig.delete(("t", 0, -1)) == [(0, 10)]
-    assert await rig.delete(("t", 0, -1)) == [(0, 10)]
+async def test_minus_one_means_the_high_watermark(harness: DeleteRecordsHarness) -> None:
+    harness.create_partition()
+    assert await harness.delete(("t", 0, -1)) == [(0, 10)]
+    assert await harness.delete(("t", 0, -1)) == [(0, 10)]
 
 
 @pytest.mark.parametrize("offset", [11, (1 << 63) - 1, -2, -(1 << 63)])
 async def test_offsets_beyond_the_high_watermark_or_below_zero_are_out_of_range(
-    rig: DeleteRecordsHarness, offset: int
+    harness: DeleteRecordsHarness, offset: int
 ) -> None:
-    partition = rig.create_partition()
-    assert await rig.delete(("t", 0, offset)) == [(ErrorCode.OFFSET_OUT_OF_RANGE, -1)]
+    partition = harness.create_partition()
+    assert await harness.delete(("t", 0, offset)) == [(ErrorCode.OFFSET_OUT_OF_RANGE, -1)]
     assert partition.log.log_start_offset == 0
-    assert rig.saved == []
+    assert harness.checkpoints == []
 
 
-async def test_partition_errors_are_independent(rig: DeleteRecordsHarness) -> None:
-    rig.create_partition()
-    rig.create_partition(name="compacted", config=LogConfig(cleanup_policy=frozenset({"compact"})))
-    rig.create_partition(name="kept", config=LogConfig(cleanup_policy=frozenset()))
-    rig.create_partition(name="both", config=LogConfig(cleanup_policy=frozenset({"compact", "delete"})))
-    rig.create_partition(name="__consumer_offsets")
-    rig.hosted.create("led elsewhere", leader=OTHER_ID)
-    assert await rig.delete(
+async def test_partition_errors_are_independent(harness: DeleteRecordsHarness) -> None:
+    harness.create_partition()
+    harness.create_partition(name="compacted", config=LogConfig(cleanup_policy=frozenset({"compact"})))
+    harness.create_partition(name="kept", config=LogConfig(cleanup_policy=frozenset()))
+    harness.create_partition(name="both", config=LogConfig(cleanup_policy=frozenset({"compact", "delete"})))
+    harness.create_partition(name="__consumer_offsets")
+    harness.hosted.create("led elsewhere", leader=OTHER_ID)
+    assert await harness.delete(
         ("nope", 0, 1),
         ("t", 1, 1),
         ("compacted", 0, 1),
@@ -114,17 +114,17 @@ async def test_partition_errors_are_independent(rig: DeleteRecordsHarness) -> No
     ]
 
 
-async def test_checkpoint_failure_returns_storage_error(rig: DeleteRecordsHarness) -> None:
-    partition = rig.create_partition()
-    rig.failing = partition.log.path
-    assert await rig.delete(("t", 0, 4)) == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
+async def test_checkpoint_failure_returns_storage_error(harness: DeleteRecordsHarness) -> None:
+    partition = harness.create_partition()
+    harness.failing_path = partition.log.path
+    assert await harness.delete(("t", 0, 4)) == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
 
 
-async def test_deletion_wakes_delayed_fetches(rig: DeleteRecordsHarness) -> None:
-    partition = rig.create_partition()
+async def test_deletion_wakes_delayed_fetches(harness: DeleteRecordsHarness) -> None:
+    partition = harness.create_partition()
     waiter = RecordingWatcher()
     partition.waiters.add(waiter)
-    await rig.delete(("t", 0, 0))
+    await harness.delete(("t", 0, 0))
     assert not waiter.changed
-    await rig.delete(("t", 0, 4))
+    await harness.delete(("t", 0, 4))
     assert waiter.changed == {partition}

@@ -34,13 +34,13 @@ def api() -> DescribeConfigsApi:
 
 
 async def describe(
-    ask: SendRequest, api: DescribeConfigsApi, kind: int, name: str, version: int = 4, **options: Any
+    send_request: SendRequest, api: DescribeConfigsApi, resource_type: int, name: str, version: int = 4, **options: Any
 ) -> Any:
     keys = options.pop("keys", None)
-    resource = DescribeConfigsResource(resource_type=kind, resource_name=name, configuration_keys=keys)
-    response = await ask(api, DescribeConfigsRequest(resources=[resource], **options), version)
+    resource = DescribeConfigsResource(resource_type=resource_type, resource_name=name, configuration_keys=keys)
+    response = await send_request(api, DescribeConfigsRequest(resources=[resource], **options), version)
     result = response.results[0]
-    assert (result.resource_type, result.resource_name) == (kind, name)
+    assert (result.resource_type, result.resource_name) == (resource_type, name)
     return result
 
 
@@ -94,7 +94,7 @@ async def test_empty_broker_name_returns_only_dynamic_defaults(send_request: Sen
 
 
 @pytest.mark.parametrize(
-    ("kind", "name", "code"),
+    ("resource_type", "name", "code"),
     [
         (TOPIC, "no", 3),
         (TOPIC, "a b", 17),
@@ -108,9 +108,9 @@ async def test_empty_broker_name_returns_only_dynamic_defaults(send_request: Sen
     ],
 )
 async def test_invalid_resources_are_rejected(
-    send_request: SendRequest, api: DescribeConfigsApi, kind: int, name: str, code: int
+    send_request: SendRequest, api: DescribeConfigsApi, resource_type: int, name: str, code: int
 ) -> None:
-    result = await describe(send_request, api, kind, name)
+    result = await describe(send_request, api, resource_type, name)
     assert (result.error_code, result.configs) == (code, [])
     assert result.error_message
 
@@ -176,7 +176,7 @@ ALL = [("t", TOPIC), ("1", BROKER), ("1", LOGGER), ("m", CLIENT_METRICS), ("g", 
 
 
 @pytest.mark.parametrize(
-    ("kinds", "code", "listed"),
+    ("resource_types", "code", "listed"),
     [
         ([], 0, ALL),
         ([GROUP, TOPIC], 0, [("g", GROUP), ("t", TOPIC)]),
@@ -187,9 +187,13 @@ ALL = [("t", TOPIC), ("1", BROKER), ("1", LOGGER), ("m", CLIENT_METRICS), ("g", 
     ],
 )
 async def test_resources_are_listed_by_type(
-    send_request: SendRequest, api: DescribeConfigsApi, kinds: list[int], code: int, listed: list[tuple[str, int]]
+    send_request: SendRequest,
+    api: DescribeConfigsApi,
+    resource_types: list[int],
+    code: int,
+    listed: list[tuple[str, int]],
 ) -> None:
-    response = await send_request(api, ListConfigResourcesRequest(resource_types=kinds), 1)
+    response = await send_request(api, ListConfigResourcesRequest(resource_types=resource_types), 1)
     assert response.error_code == code
     assert [(item.resource_name, item.resource_type) for item in response.config_resources] == listed
 

@@ -25,7 +25,7 @@ from odradek.storage.types import TopicPartition
 from tests.support.partition_host import NOW_MS, PartitionHost, request_context
 
 T0, T1, T2 = (TopicPartition("t", number) for number in range(3))
-LATEST = 5
+LATEST_VERSION = 5
 
 
 class LogDirsHarness:
@@ -52,12 +52,12 @@ class LogDirsHarness:
             raise space
         return space
 
-    async def response(self, requested: dict[str, list[int]] | None = None, version: int = LATEST) -> Any:
+    async def response(self, requested: dict[str, list[int]] | None = None, version: int = LATEST_VERSION) -> Any:
         topics = None
         if requested is not None:
             topics = [DescribableLogDirTopic(topic=name, partitions=numbers) for name, numbers in requested.items()]
-        asked = request_context(ApiKey.DESCRIBE_LOG_DIRS, version)
-        result = await self.api.describe_log_dirs(DescribeLogDirsRequest(topics=topics), asked)
+        context = request_context(ApiKey.DESCRIBE_LOG_DIRS, version)
+        result = await self.api.describe_log_dirs(DescribeLogDirsRequest(topics=topics), context)
         return decode(DescribeLogDirsResponse, version, encode_bytes(result, version))
 
     async def list_logs(self, requested: dict[str, list[int]] | None = None) -> dict[str, list[tuple[str, int, bool]]]:
@@ -81,86 +81,90 @@ class LogDirsHarness:
 
 
 @pytest.fixture
-def rig(tmp_path: Path) -> Iterator[LogDirsHarness]:
-    rig = LogDirsHarness(tmp_path)
-    yield rig
-    rig.logs.close(clean=False)
+def harness(tmp_path: Path) -> Iterator[LogDirsHarness]:
+    harness = LogDirsHarness(tmp_path)
+    yield harness
+    harness.logs.close(clean=False)
 
 
-async def test_null_topics_show_every_log_under_its_directory(rig: LogDirsHarness) -> None:
-    assert await rig.list_logs() == {"a": [("t-0", 0, False)], "b": [("t-1", 0, False)], "c": [("t-2", 0, False)]}
+async def test_null_topics_show_every_log_under_its_directory(harness: LogDirsHarness) -> None:
+    assert await harness.list_logs() == {"a": [("t-0", 0, False)], "b": [("t-1", 0, False)], "c": [("t-2", 0, False)]}
 
 
 @pytest.mark.parametrize(
     "requested", [{}, {"t": []}, {"none": [0]}, {"t": [3, -1]}, {"": [0]}, {"x/y": [0]}, {"__cluster_metadata": [0]}]
 )
-async def test_directories_are_listed_when_no_partition_matches(rig: LogDirsHarness, requested: dict[str, Any]) -> None:
-    assert await rig.list_logs(requested) == {"a": [], "b": [], "c": []}
+async def test_directories_are_listed_when_no_partition_matches(
+    harness: LogDirsHarness, requested: dict[str, Any]
+) -> None:
+    assert await harness.list_logs(requested) == {"a": [], "b": [], "c": []}
 
 
-async def test_duplicate_partitions_are_listed_once(rig: LogDirsHarness) -> None:
-    assert await rig.list_logs({"t": [2, 2, 7, 0]}) == {"a": [("t-0", 0, False)], "b": [], "c": [("t-2", 0, False)]}
+async def test_duplicate_partitions_are_listed_once(harness: LogDirsHarness) -> None:
+    assert await harness.list_logs({"t": [2, 2, 7, 0]}) == {"a": [("t-0", 0, False)], "b": [], "c": [("t-2", 0, False)]}
 
 
-async def test_size_matches_log_files(rig: LogDirsHarness) -> None:
-    rig.hosted.create("u", config=LogConfig(segment_bytes=200))
-    rig.append(TopicPartition("u", 0), 20)
-    response = await rig.response({"u": [0]})
+async def test_size_matches_log_files(harness: LogDirsHarness) -> None:
+    harness.hosted.create("u", config=LogConfig(segment_bytes=200))
+    harness.append(TopicPartition("u", 0), 20)
+    response = await harness.response({"u": [0]})
     [size] = [
         item.partition_size for result in response.results for topic in result.topics for item in topic.partitions
     ]
-    files = list(rig.hosted.log_path("u").glob("*.log"))
+    files = list(harness.hosted.log_path("u").glob("*.log"))
     assert len(files) > 2
     assert size == sum(file.stat().st_size for file in files) > 0
 
 
-async def test_moving_partition_lists_current_and_future_log(rig: LogDirsHarness) -> None:
-    rig.append(T0, 5)
-    future = rig.logs.create_future(T0, rig.logs.dirs[1], LogConfig())
-    logs_by_dir = await rig.list_logs()
+async def test_moving_partition_lists_current_and_future_log(harness: LogDirsHarness) -> None:
+    harness.append(T0, 5)
+    future = harness.logs.create_future(T0, harness.logs.dirs[1], LogConfig())
+    logs_by_dir = await harness.list_logs()
     assert logs_by_dir["a"] == [("t-0", 0, False)]
     assert logs_by_dir["b"] == [("t-1", 0, False), ("t-0", 5, True)]
     future.log.append(build_batch([(b"k", b"v")] * 3, timestamp=NOW_MS), leader_epoch=0)
-    assert (await rig.list_logs({"t": [0]}))["b"] == [("t-0", 2, True)]
+    assert (await harness.list_logs({"t": [0]}))["b"] == [("t-0", 2, True)]
     future.log.append(build_batch([(b"k", b"v")] * 3, timestamp=NOW_MS), leader_epoch=0)
-    assert (await rig.list_logs({"t": [0]}))["b"] == [("t-0", 0, True)]  # never negative
+    assert (await harness.list_logs({"t": [0]}))["b"] == [("t-0", 0, True)]  # never negative
 
 
-async def test_future_log_lag_is_unknown_if_current_log_is_offline(rig: LogDirsHarness) -> None:
-    rig.logs.create_future(T0, rig.logs.dirs[1], LogConfig())
-    rig.hosted.manager.handle_storage_failure(StorageFailure("I/O error", rig.paths[0]))
-    assert (await rig.list_logs())["b"] == [("t-1", 0, False), ("t-0", -1, True)]
+async def test_future_log_lag_is_unknown_if_current_log_is_offline(harness: LogDirsHarness) -> None:
+    harness.logs.create_future(T0, harness.logs.dirs[1], LogConfig())
+    harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.paths[0]))
+    assert (await harness.list_logs())["b"] == [("t-1", 0, False), ("t-0", -1, True)]
 
 
-async def test_offline_directory_reports_only_an_error(rig: LogDirsHarness) -> None:
-    rig.logs.cordoned = frozenset(rig.paths)
-    rig.hosted.manager.handle_storage_failure(StorageFailure("I/O error", rig.paths[1]))
-    response = await rig.response()
+async def test_offline_directory_reports_only_an_error(harness: LogDirsHarness) -> None:
+    harness.logs.cordoned = frozenset(harness.paths)
+    harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.paths[1]))
+    response = await harness.response()
     assert response.error_code == 0
     reported = [(item.error_code, item.total_bytes, item.usable_bytes, item.is_cordoned) for item in response.results]
     assert reported == [(0, 1_000, 400, True), (56, -1, -1, False), (0, 1_000, 400, True)]
     assert response.results[1].topics == []
-    assert rig.paths[1] not in rig.queried_dirs
+    assert harness.paths[1] not in harness.queried_dirs
 
 
-async def test_disk_space_error_affects_only_its_directory(rig: LogDirsHarness) -> None:
-    rig.spaces[rig.paths[2]] = StorageFailure("I/O error", rig.paths[2])
-    response = await rig.response()
+async def test_disk_space_error_affects_only_its_directory(harness: LogDirsHarness) -> None:
+    harness.spaces[harness.paths[2]] = StorageFailure("I/O error", harness.paths[2])
+    response = await harness.response()
     reported = [(item.error_code, len(item.topics), item.total_bytes) for item in response.results]
     assert reported == [(0, 1, 1_000), (0, 1, 1_000), (56, 0, -1)]
 
 
-async def test_directory_failure_during_request_is_reported(rig: LogDirsHarness) -> None:
-    rig.during_query = lambda: rig.hosted.manager.handle_storage_failure(StorageFailure("I/O error", rig.paths[0]))
-    response = await rig.response()
+async def test_directory_failure_during_request_is_reported(harness: LogDirsHarness) -> None:
+    harness.during_query = lambda: harness.hosted.manager.handle_storage_failure(
+        StorageFailure("I/O error", harness.paths[0])
+    )
+    response = await harness.response()
     assert [item.error_code for item in response.results] == [56, 0, 0]
     assert response.results[0].topics == []
 
 
-async def test_disk_space_is_queried_in_each_directory_executor(rig: LogDirsHarness) -> None:
-    rig.spaces = {rig.paths[0]: DiskSpace(2**63, 5), rig.paths[1]: DiskSpace(10, 0)}
-    response = await rig.response({})
-    assert rig.queried_dirs == rig.paths
+async def test_disk_space_is_queried_in_each_directory_executor(harness: LogDirsHarness) -> None:
+    harness.spaces = {harness.paths[0]: DiskSpace(2**63, 5), harness.paths[1]: DiskSpace(10, 0)}
+    response = await harness.response({})
+    assert harness.queried_dirs == harness.paths
     assert [(item.total_bytes, item.usable_bytes) for item in response.results] == [
         (2**63 - 1, 5),
         (10, 0),
@@ -168,18 +172,18 @@ async def test_disk_space_is_queried_in_each_directory_executor(rig: LogDirsHarn
     ]
 
 
-async def test_cordoned_directories_are_marked(rig: LogDirsHarness) -> None:
-    rig.logs.cordoned = frozenset({rig.paths[1]})
-    assert [item.is_cordoned for item in (await rig.response()).results] == [False, True, False]
+async def test_cordoned_directories_are_marked(harness: LogDirsHarness) -> None:
+    harness.logs.cordoned = frozenset({harness.paths[1]})
+    assert [item.is_cordoned for item in (await harness.response()).results] == [False, True, False]
 
 
 @pytest.mark.parametrize("version", range(1, 6))
-async def test_response_fields_by_version(rig: LogDirsHarness, version: int) -> None:
-    rig.logs.cordoned = frozenset(rig.paths)
-    response = await rig.response(version=version)
+async def test_response_fields_by_version(harness: LogDirsHarness, version: int) -> None:
+    harness.logs.cordoned = frozenset(harness.paths)
+    response = await harness.response(version=version)
     assert response.error_code == 0
     [first, _, _] = response.results
-    assert (first.error_code, first.log_dir) == (0, rig.paths[0])
+    assert (first.error_code, first.log_dir) == (0, harness.paths[0])
     [topic] = first.topics
     [item] = topic.partitions
     assert (topic.name, item.partition_index, item.partition_size, item.offset_lag) == ("t", 0, 0, 0)
@@ -187,9 +191,9 @@ async def test_response_fields_by_version(rig: LogDirsHarness, version: int) -> 
     assert first.is_cordoned is (version >= 5)
 
 
-async def test_large_request_yields_to_event_loop(rig: LogDirsHarness) -> None:
-    rig.hosted.create("u", config=LogConfig(segment_bytes=100))
-    rig.append(TopicPartition("u", 0), 60)
+async def test_large_request_yields_to_event_loop(harness: LogDirsHarness) -> None:
+    harness.hosted.create("u", config=LogConfig(segment_bytes=100))
+    harness.append(TopicPartition("u", 0), 60)
     iterations = 0
 
     async def count_iterations() -> None:
@@ -199,6 +203,6 @@ async def test_large_request_yields_to_event_loop(rig: LogDirsHarness) -> None:
             await asyncio.sleep(0)
 
     counter_task = asyncio.create_task(count_iterations())
-    await rig.response({"none": list(range(20 * ITEMS_PER_YIELD))})
+    await harness.response({"none": list(range(20 * ITEMS_PER_YIELD))})
     assert iterations >= 20
     counter_task.cancel()

@@ -22,7 +22,7 @@ async def controller(node: Node) -> AsyncIterator[Controller]:
     await controller.close()
 
 
-def rows(response: Any) -> list[tuple[str, list[tuple[int, int, str | None]]]]:
+def election_results(response: Any) -> list[tuple[str, list[tuple[int, int, str | None]]]]:
     return [
         (topic.topic, [(item.partition_id, item.error_code, item.error_message) for item in topic.partition_result])
         for topic in response.replica_election_results
@@ -37,19 +37,19 @@ async def test_each_partition_has_its_result(send_request: SendRequest, controll
     requested = [TopicPartitions(topic="t", partitions=[1, 5]), TopicPartitions(topic="u", partitions=[0])]
     response = await send_request(ElectLeadersApi(controller), ElectLeadersRequest(topic_partitions=requested), version)
     assert response.error_code == 0
-    assert rows(response) == [
+    assert election_results(response) == [
         ("t", [(1, 84, NOT_NEEDED), (5, 3, "No such partition as t-5")]),
         ("u", [(0, 3, "No such topic as u")]),
     ]
 
 
-@pytest.mark.parametrize("kind", [0, 1])
+@pytest.mark.parametrize("election_type", [0, 1])
 async def test_all_partitions_request_omits_unneeded_elections(
-    send_request: SendRequest, controller: Controller, kind: int
+    send_request: SendRequest, controller: Controller, election_type: int
 ) -> None:
-    request = ElectLeadersRequest(election_type=kind, topic_partitions=None)
+    request = ElectLeadersRequest(election_type=election_type, topic_partitions=None)
     response = await send_request(ElectLeadersApi(controller), request, 2)
-    assert (response.error_code, rows(response)) == (0, [("t", [])])
+    assert (response.error_code, election_results(response)) == (0, [("t", [])])
 
 
 async def test_unknown_election_type_fails_request_and_partitions(
@@ -59,11 +59,11 @@ async def test_unknown_election_type_fails_request_and_partitions(
     requested = [TopicPartitions(topic="t", partitions=[0, 1])]
     response = await send_request(api, ElectLeadersRequest(election_type=2, topic_partitions=requested), 1)
     message = "Unknown election type 2"
-    assert (response.error_code, rows(response)) == (42, [("t", [(0, 42, message), (1, 42, message)])])
+    assert (response.error_code, election_results(response)) == (42, [("t", [(0, 42, message), (1, 42, message)])])
     response = await send_request(api, ElectLeadersRequest(election_type=2, topic_partitions=None), 2)
-    assert (response.error_code, rows(response)) == (42, [])
+    assert (response.error_code, election_results(response)) == (42, [])
     response = await send_request(api, ElectLeadersRequest(election_type=2, topic_partitions=[]), 2)
-    assert (response.error_code, rows(response)) == (0, [])
+    assert (response.error_code, election_results(response)) == (0, [])
 
 
 async def test_closed_controller_returns_not_controller(send_request: SendRequest, controller: Controller) -> None:
@@ -74,4 +74,4 @@ async def test_closed_controller_returns_not_controller(send_request: SendReques
     response = await send_request(
         api, ElectLeadersRequest(topic_partitions=[TopicPartitions(topic="t", partitions=[0])]), 2
     )
-    assert [row[1][0][1] for row in rows(response)] == [41]
+    assert [row[1][0][1] for row in election_results(response)] == [41]

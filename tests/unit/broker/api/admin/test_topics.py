@@ -154,7 +154,9 @@ async def test_deleting_by_id(send_request: SendRequest, api: TopicsApi, control
 
 
 @pytest.mark.parametrize(("version", "code"), [(1, 42), (2, 42), (3, 73), (6, 73)])
-async def test_deletion_switched_off(send_request: SendRequest, node: Node, version: int, code: int) -> None:
+async def test_deletion_is_rejected_when_disabled(
+    send_request: SendRequest, node: Node, version: int, code: int
+) -> None:
     node.config = BrokerConfig(node_id=1, delete_topic_enable=False)
     controller = await node.start()
     request = DeleteTopicsRequest(topic_names=["t"], topics=[DeleteTopicState(name="t")])
@@ -257,7 +259,7 @@ async def test_permissive_versions_apply_changes_and_throttle(
     assert [t.error_code for t in response.responses] == [0] and meter.record_and_get_throttle_ms() == 8_000
 
 
-async def test_a_client_without_a_quota_is_charged_nothing(send_request: SendRequest, api: TopicsApi) -> None:
+async def test_client_without_quota_is_not_throttled(send_request: SendRequest, api: TopicsApi) -> None:
     meter = MutationQuota().quotas.create_meter("User:other", "test", 0, 0)
     response = await send_request(api, CreateTopicsRequest(topics=[topic("a", 100, 1)]), 7, meter=meter)
     assert response.topics[0].error_code == 0 and meter.record_and_get_throttle_ms() == 0

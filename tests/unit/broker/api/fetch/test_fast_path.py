@@ -45,10 +45,10 @@ class Fetcher:
 
     def fetch_general(self, request: FetchRequest, version: int) -> bytes:
         sent = decode(FetchRequest, version, encode_bytes(request, version))
-        work = self.api.fetch(sent, request_context(ApiKey.FETCH, version))
-        with pytest.raises(StopIteration) as ended:
-            work.send(None)
-        return encode_response(ended.value.value, version)
+        coro = self.api.fetch(sent, request_context(ApiKey.FETCH, version))
+        with pytest.raises(StopIteration) as stop_info:
+            coro.send(None)
+        return encode_response(stop_info.value.value, version)
 
     def fetch_fast(self, request: FetchRequest, version: int) -> bytes:
         outcome = self.begin(request, version)
@@ -82,13 +82,13 @@ def fetch_topic(name: str, *rows: FetchPartition) -> FetchTopic:
     return FetchTopic(topic=name, topic_id=topic_id_for(name), partitions=list(rows))
 
 
-def row(partition: int, offset: int, **more: Any) -> FetchPartition:
-    return FetchPartition(partition=partition, fetch_offset=offset, **{"partition_max_bytes": MAX_BYTES, **more})
+def fetch_partition(partition: int, offset: int, **fields: Any) -> FetchPartition:
+    return FetchPartition(partition=partition, fetch_offset=offset, **{"partition_max_bytes": MAX_BYTES, **fields})
 
 
 topics = st.sampled_from((*TOPICS, "absent"))
 rows = st.builds(
-    row,
+    fetch_partition,
     st.integers(0, PARTITIONS),
     st.integers(0, 12),
     current_leader_epoch=st.sampled_from([-1, -1, -1, 0, 1]),
@@ -117,29 +117,29 @@ requests = st.builds(
 changes = st.tuples(
     st.sampled_from(
         ["append"] * 5
-        + ["append for later", "time passes", "other mode"] * 2
+        + ["append scheduled", "advance clock", "toggle delivery mode"] * 2
         + ["abort", "commit"]
-        + ["delete records", "leave", "return"]
+        + ["delete records", "lose leadership", "regain leadership"]
     ),
     st.sampled_from(TOPICS),
     st.integers(0, PARTITIONS - 1),
 )
 
 
-def change(hosted: PartitionHost, action: str, name: str, index: int, producer_id: int) -> None:
+def apply_action(hosted: PartitionHost, action: str, name: str, index: int, producer_id: int) -> None:
     partition = hosted.manager.find((name, index))
     assert partition is not None
-    if action == "leave":
+    if action == "lose leadership":
         hosted.set_leader(name, OTHER_ID, partition.leader_epoch)
-    elif action == "return":
+    elif action == "regain leadership":
         hosted.set_leader(name, NODE_ID, partition.leader_epoch)
-    elif action == "time passes":
+    elif action == "advance clock":
         hosted.timers.advance_ms(CLOCK_UNCERTAINTY_MS)
-    elif action == "other mode":
+    elif action == "toggle delivery mode":
         hosted.configure(name, LogConfig() if partition.log.config.is_scheduled else SCHEDULED)
     elif partition.is_leader and action.startswith("append"):
         partition.append(
-            batch(timestamp=hosted.clock.wall_ms if action == "append for later" else NOW_MS - CLOCK_UNCERTAINTY_MS)
+            batch(timestamp=hosted.clock.wall_ms if action == "append scheduled" else NOW_MS - CLOCK_UNCERTAINTY_MS)
         )
     elif partition.is_leader and action == "delete records":
         partition.delete_records(min(partition.log.log_start_offset + 1, partition.log.high_watermark))
@@ -168,7 +168,7 @@ async def compare_paths(path: Path, steps: list[Any], version: int) -> None:
     epoch = 0
     for number, step in enumerate(steps):
         if isinstance(step, tuple):
-            change(hosted, *step, producer_id=number)
+            apply_action(hosted, *step, producer_id=number)
             continue
         if version < 7:
             step.session_epoch = -1
@@ -188,7 +188,7 @@ async def compare_paths(path: Path, steps: list[Any], version: int) -> None:
             for session in fetcher.sessions._sessions.values()
         ]
         assert reported[: len(reported) // 2] == reported[len(reported) // 2 :]
-    hosted.pools.close()
+    hosted.executors.close()
     hosted.logs.close(clean=False)
 
 
@@ -196,10 +196,14 @@ async def test_typical_consumer_requests_use_fast_path(hosted: PartitionHost) ->
     hosted.create("a").append(batch())
     fetcher = Fetcher(hosted)
     for isolation_level in (0, READ_COMMITTED):
-        fetcher.fetch_fast(FetchRequest(isolation_level=isolation_level, topics=[fetch_topic("a", row(0, 0))]), VERSION)
+        fetcher.fetch_fast(
+            FetchRequest(isolation_level=isolation_level, topics=[fetch_topic("a", fetch_partition(0, 0))]), VERSION
+        )
     assert fetcher.fast_path_count == 2
-    fetcher.fetch_fast(FetchRequest(session_epoch=0, topics=[fetch_topic("a", row(0, 0))]), VERSION)
-    fetcher.fetch_fast(FetchRequest(session_id=1, session_epoch=1, topics=[fetch_topic("a", row(0, 1))]), VERSION)
+    fetcher.fetch_fast(FetchRequest(session_epoch=0, topics=[fetch_topic("a", fetch_partition(0, 0))]), VERSION)
+    fetcher.fetch_fast(
+        FetchRequest(session_id=1, session_epoch=1, topics=[fetch_topic("a", fetch_partition(0, 1))]), VERSION
+    )
     fetcher.fetch_fast(FetchRequest(session_id=1, session_epoch=2), VERSION)
     assert fetcher.fast_path_count == 4
 
@@ -218,13 +222,13 @@ class PendingFetch:
         )
 
 
-def incremental(epoch: int, *topics: FetchTopic, max_wait_ms: int = 60_000, min_bytes: int = 1) -> FetchRequest:
+def incremental_request(epoch: int, *topics: FetchTopic, max_wait_ms: int = 60_000, min_bytes: int = 1) -> FetchRequest:
     return FetchRequest(
         max_wait_ms=max_wait_ms, min_bytes=min_bytes, session_id=1, session_epoch=epoch, topics=list(topics)
     )
 
 
-def with_session(hosted: PartitionHost, *topics: FetchTopic) -> Fetcher:
+def create_fetcher_with_session(hosted: PartitionHost, *topics: FetchTopic) -> Fetcher:
     fetcher = Fetcher(hosted)
     fetcher.fetch_general(FetchRequest(session_epoch=0, topics=list(topics)), VERSION)
     return fetcher
@@ -232,38 +236,46 @@ def with_session(hosted: PartitionHost, *topics: FetchTopic) -> Fetcher:
 
 async def test_appends_in_one_loop_iteration_produce_one_response(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
-    fetcher, reference = (with_session(hosted, fetch_topic("a", row(0, 0))) for _ in range(2))
-    pending_fetch = PendingFetch(fetcher, incremental(1))
+    fetcher, reference = (
+        create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))) for _ in range(2)
+    )
+    pending_fetch = PendingFetch(fetcher, incremental_request(1))
     partition.append(batch())
     partition.append(batch())
     assert not pending_fetch.responses
     await asyncio.sleep(0)
-    assert pending_fetch.responses == [reference.fetch_general(incremental(1, max_wait_ms=0), VERSION)]
+    assert pending_fetch.responses == [reference.fetch_general(incremental_request(1, max_wait_ms=0), VERSION)]
     assert not partition.waiters
 
 
 async def test_delayed_fetch_waits_for_min_bytes(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
-    fetcher, reference = (with_session(hosted, fetch_topic("a", row(0, 0))) for _ in range(2))
-    pending_fetch = PendingFetch(fetcher, incremental(1, min_bytes=2 * BATCH_BYTES))
+    fetcher, reference = (
+        create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))) for _ in range(2)
+    )
+    pending_fetch = PendingFetch(fetcher, incremental_request(1, min_bytes=2 * BATCH_BYTES))
     partition.append(batch())
     await asyncio.sleep(0)
     assert not pending_fetch.responses
     partition.append(batch())
     await asyncio.sleep(0)
-    assert pending_fetch.responses == [reference.fetch_general(incremental(1, max_wait_ms=0), VERSION)]
+    assert pending_fetch.responses == [reference.fetch_general(incremental_request(1, max_wait_ms=0), VERSION)]
 
 
-@pytest.mark.parametrize("action", ["deleted", "deleted and created anew", "led elsewhere", "records deleted"])
+@pytest.mark.parametrize("action", ["deleted", "recreated", "leader changed", "records deleted"])
 async def test_partition_error_completes_delayed_fetch_on_general_path(hosted: PartitionHost, action: str) -> None:
     partition = hosted.create("a")
     for _ in range(2):
         partition.append(batch())
-    fetcher, reference = (with_session(hosted, fetch_topic("a", row(0, 0))) for _ in range(2))
+    fetcher, reference = (
+        create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))) for _ in range(2)
+    )
     for item in (fetcher, reference):
-        item.fetch_general(incremental(1, fetch_topic("a", row(0, 2)), max_wait_ms=0), VERSION)
-    pending_fetch = PendingFetch(fetcher, incremental(2, fetch_topic("a", row(0, 2)), min_bytes=2 * BATCH_BYTES))
-    if action == "led elsewhere":
+        item.fetch_general(incremental_request(1, fetch_topic("a", fetch_partition(0, 2)), max_wait_ms=0), VERSION)
+    pending_fetch = PendingFetch(
+        fetcher, incremental_request(2, fetch_topic("a", fetch_partition(0, 2)), min_bytes=2 * BATCH_BYTES)
+    )
+    if action == "leader changed":
         hosted.set_leader("a", OTHER_ID, 1)
         partition.wake_waiters()
     elif action == "records deleted":
@@ -275,41 +287,45 @@ async def test_partition_error_completes_delayed_fetch_on_general_path(hosted: P
             hosted.create("a", incarnation=2)
     await asyncio.sleep(0)
     assert pending_fetch.responses == [
-        reference.fetch_general(incremental(2, fetch_topic("a", row(0, 2)), max_wait_ms=0), VERSION)
+        reference.fetch_general(incremental_request(2, fetch_topic("a", fetch_partition(0, 2)), max_wait_ms=0), VERSION)
     ]
     assert not partition.waiters
 
 
 async def test_expired_fetch_returns_available_data(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
-    fetcher, reference = (with_session(hosted, fetch_topic("a", row(0, 0))) for _ in range(2))
-    pending_fetch = PendingFetch(fetcher, incremental(1, min_bytes=2 * BATCH_BYTES, max_wait_ms=1))
+    fetcher, reference = (
+        create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))) for _ in range(2)
+    )
+    pending_fetch = PendingFetch(fetcher, incremental_request(1, min_bytes=2 * BATCH_BYTES, max_wait_ms=1))
     partition.append(batch())
     async with asyncio.timeout(5):
         while not pending_fetch.responses:  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0)
-    assert pending_fetch.responses == [reference.fetch_general(incremental(1, max_wait_ms=0), VERSION)]
+    assert pending_fetch.responses == [reference.fetch_general(incremental_request(1, max_wait_ms=0), VERSION)]
 
 
 async def test_expiry_includes_append_from_same_loop_iteration(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
-    fetchers = [with_session(hosted, fetch_topic("a", row(0, 0))) for _ in range(3)]
+    fetchers = [create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))) for _ in range(3)]
     pending_fetches = [
-        PendingFetch(fetchers[0], incremental(1)),
-        PendingFetch(fetchers[1], incremental(1, min_bytes=2 * BATCH_BYTES)),
+        PendingFetch(fetchers[0], incremental_request(1)),
+        PendingFetch(fetchers[1], incremental_request(1, min_bytes=2 * BATCH_BYTES)),
     ]
     partition.append(batch())
     for pending_fetch in pending_fetches:
         pending_fetch.operation.expire()
     await asyncio.sleep(0)
-    result = fetchers[2].fetch_general(incremental(1, max_wait_ms=0), VERSION)
+    result = fetchers[2].fetch_general(incremental_request(1, max_wait_ms=0), VERSION)
     assert [pending_fetch.responses for pending_fetch in pending_fetches] == [[result], [result]]
     assert not partition.waiters
 
 
 async def test_encoding_error_fails_delayed_fetch(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
-    pending_fetch = PendingFetch(with_session(hosted, fetch_topic("a", row(0, 0))), incremental(1))
+    pending_fetch = PendingFetch(
+        create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))), incremental_request(1)
+    )
     assert isinstance(pending_fetch.operation, DelayedFetch)
     pending_fetch.operation._context.correlation_id = 1 << 31
     partition.append(batch())
@@ -319,8 +335,8 @@ async def test_encoding_error_fails_delayed_fetch(hosted: PartitionHost) -> None
 
 async def test_cancel_removes_waiter_without_callbacks(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
-    fetcher = with_session(hosted, fetch_topic("a", row(0, 0)))
-    pending_fetch = PendingFetch(fetcher, incremental(1, min_bytes=2 * BATCH_BYTES))
+    fetcher = create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0)))
+    pending_fetch = PendingFetch(fetcher, incremental_request(1, min_bytes=2 * BATCH_BYTES))
     partition.append(batch())
     await asyncio.sleep(0)
     partition.append(batch())

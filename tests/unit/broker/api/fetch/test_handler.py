@@ -35,8 +35,8 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.region import FileRegion
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
 
-BY_NAME = 12
-BY_ID = 13
+TOPIC_NAME_VERSION = 12
+TOPIC_ID_VERSION = 13
 MAX_BYTES = 1 << 20
 
 
@@ -60,7 +60,7 @@ class Consumer:
     async def fetch(
         self,
         *requested: tuple[str, int, int],
-        version: int = BY_NAME,
+        version: int = TOPIC_NAME_VERSION,
         max_wait_ms: int = 0,
         min_bytes: int = 1,
         max_bytes: int = MAX_BYTES,
@@ -71,7 +71,7 @@ class Consumer:
         meter: RequestMeter | None = None,
         **partition: Any,
     ) -> FetchResponse:
-        """Fetch (topic, partition, offset)s."""
+        """Send a Fetch request for the given (topic, partition, offset) tuples."""
         topics = [
             FetchTopic(
                 topic=name,
@@ -94,11 +94,11 @@ class Consumer:
             topics=topics,
             forgotten_topics_data=[ForgottenTopic(topic=name, partitions=[0]) for name in forget],
         )
-        asking = request_context(ApiKey.FETCH, version)
-        asking.meter = meter
+        context = request_context(ApiKey.FETCH, version)
+        context.meter = meter
         if self.use_fast_path:
-            return await self.fetch_on_fast_path(request, asking)
-        return await self.api.fetch(request, asking)
+            return await self.fetch_on_fast_path(request, context)
+        return await self.api.fetch(request, context)
 
     async def fetch_on_fast_path(self, request: FetchRequest, request_context: RequestContext) -> FetchResponse:
         """Pass an encoded request to the fast path and return the decoded response."""
@@ -157,11 +157,11 @@ def partition_responses(response: FetchResponse) -> list[PartitionData]:
 def offsets(data: PartitionData) -> list[int]:
     """Return the base offsets of the batches in a partition response."""
     records = data.records
-    found, stored = [], join_buffers([records]) if records else b""
-    while stored:
-        found.append(int.from_bytes(stored[:8], "big"))
-        stored = stored[int.from_bytes(stored[8:12], "big") + 12 :]
-    return found
+    base_offsets, remaining = [], join_buffers([records]) if records else b""
+    while remaining:
+        base_offsets.append(int.from_bytes(remaining[:8], "big"))
+        remaining = remaining[int.from_bytes(remaining[8:12], "big") + 12 :]
+    return base_offsets
 
 
 def create_partition(hosted: PartitionHost, name: str, batches: int, **options: Any) -> Partition:
@@ -243,8 +243,10 @@ async def test_partition_error_completes_fetch_immediately(consumer: Consumer) -
 
 async def test_topic_ids_are_used_from_v13(consumer: Consumer) -> None:
     create_partition(consumer.hosted, "t", 1)
-    assert offsets(await consumer.fetch_partition(("t", 0, 0), version=BY_ID)) == [0]
-    assert (await consumer.fetch_partition(("u", 0, 0), version=BY_ID)).error_code == ErrorCode.UNKNOWN_TOPIC_ID
+    assert offsets(await consumer.fetch_partition(("t", 0, 0), version=TOPIC_ID_VERSION)) == [0]
+    assert (
+        await consumer.fetch_partition(("u", 0, 0), version=TOPIC_ID_VERSION)
+    ).error_code == ErrorCode.UNKNOWN_TOPIC_ID
 
 
 @pytest.mark.parametrize(
@@ -274,9 +276,9 @@ async def test_truncated_epoch_returns_diverging_epoch(consumer: Consumer) -> No
     data = await consumer.fetch_partition(("t", 0, 3), last_fetched_epoch=3, max_wait_ms=60_000)
     assert (data.diverging_epoch.epoch, data.diverging_epoch.end_offset) == (1, 2)
     assert data.records == b""
-    agreeing = await consumer.fetch_partition(("t", 0, 2), last_fetched_epoch=1)
-    assert agreeing.diverging_epoch.epoch == -1
-    assert offsets(agreeing) == [2]
+    non_diverging = await consumer.fetch_partition(("t", 0, 2), last_fetched_epoch=1)
+    assert non_diverging.diverging_epoch.epoch == -1
+    assert offsets(non_diverging) == [2]
 
 
 @pytest.mark.pure
@@ -286,10 +288,10 @@ async def test_read_failure_takes_log_directory_offline(
 ) -> None:
     partition = create_partition(consumer.hosted, "t", 1)
 
-    def refuse(*_: object, **__: object) -> None:
+    def raise_storage_failure(*_: object, **__: object) -> None:
         raise StorageFailure("I/O error", partition.log.path)
 
-    monkeypatch.setattr(type(partition.log), "read", refuse)
+    monkeypatch.setattr(type(partition.log), "read", raise_storage_failure)
     for _ in range(2):  # the second time the partition is known to be offline
         assert (await consumer.fetch_partition(("t", 0, 0), version=version)).error_code == code
     assert consumer.hosted.manager.offline_count == 1
@@ -439,42 +441,42 @@ class FetchQuota:
 
 async def test_fetch_size_is_capped_at_quota_burst(consumer: Consumer) -> None:
     create_partition(consumer.hosted, "t", 5)
-    metered = FetchQuota((3 * BATCH_BYTES) / 10)
+    quota = FetchQuota((3 * BATCH_BYTES) / 10)
     async with asyncio.timeout(10):  # min_bytes is capped too
-        response = await consumer.fetch(("t", 0, 0), min_bytes=1000, max_wait_ms=60_000, meter=metered.meter())
+        response = await consumer.fetch(("t", 0, 0), min_bytes=1000, max_wait_ms=60_000, meter=quota.meter())
     assert [offsets(data) for data in partition_responses(response)] == [[0, 1, 2]]
 
 
 async def test_the_size_of_the_whole_response_is_counted(consumer: Consumer) -> None:
     create_partition(consumer.hosted, "t", 2)
-    metered = FetchQuota(1000)
-    response = await consumer.fetch(("t", 0, 0), meter=metered.meter())
-    head = len(encode_bytes(replace(response, responses=[]), BY_NAME)) + 4
-    assert metered.total() > 2 * BATCH_BYTES + head
+    quota = FetchQuota(1000)
+    response = await consumer.fetch(("t", 0, 0), meter=quota.meter())
+    empty_response_size = len(encode_bytes(replace(response, responses=[]), TOPIC_NAME_VERSION)) + 4
+    assert quota.total() > 2 * BATCH_BYTES + empty_response_size
     offsets(partition_responses(response)[0])
 
 
 async def test_throttled_fetch_returns_empty_response(consumer: Consumer) -> None:
     partition = create_partition(consumer.hosted, "t", 9)
-    metered = FetchQuota(BATCH_BYTES)
-    assert offsets(partition_responses(await consumer.fetch(("t", 0, 0), meter=metered.meter()))[0])
-    counted = metered.total()
-    meter = metered.meter()
+    quota = FetchQuota(BATCH_BYTES)
+    assert offsets(partition_responses(await consumer.fetch(("t", 0, 0), meter=quota.meter()))[0])
+    counted = quota.total()
+    meter = quota.meter()
     response = await consumer.fetch(("t", 0, 0), session=(0, 0), meter=meter)
     assert (response.responses, response.session_id, response.error_code) == ([], 0, 0)
-    assert meter.record_and_get_throttle_ms() > 0 and metered.total() == counted
+    assert meter.record_and_get_throttle_ms() > 0 and quota.total() == counted
     assert len(consumer.sessions) == 0
     assert partition.log.log_end_offset == 9
 
 
 async def test_throttled_fetch_does_not_update_session_state(consumer: Consumer) -> None:
     create_partition(consumer.hosted, "t", 9)
-    metered = FetchQuota(BATCH_BYTES)
+    quota = FetchQuota(BATCH_BYTES)
     response = await consumer.fetch(("t", 0, 9), session=(0, 0))
     session = response.session_id
     consumer.hosted.manager.get("t", 0).append(batch())
-    assert offsets(partition_responses(await consumer.fetch(("t", 0, 2), meter=metered.meter()))[0])
-    throttled = await consumer.fetch(session=(session, 1), meter=metered.meter())
+    assert offsets(partition_responses(await consumer.fetch(("t", 0, 2), meter=quota.meter()))[0])
+    throttled = await consumer.fetch(session=(session, 1), meter=quota.meter())
     assert (throttled.session_id, throttled.responses) == (session, [])
     (data,) = partition_responses(await consumer.fetch(session=(session, 2)))
     assert (data.high_watermark, offsets(data)) == (10, [9])

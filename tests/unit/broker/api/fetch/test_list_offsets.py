@@ -15,7 +15,7 @@ from odradek.broker.api.fetch.list_offsets import (
     EARLIEST_PENDING_UPLOAD,
     LATEST,
     LATEST_TIERED,
-    MAX_ATTEMPTS,
+    MAX_SEARCH_ATTEMPTS,
     MAX_TIMESTAMP,
     MIN_VERSION_BY_TIMESTAMP,
     ListOffsetsApi,
@@ -54,7 +54,7 @@ async def list_offsets(
         )
         for name, index, timestamp in entries
     ]
-    response = await ListOffsetsApi(hosted.manager, hosted.pools).list_offsets(
+    response = await ListOffsetsApi(hosted.manager, hosted.executors).list_offsets(
         ListOffsetsRequest(replica_id=request.pop("replica_id", -1), topics=topics, **request),
         request_context(ApiKey.LIST_OFFSETS, version),
     )
@@ -66,7 +66,7 @@ async def list_offsets(
 
 
 def create_partition(hosted: PartitionHost, *seconds: int, **options: Any) -> Partition:
-    """Create topic t with one record at each of these seconds after NOW."""
+    """Create topic t with one record at each of these seconds after NOW_MS."""
     partition = hosted.create("t", **options)
     for second in seconds:
         partition.append(build_batch([(None, b"v")], timestamp=NOW_MS + second * 1000))
@@ -138,10 +138,10 @@ async def test_search_failure_takes_log_directory_offline(
 ) -> None:
     partition = create_partition(hosted, 0)
 
-    def refuse(*_: object) -> None:
+    def raise_storage_failure(*_: object) -> None:
         raise StorageFailure("I/O error", partition.log.path)
 
-    monkeypatch.setattr(TimestampSearch, "run", refuse)
+    monkeypatch.setattr(TimestampSearch, "run", raise_storage_failure)
     assert await list_offsets(hosted, ("t", 0, 0)) == [(ErrorCode.KAFKA_STORAGE_ERROR, -1, -1, -1)]
     assert hosted.manager.offline_count == 1
 
@@ -153,7 +153,7 @@ async def test_offset_for_leader_epoch_returns_epoch_end_offset(hosted: Partitio
 
     async def end_of(epoch: int, *, current: int = -1, topic: str = "t") -> tuple[int, int, int]:
         requested = OffsetForLeaderPartition(partition=0, current_leader_epoch=current, leader_epoch=epoch)
-        response = await ListOffsetsApi(hosted.manager, hosted.pools).offset_for_leader_epoch(
+        response = await ListOffsetsApi(hosted.manager, hosted.executors).offset_for_leader_epoch(
             OffsetForLeaderEpochRequest(topics=[OffsetForLeaderTopic(topic=topic, partitions=[requested])]),
             request_context(ApiKey.OFFSET_FOR_LEADER_EPOCH, 4),
         )
@@ -253,7 +253,7 @@ async def test_search_fails_after_max_attempts(hosted: PartitionHost, monkeypatc
     starts = iter(range(1, 20))
     spy = SearchSpy(monkeypatch, *(lambda: partition.delete_records(next(starts)) for _ in range(10)))
     assert await list_offsets(hosted, ("t", 0, 0)) == [(ErrorCode.KAFKA_STORAGE_ERROR, -1, -1, -1)]
-    assert len(spy.threads) == MAX_ATTEMPTS
+    assert len(spy.threads) == MAX_SEARCH_ATTEMPTS
     assert not hosted.manager.offline_count
 
 

@@ -50,15 +50,15 @@ async def test_response_lists_only_overlapping_aborted_transactions(hosted: Part
     for producer_id in (5, 6):
         begin_transaction(partition, producer_id, 2)
         end_transaction(partition, producer_id, commit=False)
-    named = []
+    aborted_by_offset = []
     for offset in range(6):
         requested = ("t", 0, offset)
         data = await consumer.fetch_partition(
             requested, isolation_level=READ_COMMITTED, partition_max_bytes=ONE_BATCH_LIMIT_BYTES
         )
         assert offsets(data) == [offset]
-        named.append(aborted(data))
-    assert named == [[(5, 0)]] * 3 + [[(6, 3)]] * 3
+        aborted_by_offset.append(aborted(data))
+    assert aborted_by_offset == [[(5, 0)]] * 3 + [[(6, 3)]] * 3
     assert aborted(await consumer.fetch_partition(("t", 0, 0), isolation_level=READ_COMMITTED)) == [(5, 0), (6, 3)]
 
 
@@ -93,7 +93,7 @@ async def test_incremental_fetch_reports_completed_transaction(hosted: Partition
 
 async def test_latest_offset_depends_on_isolation_level(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    api = ListOffsetsApi(hosted.manager, hosted.pools)
+    api = ListOffsetsApi(hosted.manager, hosted.executors)
     partition.append(batch())
     begin_transaction(partition, 5)
 

@@ -1,4 +1,9 @@
-"""Tests for scheduled delivery in Fetch, ListOffsets and DeleteRecords, using a simulated clock."""
+"""Tests for scheduled delivery in Fetch, ListOffsets and DeleteRecords, using a simulated clock.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
+uncertainty margin has passed. It is then due. The delivery watermark is the offset of the first pending batch, and
+consumers cannot read past it.
+"""
 
 from __future__ import annotations
 
@@ -107,15 +112,15 @@ async def test_pending_record_blocks_later_due_record(broker: ScheduledTopicHarn
 
 async def test_a_long_poll_returns_when_a_record_comes_due(broker: ScheduledTopicHarness, consumer: Consumer) -> None:
     await broker.produce(1000)
-    polling = poll(consumer)
+    poll_task = poll(consumer)
     await wait_for_delayed_fetches(broker)
     broker.advance_ms(1249)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert not polling.done()
+    assert not poll_task.done()
     broker.advance_ms(1)
     async with asyncio.timeout(5):
-        assert await polling == [0]
+        assert await poll_task == [0]
     assert not broker.partition.waiters
 
 
@@ -123,11 +128,11 @@ async def test_expired_long_poll_returns_due_record_before_scheduler_runs(
     broker: ScheduledTopicHarness, consumer: Consumer
 ) -> None:
     await broker.produce(1000)
-    polling = asyncio.ensure_future(fetch_offsets(consumer, max_wait_ms=20))
+    poll_task = asyncio.ensure_future(fetch_offsets(consumer, max_wait_ms=20))
     await wait_for_delayed_fetches(broker)
     broker.host.clock.wall_ms += 1250
     async with asyncio.timeout(5):
-        assert await polling == [0]
+        assert await poll_task == [0]
     assert not broker.host.delivery_stats.wakeups
 
 
@@ -139,31 +144,31 @@ async def test_fetch_at_exact_due_time_does_not_wait(broker: ScheduledTopicHarne
     assert not broker.host.delivery_stats.wakeups
 
 
-async def test_min_bytes_counts_only_what_is_visible(broker: ScheduledTopicHarness, consumer: Consumer) -> None:
+async def test_min_bytes_counts_only_visible_records(broker: ScheduledTopicHarness, consumer: Consumer) -> None:
     await broker.produce(-1000)
     size = broker.partition.log.size_bytes
     await broker.produce(1000)
-    polling = poll(consumer, min_bytes=size + 1)
+    poll_task = poll(consumer, min_bytes=size + 1)
     await wait_for_delayed_fetches(broker)
     await broker.produce(-1000)
     for _ in range(10):
         await asyncio.sleep(0)
-    assert not polling.done()
+    assert not poll_task.done()
     broker.advance_ms(1250)
     async with asyncio.timeout(5):
-        assert await polling == [0, 1, 2]
+        assert await poll_task == [0, 1, 2]
 
 
 async def test_append_after_pending_record_does_not_wake_fetch(
     broker: ScheduledTopicHarness, consumer: Consumer
 ) -> None:
     await broker.produce(1000)
-    polling = poll(consumer)
+    poll_task = poll(consumer)
     await wait_for_delayed_fetches(broker)
     (waiter,) = broker.partition.waiters
     await broker.produce(-1000)
     assert not waiter.changed  # type: ignore[attr-defined]
-    polling.cancel()
+    poll_task.cancel()
 
 
 async def test_read_committed_is_limited_by_lso_and_delivery_watermark(
@@ -193,11 +198,11 @@ async def test_commit_wakes_read_committed_fetch_for_due_records(
 ) -> None:
     begin_transaction(broker.partition, 5)
     broker.advance_ms(CLOCK_UNCERTAINTY_MS)
-    polling = poll(consumer, isolation_level=READ_COMMITTED)
+    poll_task = poll(consumer, isolation_level=READ_COMMITTED)
     await wait_for_delayed_fetches(broker)
     end_transaction(broker.partition, 5, commit=True)
     async with asyncio.timeout(5):
-        assert await polling == [0]
+        assert await poll_task == [0]
 
 
 async def test_records_aborted_while_pending_are_reported_as_aborted(
@@ -282,16 +287,16 @@ async def test_visible_records_stay_visible_when_clock_goes_back(
     assert await fetch_offsets(consumer) == [0, 1]
 
 
-async def test_a_clock_that_goes_forward_is_noticed_within_a_second(
+async def test_forward_clock_jump_is_detected_within_one_second(
     broker: ScheduledTopicHarness, consumer: Consumer
 ) -> None:
     await broker.produce(HOUR_MS)
-    polling = poll(consumer)
+    poll_task = poll(consumer)
     await wait_for_delayed_fetches(broker)
     broker.shift_wall_clock(HOUR_MS + CLOCK_UNCERTAINTY_MS)
     broker.advance_ms(1000)
     async with asyncio.timeout(5):
-        assert await polling == [0]
+        assert await poll_task == [0]
 
 
 async def test_visibility_is_preserved_across_restart(broker: ScheduledTopicHarness) -> None:
@@ -299,34 +304,30 @@ async def test_visibility_is_preserved_across_restart(broker: ScheduledTopicHarn
     broker.advance_ms(CLOCK_UNCERTAINTY_MS)
     await broker.produce(1000)
     await broker.produce(at=0)
-    again = await broker.restart()
-    consumer = Consumer(again.host)
-    assert await again.list_offset() == 1
+    restarted = await broker.restart()
+    consumer = Consumer(restarted.host)
+    assert await restarted.list_offset() == 1
     assert await fetch_offsets(consumer) == [0]
-    polling = poll(consumer, 1)
-    await wait_for_delayed_fetches(again)
-    again.advance_ms(1250)
+    poll_task = poll(consumer, 1)
+    await wait_for_delayed_fetches(restarted)
+    restarted.advance_ms(1250)
     async with asyncio.timeout(5):
-        assert await polling == [1, 2]
-    await again.close()
+        assert await poll_task == [1, 2]
+    await restarted.close()
 
 
-async def test_a_fetch_that_waits_is_woken_when_the_mode_becomes_immediate(
-    broker: ScheduledTopicHarness, consumer: Consumer
-) -> None:
+async def test_switch_to_immediate_mode_wakes_delayed_fetch(broker: ScheduledTopicHarness, consumer: Consumer) -> None:
     await broker.produce(HOUR_MS)
-    polling = poll(consumer)
+    poll_task = poll(consumer)
     await wait_for_delayed_fetches(broker)
     broker.configure(delivery_mode="immediate")
     async with asyncio.timeout(5):
-        assert await polling == [0]
+        assert await poll_task == [0]
     assert await broker.list_offset() == 1
     assert broker.host.timers.next_in_ms is None
 
 
-async def test_a_topic_that_becomes_scheduled_hides_what_is_not_due(
-    broker: ScheduledTopicHarness, consumer: Consumer
-) -> None:
+async def test_switch_to_scheduled_mode_hides_future_records(broker: ScheduledTopicHarness, consumer: Consumer) -> None:
     broker.configure(delivery_mode="immediate", message_timestamp_after_max_ms=FOREVER)
     await broker.produce(-HOUR_MS)
     await broker.produce(HOUR_MS)
@@ -334,11 +335,11 @@ async def test_a_topic_that_becomes_scheduled_hides_what_is_not_due(
     broker.configure(delivery_mode="scheduled")
     assert await fetch_offsets(consumer) == [0]
     assert await broker.list_offset() == 1
-    polling = poll(consumer, 1)
+    poll_task = poll(consumer, 1)
     await wait_for_delayed_fetches(broker)
     broker.advance_ms(HOUR_MS + CLOCK_UNCERTAINTY_MS)
     async with asyncio.timeout(5):
-        assert await polling == [1]
+        assert await poll_task == [1]
 
 
 async def test_visible_records_stay_visible_across_mode_changes(

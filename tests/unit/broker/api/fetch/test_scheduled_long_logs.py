@@ -1,4 +1,9 @@
-"""Tests for scheduled delivery with logs that are too long to scan inline or are unreadable."""
+"""Tests for scheduled delivery with logs that are too long to scan inline or are unreadable.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
+uncertainty margin has passed. It is then due. The delivery watermark is the offset of the first pending batch, and
+consumers cannot read past it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from tests.unit.broker.api.fetch.test_scheduled_delivery import fetch_offsets, p
 
 HOUR_MS = 3_600_000
 BATCH_COUNT = 1200
-"""More batches than one inline scan covers without an index."""
+"""More batches than the broker scans on the event loop thread before it continues in an executor."""
 
 
 @pytest.fixture
@@ -40,7 +45,7 @@ async def broker(tmp_path: Path, fs: FaultyFS) -> AsyncIterator[ScheduledTopicHa
 
 
 def fill(broker: ScheduledTopicHarness, count: int = BATCH_COUNT) -> None:
-    """Append batches that all come due after a second, and one that never does."""
+    """Append `count` batches that are due in one second, then one that is due in an hour."""
     for _ in range(count):
         broker.append(1000)
     broker.append(HOUR_MS)
@@ -56,13 +61,13 @@ async def test_long_log_is_scanned_in_executor_and_fetch_gets_partial_progress(
     broker: ScheduledTopicHarness,
 ) -> None:
     fill(broker)
-    polling = poll(Consumer(broker.host, use_fast_path=True))
+    poll_task = poll(Consumer(broker.host, use_fast_path=True))
     await wait_for_delayed_fetches(broker)
     broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
     delivery = broker.partition.log.delivery
     assert delivery is not None and delivery.is_lagging and 0 < delivery.watermark < BATCH_COUNT
     async with asyncio.timeout(5):
-        assert (await polling)[0] == 0
+        assert (await poll_task)[0] == 0
     await wait_until(lambda: watermark(broker) == BATCH_COUNT)
     assert delivery.pending_timestamp is not None and not delivery.is_lagging
     broker.advance_ms(HOUR_MS)
@@ -82,9 +87,9 @@ async def test_partitions_share_scan_budget_and_each_makes_progress(
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     fs.reads.clear()
     response = await Consumer(broker.host, use_fast_path=use_fast_path).fetch(*((name, 0, 0) for name in names))
-    released = [partition.delivery.watermark for partition in partitions]
-    assert min(released) > 0 and len(fs.reads) >= len(names)
-    assert MAX_STEPS // 2 < sum(released) + READ_STEPS * len(fs.reads) <= 2 * MAX_STEPS + len(names) * MIN_STEPS
+    watermarks = [partition.delivery.watermark for partition in partitions]
+    assert min(watermarks) > 0 and len(fs.reads) >= len(names)
+    assert MAX_STEPS // 2 < sum(watermarks) + READ_STEPS * len(fs.reads) <= 2 * MAX_STEPS + len(names) * MIN_STEPS
     assert all(topic.partitions[0].records for topic in response.responses)
 
 
@@ -102,13 +107,13 @@ async def test_list_offsets_and_delete_records_wait_for_scan(broker: ScheduledTo
 async def test_list_offsets_and_delete_records_time_out_during_scan(
     broker: ScheduledTopicHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk = asyncio.Event()
+    io_allowed = asyncio.Event()
 
-    async def slow(log_dir: str, call: Callable[[], Any]) -> Any:
-        await disk.wait()
+    async def blocked_run_io(log_dir: str, call: Callable[[], Any]) -> Any:
+        await io_allowed.wait()
         return call()
 
-    monkeypatch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", slow)
+    monkeypatch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", blocked_run_io)
     fill(broker)
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     async with asyncio.timeout(5):
@@ -118,12 +123,12 @@ async def test_list_offsets_and_delete_records_time_out_during_scan(
         assert await broker.try_list_offset(EARLIEST, 1) == (0, 0)
         lookup_task = asyncio.ensure_future(broker.try_list_offset(LATEST, 0))  # 0 selects the default timeout
         await asyncio.sleep(0)
-        disk.set()
+        io_allowed.set()
         assert await lookup_task == (0, BATCH_COUNT)
         assert await broker.delete_records(-1, 0) == (0, BATCH_COUNT)
 
 
-async def test_a_log_of_very_many_segments_is_searched_to_its_end(
+async def test_scan_continues_past_segment_limit(
     broker: ScheduledTopicHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(search, "MAX_SEGMENTS", 1)
@@ -135,7 +140,7 @@ async def test_a_log_of_very_many_segments_is_searched_to_its_end(
     await broker.close()
 
 
-async def test_topic_deletion_releases_scan_waiters(broker: ScheduledTopicHarness) -> None:
+async def test_topic_deletion_wakes_scan_waiters(broker: ScheduledTopicHarness) -> None:
     fill(broker)
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     waiting = asyncio.ensure_future(broker.partition.wait_for_delivery_watermark())
@@ -145,7 +150,7 @@ async def test_topic_deletion_releases_scan_waiters(broker: ScheduledTopicHarnes
         await waiting
 
 
-async def test_shutdown_releases_scan_waiters(broker: ScheduledTopicHarness) -> None:
+async def test_shutdown_wakes_scan_waiters(broker: ScheduledTopicHarness) -> None:
     fill(broker)
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     waiting = asyncio.ensure_future(broker.partition.wait_for_delivery_watermark())
@@ -162,7 +167,7 @@ async def test_read_errors_hold_back_watermark_until_log_is_readable(
     await broker.produce(-1000)
     for ms in (100, 200, HOUR_MS):
         await broker.produce(ms)
-    polling = poll(Consumer(broker.host), 1)
+    poll_task = poll(Consumer(broker.host), 1)
     await wait_for_delayed_fetches(broker)
     fault = fs.inject_fault("read", broker.directory, ".log")
     broker.advance_ms(1000)
@@ -176,7 +181,7 @@ async def test_read_errors_hold_back_watermark_until_log_is_readable(
     await wait_until(lambda: broker.host.timers.next_in_ms is not None)
     broker.advance_ms(2000)
     async with asyncio.timeout(5):
-        assert await polling == [1, 2]
+        assert await poll_task == [1, 2]
 
 
 async def test_fully_due_segments_are_read_only_to_check_indexes(broker: ScheduledTopicHarness, fs: FaultyFS) -> None:
@@ -185,11 +190,11 @@ async def test_fully_due_segments_are_read_only_to_check_indexes(broker: Schedul
         broker.append(-1000)
     broker.append(HOUR_MS)
     assert broker.partition.log.segment_count == 101
-    again = await broker.restart()
+    restarted = await broker.restart()
     fs.reads.clear()
-    assert await again.list_offset() == 100
+    assert await restarted.list_offset() == 100
     assert sum(path.endswith(".log") for path in fs.reads) <= 3 * 101
-    await again.close()
+    await restarted.close()
 
 
 async def test_immediate_topic_reads_no_batch_headers(broker: ScheduledTopicHarness, fs: FaultyFS) -> None:

@@ -16,8 +16,8 @@ from odradek.broker.api.fetch.sessions import (
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, ForgottenTopic, PartitionData
 
-BY_NAME = 12
-BY_ID = 13
+TOPIC_NAME_VERSION = 12
+TOPIC_ID_VERSION = 13
 
 
 class Clock:
@@ -44,7 +44,7 @@ def new_cache(slots: int = 10, clock: Clock | None = None) -> FetchSessionCache:
     return FetchSessionCache(slots, lambda: next(ids), clock or Clock())
 
 
-def create_session(cache: FetchSessionCache, *partitions: tuple[str, int], version: int = BY_NAME) -> int:
+def create_session(cache: FetchSessionCache, *partitions: tuple[str, int], version: int = TOPIC_NAME_VERSION) -> int:
     fetch_context = cache.new_context(request(*partitions), version)
     session = cache.create(fetch_context.partitions, version)
     assert session is not None
@@ -58,8 +58,8 @@ def get_error(fetch_context: FetchContext) -> ErrorCode:
 
 def test_only_initial_epoch_requests_a_session() -> None:
     cache = new_cache()
-    assert cache.new_context(request(("a", 0)), BY_NAME).should_create_session
-    assert not cache.new_context(request(("a", 0), epoch=-1), BY_NAME).should_create_session
+    assert cache.new_context(request(("a", 0)), TOPIC_NAME_VERSION).should_create_session
+    assert not cache.new_context(request(("a", 0), epoch=-1), TOPIC_NAME_VERSION).should_create_session
     assert len(cache) == 0
 
 
@@ -67,22 +67,25 @@ def test_epochs_are_sequential_and_wrap_to_one() -> None:
     cache = new_cache()
     session_id = create_session(cache, ("a", 0))
     for epoch in (1, 2):
-        assert cache.new_context(request(session_id=session_id, epoch=epoch), BY_NAME).session is not None
-    assert get_error(cache.new_context(request(session_id=session_id, epoch=2), BY_NAME)) is (
+        assert cache.new_context(request(session_id=session_id, epoch=epoch), TOPIC_NAME_VERSION).session is not None
+    assert get_error(cache.new_context(request(session_id=session_id, epoch=2), TOPIC_NAME_VERSION)) is (
         ErrorCode.INVALID_FETCH_SESSION_EPOCH
     )
-    session = cache.new_context(request(session_id=session_id, epoch=3), BY_NAME).session
+    session = cache.new_context(request(session_id=session_id, epoch=3), TOPIC_NAME_VERSION).session
     assert session is not None
     session.epoch = MAX_EPOCH
-    assert cache.new_context(request(session_id=session_id, epoch=MAX_EPOCH), BY_NAME).session is session
+    assert cache.new_context(request(session_id=session_id, epoch=MAX_EPOCH), TOPIC_NAME_VERSION).session is session
     assert session.epoch == 1
 
 
 def test_unknown_session_and_topic_id_mismatch_are_rejected() -> None:
     cache = new_cache()
-    assert get_error(cache.new_context(request(session_id=5, epoch=1), BY_NAME)) is ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+    assert (
+        get_error(cache.new_context(request(session_id=5, epoch=1), TOPIC_NAME_VERSION))
+        is ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+    )
     session_id = create_session(cache, ("a", 0))
-    assert get_error(cache.new_context(request(session_id=session_id, epoch=1), BY_ID)) is (
+    assert get_error(cache.new_context(request(session_id=session_id, epoch=1), TOPIC_ID_VERSION)) is (
         ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
     )
 
@@ -90,8 +93,8 @@ def test_unknown_session_and_topic_id_mismatch_are_rejected() -> None:
 def test_final_epoch_closes_session() -> None:
     cache = new_cache()
     session_id = create_session(cache, ("a", 0))
-    cache.new_context(request(("a", 0), session_id=session_id, epoch=-1), BY_NAME)
-    assert get_error(cache.new_context(request(session_id=session_id, epoch=1), BY_NAME)) is (
+    cache.new_context(request(("a", 0), session_id=session_id, epoch=-1), TOPIC_NAME_VERSION)
+    assert get_error(cache.new_context(request(session_id=session_id, epoch=1), TOPIC_NAME_VERSION)) is (
         ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     )
 
@@ -101,7 +104,7 @@ def test_an_incremental_request_adds_changes_and_forgets_partitions() -> None:
     session_id = create_session(cache, ("a", 0), ("b", 0))
     changes = request(("c", 0), session_id=session_id, epoch=1, forget=(("a", 0),))
     changes.topics.append(FetchTopic(topic="b", partitions=[FetchPartition(partition=0, fetch_offset=7)]))
-    fetch_context = cache.new_context(changes, BY_NAME)
+    fetch_context = cache.new_context(changes, TOPIC_NAME_VERSION)
     assert list(fetch_context.partitions) == [("b", 0), ("c", 0)]
     assert fetch_context.partitions["b", 0].fetch_offset == 7
 
@@ -109,7 +112,7 @@ def test_an_incremental_request_adds_changes_and_forgets_partitions() -> None:
 def test_forgetting_the_last_partition_ends_the_session() -> None:
     cache = new_cache()
     session_id = create_session(cache, ("a", 0))
-    fetch_context = cache.new_context(request(session_id=session_id, epoch=1, forget=(("a", 0),)), BY_NAME)
+    fetch_context = cache.new_context(request(session_id=session_id, epoch=1, forget=(("a", 0),)), TOPIC_NAME_VERSION)
     assert fetch_context.session is None and not fetch_context.should_create_session and not fetch_context.error
     assert len(cache) == 0
 
@@ -117,7 +120,7 @@ def test_forgetting_the_last_partition_ends_the_session() -> None:
 def test_a_partition_that_returned_data_is_served_last_next_time() -> None:
     cache = new_cache()
     session_id = create_session(cache, ("a", 0), ("b", 0), ("c", 0))
-    session = cache.new_context(request(session_id=session_id, epoch=1), BY_NAME).session
+    session = cache.new_context(request(session_id=session_id, epoch=1), TOPIC_NAME_VERSION).session
     assert session is not None
     session.move_to_end([("a", 0)])
     assert list(session.partitions) == [("b", 0), ("c", 0), ("a", 0)]
@@ -161,7 +164,7 @@ def test_full_cache_evicts_smaller_or_idle_session(idle_ms: int, new_session_siz
     create_session(cache, ("a", 0))
     clock.now_ms += idle_ms
     partitions = tuple((f"t{i}", 0) for i in range(new_session_size))
-    created = cache.create(cache.new_context(request(*partitions), BY_NAME).partitions, BY_NAME)
+    created = cache.create(cache.new_context(request(*partitions), TOPIC_NAME_VERSION).partitions, TOPIC_NAME_VERSION)
     assert (created is not None) is is_created
     assert len(cache) == 1
     assert cache.evicted_count == int(is_created)

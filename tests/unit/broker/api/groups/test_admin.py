@@ -18,43 +18,45 @@ E = ErrorCode
 METADATA = b"\x00\x01\xfe\xff"
 
 
-async def create_stable_group(rig: GroupRig, group_id: str, *, instance_id: str | None = None) -> str:
+async def create_stable_group(harness: GroupRig, group_id: str, *, instance_id: str | None = None) -> str:
     """Create a stable group with one member and return the member id."""
-    request = rig.start(join_request(group_id, instance_id=instance_id, metadata=METADATA), 3 if not instance_id else 5)
-    await rig.time.advance(0)
+    request = harness.start(
+        join_request(group_id, instance_id=instance_id, metadata=METADATA), 3 if not instance_id else 5
+    )
+    await harness.time.advance(0)
     member_id: str = (await request).member_id
-    await rig.call(
+    await harness.call(
         sync_request(1, member_id, {member_id: b"\x00assigned"}, group_id=group_id, instance_id=instance_id), 5
     )
     return member_id
 
 
-async def describe(rig: GroupRig, version: int, *group_ids: str, operations: bool = False) -> list[Any]:
+async def describe(harness: GroupRig, version: int, *group_ids: str, operations: bool = False) -> list[Any]:
     request = DescribeGroupsRequest(groups=list(group_ids), include_authorized_operations=operations)
-    groups: list[Any] = (await rig.call(request, version)).groups
+    groups: list[Any] = (await harness.call(request, version)).groups
     return groups
 
 
-async def list_groups(rig: GroupRig, version: int = 5, **filters: list[str]) -> dict[str, Any]:
-    response = await rig.call(ListGroupsRequest(**filters), version)
+async def list_groups(harness: GroupRig, version: int = 5, **filters: list[str]) -> dict[str, Any]:
+    response = await harness.call(ListGroupsRequest(**filters), version)
     assert response.error_code == E.NONE
     return {group.group_id: group for group in response.groups}
 
 
-async def create_three_groups(rig: GroupRig) -> str:
+async def create_three_groups(harness: GroupRig) -> str:
     """Create g1 with only offsets, g2 with an active member, and g3 whose member has left."""
-    await rig.commit("g1", 1)
-    member_id = await create_stable_group(rig, "g2")
-    departed_member_id = await create_stable_group(rig, "g3")
-    await rig.call(leave_request(departed_member_id, group_id="g3"), 5)
+    await harness.commit("g1", 1)
+    member_id = await create_stable_group(harness, "g2")
+    departed_member_id = await create_stable_group(harness, "g3")
+    await harness.call(leave_request(departed_member_id, group_id="g3"), 5)
     return member_id
 
 
 @pytest.mark.parametrize("version", range(7))
 async def test_stable_group_description_includes_member_metadata(version: int) -> None:
-    rig = GroupRig()
-    member_id = await create_stable_group(rig, "g", instance_id="inst")
-    [group] = await describe(rig, version, "g")
+    harness = GroupRig()
+    member_id = await create_stable_group(harness, "g", instance_id="inst")
+    [group] = await describe(harness, version, "g")
     assert (group.error_code, group.group_state, group.protocol_type, group.protocol_data) == (
         E.NONE,
         "Stable",
@@ -68,27 +70,27 @@ async def test_stable_group_description_includes_member_metadata(version: int) -
 
 
 async def test_rebalancing_group_lists_members_without_metadata() -> None:
-    rig = GroupRig()
-    first = await create_stable_group(rig, "g")
-    pending = rig.start(join_request("g"), 3)
+    harness = GroupRig()
+    first = await create_stable_group(harness, "g")
+    pending = harness.start(join_request("g"), 3)
     await settle()
-    [group] = await describe(rig, 6, "g")
+    [group] = await describe(harness, 6, "g")
     assert (group.group_state, group.protocol_data, len(group.members)) == ("PreparingRebalance", "", 2)
     assert {member.member_metadata for member in group.members} == {b""}
     # As in Kafka, the previous generation's assignment is still returned.
     assert {member.member_assignment for member in group.members} == {b"\x00assigned", b""}
-    rejoined = rig.start(join_request("g", first), 9)
+    rejoined = harness.start(join_request("g", first), 9)
     await settle()
     await asyncio.gather(pending, rejoined)
-    [group] = await describe(rig, 6, "g")
+    [group] = await describe(harness, 6, "g")
     assert (group.group_state, len(group.members)) == ("CompletingRebalance", 2)
 
 
 @pytest.mark.parametrize("version", range(7))
 async def test_unknown_groups_are_dead_and_offsets_only_groups_empty(version: int) -> None:
-    rig = GroupRig()
-    await rig.commit("offsets", 1)
-    unknown, offsets, empty_name = await describe(rig, version, "nope", "offsets", "")
+    harness = GroupRig()
+    await harness.commit("offsets", 1)
+    unknown, offsets, empty_name = await describe(harness, version, "nope", "offsets", "")
     for group in (unknown, empty_name):
         assert group.group_state == "Dead"
         assert group.error_code == (E.GROUP_ID_NOT_FOUND if version == 6 else E.NONE)
@@ -97,18 +99,18 @@ async def test_unknown_groups_are_dead_and_offsets_only_groups_empty(version: in
 
 
 async def test_authorized_operations_are_returned_on_request() -> None:
-    rig = GroupRig()
-    await rig.commit("g", 1)
-    assert [g.authorized_operations for g in await describe(rig, 5, "g", operations=True)] == [3400]
-    assert [g.authorized_operations for g in await describe(rig, 5, "g")] == [-(2**31)]
-    assert [g.authorized_operations for g in await describe(rig, 6, "nope", operations=True)] == [-(2**31)]
+    harness = GroupRig()
+    await harness.commit("g", 1)
+    assert [g.authorized_operations for g in await describe(harness, 5, "g", operations=True)] == [3400]
+    assert [g.authorized_operations for g in await describe(harness, 5, "g")] == [-(2**31)]
+    assert [g.authorized_operations for g in await describe(harness, 6, "nope", operations=True)] == [-(2**31)]
 
 
 @pytest.mark.parametrize("version", range(6))
 async def test_list_returns_all_groups(version: int) -> None:
-    rig = GroupRig()
-    await create_three_groups(rig)
-    groups = await list_groups(rig, version)
+    harness = GroupRig()
+    await create_three_groups(harness)
+    groups = await list_groups(harness, version)
     assert {group_id: group.protocol_type for group_id, group in groups.items()} == {
         "g1": "",
         "g2": "consumer",
@@ -121,21 +123,21 @@ async def test_list_returns_all_groups(version: int) -> None:
 
 
 async def test_list_filters_ignore_case() -> None:
-    rig = GroupRig()
-    await create_three_groups(rig)
-    assert set(await list_groups(rig, states_filter=["STABLE"])) == {"g2"}
-    assert set(await list_groups(rig, states_filter=["empty", "Dead"])) == {"g1", "g3"}
-    assert set(await list_groups(rig, types_filter=["Classic"])) == {"g1", "g2", "g3"}
-    assert set(await list_groups(rig, types_filter=["consumer", "share"])) == set()
-    assert set(await list_groups(rig, types_filter=["classic"], states_filter=["Empty"])) == {"g1", "g3"}
+    harness = GroupRig()
+    await create_three_groups(harness)
+    assert set(await list_groups(harness, states_filter=["STABLE"])) == {"g2"}
+    assert set(await list_groups(harness, states_filter=["empty", "Dead"])) == {"g1", "g3"}
+    assert set(await list_groups(harness, types_filter=["Classic"])) == {"g1", "g2", "g3"}
+    assert set(await list_groups(harness, types_filter=["consumer", "share"])) == set()
+    assert set(await list_groups(harness, types_filter=["classic"], states_filter=["Empty"])) == {"g1", "g3"}
 
 
 @pytest.mark.parametrize("version", range(3))
 async def test_deletion_is_durable_and_removes_offsets(version: int) -> None:
-    rig = GroupRig()
-    member_id = await create_three_groups(rig)
+    harness = GroupRig()
+    member_id = await create_three_groups(harness)
     request = DeleteGroupsRequest(groups_names=["g1", "g2", "g3", "nope", "", "g1"])
-    response = await rig.call(request, version)
+    response = await harness.call(request, version)
     assert [(result.group_id, result.error_code) for result in response.results] == [
         ("g1", E.NONE),
         ("g2", E.NON_EMPTY_GROUP),
@@ -143,7 +145,7 @@ async def test_deletion_is_durable_and_removes_offsets(version: int) -> None:
         ("nope", E.GROUP_ID_NOT_FOUND),
         ("", E.GROUP_ID_NOT_FOUND),
     ]
-    for current in (rig, rig.restarted(), rig.restarted().restarted()):
+    for current in (harness, harness.restarted(), harness.restarted().restarted()):
         assert set(await list_groups(current)) == {"g2"}
         assert {g.group_state for g in await describe(current, 5, "g1", "g3", "nope")} == {"Dead"}
         assert set(current.coordinator.get_group("g2").members) == {member_id}
@@ -151,34 +153,34 @@ async def test_deletion_is_durable_and_removes_offsets(version: int) -> None:
 
 
 async def test_in_flight_commit_is_deleted_with_group() -> None:
-    rig = GroupRig()
-    await rig.commit("g", 1)
-    commit = asyncio.ensure_future(rig.commit("g", 2, partition=1))
+    harness = GroupRig()
+    await harness.commit("g", 1)
+    commit = asyncio.ensure_future(harness.commit("g", 2, partition=1))
     await asyncio.sleep(0)
-    deleted = await rig.coordinator.delete_groups(["g"])
+    deleted = await harness.coordinator.delete_groups(["g"])
     assert (await commit, deleted) == ([E.NONE], {"g": E.NONE})
-    assert await rig.committed("g") == {}
-    assert await rig.restarted().committed("g") == {}
+    assert await harness.committed("g") == {}
+    assert await harness.restarted().committed("g") == {}
 
 
 async def test_failed_deletion_keeps_group() -> None:
-    rig = GroupRig()
-    await rig.commit("g", 1)
-    rig.log.failure = StorageDown()
-    response = await rig.call(DeleteGroupsRequest(groups_names=["g"]), 2)
+    harness = GroupRig()
+    await harness.commit("g", 1)
+    harness.log.failure = StorageDown()
+    response = await harness.call(DeleteGroupsRequest(groups_names=["g"]), 2)
     assert response.results[0].error_code == E.NOT_COORDINATOR
-    assert await rig.committed("g") == {("t", 0): 1}
+    assert await harness.committed("g") == {("t", 0): 1}
 
 
 async def test_admin_requests_while_loading_or_without_offsets_topic() -> None:
-    rig = GroupRig(partition_count=1)
+    harness = GroupRig(partition_count=1)
     for n in range(2500):
-        await rig.commit("filler", n, partition=n % 3)
-    again = rig.restarted()
+        await harness.commit("filler", n, partition=n % 3)
+    restarted = harness.restarted()
     loading = E.COORDINATOR_LOAD_IN_PROGRESS
-    assert (await again.call(ListGroupsRequest(), 5)).error_code == loading
-    assert [group.error_code for group in await describe(again, 6, "filler")] == [loading]
-    deleted = await again.call(DeleteGroupsRequest(groups_names=["filler"]), 2)
+    assert (await restarted.call(ListGroupsRequest(), 5)).error_code == loading
+    assert [group.error_code for group in await describe(restarted, 6, "filler")] == [loading]
+    deleted = await restarted.call(DeleteGroupsRequest(groups_names=["filler"]), 2)
     assert deleted.results[0].error_code == loading
     fresh = GroupRig(is_started=False)
     assert await list_groups(fresh) == {}
@@ -190,50 +192,50 @@ async def test_admin_requests_while_loading_or_without_offsets_topic() -> None:
 
 @pytest.mark.parametrize("version", range(7))
 async def test_the_coordinator_of_every_group_is_this_broker(version: int) -> None:
-    rig = GroupRig(is_started=False)
+    harness = GroupRig(is_started=False)
     request = FindCoordinatorRequest(key="g", coordinator_keys=["g", ""])
-    response = await rig.call(request, version)
+    response = await harness.call(request, version)
     results = [response] if version < 4 else response.coordinators
     assert [(a.error_code, a.node_id, a.host, a.port) for a in results] == [
         (E.NONE, NODE_ID, "broker.example", 19092)
     ] * len(results)
     if version >= 4:
         assert [result.key for result in results] == ["g", ""]
-    assert rig.created == ["__consumer_offsets"]
+    assert harness.created == ["__consumer_offsets"]
 
 
 @pytest.mark.parametrize("version", range(7))
 async def test_offsets_topic_creation_failure_returns_coordinator_not_available(version: int) -> None:
-    rig = GroupRig(is_started=False)
-    rig.creation_failure = RuntimeError("no directory")
-    response = await rig.call(FindCoordinatorRequest(key="g", coordinator_keys=["g"]), version)
+    harness = GroupRig(is_started=False)
+    harness.creation_failure = RuntimeError("no directory")
+    response = await harness.call(FindCoordinatorRequest(key="g", coordinator_keys=["g"]), version)
     result = response if version < 4 else response.coordinators[0]
     assert (result.error_code, result.node_id, result.host, result.port) == (E.COORDINATOR_NOT_AVAILABLE, -1, "", -1)
 
 
 @pytest.mark.parametrize("version", range(7))
 async def test_leaderless_partition_returns_coordinator_not_available(version: int) -> None:
-    rig = GroupRig()
-    rig.created.append("__consumer_offsets")
-    lost = partition_for("g", rig.partition_count)
-    rig.coordinator.update_leadership(
-        rig.partition_count, [number for number in range(rig.partition_count) if number != lost]
+    harness = GroupRig()
+    harness.created.append("__consumer_offsets")
+    leaderless_partition = partition_for("g", harness.partition_count)
+    harness.coordinator.update_leadership(
+        harness.partition_count, [number for number in range(harness.partition_count) if number != leaderless_partition]
     )
-    response = await rig.call(FindCoordinatorRequest(key="g", coordinator_keys=["g"]), version)
+    response = await harness.call(FindCoordinatorRequest(key="g", coordinator_keys=["g"]), version)
     result = response if version < 4 else response.coordinators[0]
     assert (result.error_code, result.node_id) == (E.COORDINATOR_NOT_AVAILABLE, -1)
-    rig.coordinator.close()
-    response = await rig.call(FindCoordinatorRequest(key="g", coordinator_keys=["g"]), version)
+    harness.coordinator.close()
+    response = await harness.call(FindCoordinatorRequest(key="g", coordinator_keys=["g"]), version)
     assert (response if version < 4 else response.coordinators[0]).error_code == E.COORDINATOR_NOT_AVAILABLE
 
 
 @pytest.mark.parametrize("version", range(1, 7))
 async def test_key_types(version: int) -> None:
-    rig = GroupRig(is_started=False)
+    harness = GroupRig(is_started=False)
     for key_type, code in ((1, E.NONE), (2, E.INVALID_REQUEST), (9, E.INVALID_REQUEST)):
         request = FindCoordinatorRequest(key="k", key_type=key_type, coordinator_keys=["k"])
-        response = await rig.call(request, version)
+        response = await harness.call(request, version)
         result = response if version < 4 else response.coordinators[0]
         assert result.error_code == code
         assert (result.error_message is None) == (code == E.NONE)
-    assert rig.created == []
+    assert harness.created == []

@@ -30,13 +30,13 @@ from tests.support.sim.groups import GroupRig, StorageDown, settle
 from tests.support.sim.members import join_request, sync_request
 
 E = ErrorCode
-PID, EPOCH = 7, 3
+PRODUCER_ID, EPOCH = 7, 3
 UNSTABLE = (-1, E.UNSTABLE_OFFSET_COMMIT)
 VERSIONS = range(6)
 
 
 async def commit(
-    rig: GroupRig, offset: int, *, partition: int = 0, topic: str = "t", version: int = 3, metadata: str | None = "m",
+    harness: GroupRig, offset: int, *, partition: int = 0, topic: str = "t", version: int = 3, metadata: str | None = "m",
     group: str = "g", **fields: Any,
 ) -> int:  # fmt: skip
     """Commit one offset in a transaction and return the partition's error code."""
@@ -44,108 +44,114 @@ async def commit(
         partition_index=partition, committed_offset=offset, committed_leader_epoch=4, committed_metadata=metadata
     )
     request = TxnOffsetCommitRequest(
-        **{"transactional_id": "id", "group_id": group, "producer_id": PID, "producer_epoch": EPOCH, "member_id": ""}
+        **{
+            "transactional_id": "id",
+            "group_id": group,
+            "producer_id": PRODUCER_ID,
+            "producer_epoch": EPOCH,
+            "member_id": "",
+        }
         | fields,
         topics=[TxnOffsetCommitRequestTopic(name=topic, partitions=[row])],
     )
-    response = await rig.call(request, version)
+    response = await harness.call(request, version)
     return int(response.topics[0].partitions[0].error_code)
 
 
-async def plain_commit(rig: GroupRig, offset: int, partition: int = 0) -> None:
+async def commit_without_transaction(harness: GroupRig, offset: int, partition: int = 0) -> None:
     row = OffsetCommitRequestPartition(partition_index=partition, committed_offset=offset, committed_metadata="")
     request = OffsetCommitRequest(
         group_id="g", topics=[OffsetCommitRequestTopic(name="t", partitions=[row])], generation_id_or_member_epoch=-1
     )
-    response = await rig.call(request, 8)
+    response = await harness.call(request, 8)
     assert response.topics[0].partitions[0].error_code == 0
 
 
-async def fetch(rig: GroupRig, partition: int = 0, *, stable: bool = False) -> tuple[int, int]:
+async def fetch(harness: GroupRig, partition: int = 0, *, stable: bool = False) -> tuple[int, int]:
     request_topics = [OffsetFetchRequestTopic(name="t", partition_indexes=[partition])]
-    response = await rig.call(OffsetFetchRequest(group_id="g", topics=request_topics, require_stable=stable), 7)
+    response = await harness.call(OffsetFetchRequest(group_id="g", topics=request_topics, require_stable=stable), 7)
     row = response.topics[0].partitions[0]
     return row.committed_offset, row.error_code
 
 
-async def end(rig: GroupRig, *, commit: bool, producer_id: int = PID) -> None:
+async def end_transaction(harness: GroupRig, *, commit: bool, producer_id: int = PRODUCER_ID) -> None:
     marker = TransactionMarker(producer_id, EPOCH, commit, 0, 0)
-    await rig.coordinator.end_transaction(partition_for("g", rig.partition_count), marker)
+    await harness.coordinator.end_transaction(partition_for("g", harness.partition_count), marker)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_offsets_become_visible_when_transaction_commits(version: int) -> None:
-    rig = GroupRig()
-    await plain_commit(rig, 10)
-    assert await commit(rig, 20, version=version) == 0
-    assert await fetch(rig) == (10, 0)
-    assert await fetch(rig, stable=True) == UNSTABLE
-    assert await fetch(rig, 1, stable=True) == (-1, 0)
-    await end(rig, commit=True)
-    assert await fetch(rig, stable=True) == (20, 0)
-    assert await commit(rig, 30, version=version) == 0
-    await end(rig, commit=False)
-    assert await fetch(rig, stable=True) == (20, 0)
+    harness = GroupRig()
+    await commit_without_transaction(harness, 10)
+    assert await commit(harness, 20, version=version) == 0
+    assert await fetch(harness) == (10, 0)
+    assert await fetch(harness, stable=True) == UNSTABLE
+    assert await fetch(harness, 1, stable=True) == (-1, 0)
+    await end_transaction(harness, commit=True)
+    assert await fetch(harness, stable=True) == (20, 0)
+    assert await commit(harness, 30, version=version) == 0
+    await end_transaction(harness, commit=False)
+    assert await fetch(harness, stable=True) == (20, 0)
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 async def test_later_non_transactional_commit_wins(is_restarted: bool) -> None:
-    rig = GroupRig()
-    await commit(rig, 40)
-    await plain_commit(rig, 35)
-    assert await fetch(rig, stable=True) == UNSTABLE
+    harness = GroupRig()
+    await commit(harness, 40)
+    await commit_without_transaction(harness, 35)
+    assert await fetch(harness, stable=True) == UNSTABLE
     if is_restarted:
-        rig = rig.restarted()
-    await end(rig, commit=True)
-    assert await fetch(rig, stable=True) == (35, 0)
-    assert await fetch(rig.restarted(), stable=True) == (35, 0)
+        harness = harness.restarted()
+    await end_transaction(harness, commit=True)
+    assert await fetch(harness, stable=True) == (35, 0)
+    assert await fetch(harness.restarted(), stable=True) == (35, 0)
 
 
-@pytest.mark.parametrize(("is_commit", "left"), [(True, (20, 0)), (False, (10, 0))])
-async def test_pending_offsets_survive_restart(is_commit: bool, left: tuple[int, int]) -> None:
-    rig = GroupRig()
-    await plain_commit(rig, 10)
-    await commit(rig, 20)
-    rig = rig.restarted()
-    assert await fetch(rig, stable=True) == UNSTABLE
-    await end(rig, commit=is_commit)
-    assert await fetch(rig, stable=True) == left
-    assert await fetch(rig.restarted(), stable=True) == left
+@pytest.mark.parametrize(("is_commit", "expected"), [(True, (20, 0)), (False, (10, 0))])
+async def test_pending_offsets_survive_restart(is_commit: bool, expected: tuple[int, int]) -> None:
+    harness = GroupRig()
+    await commit_without_transaction(harness, 10)
+    await commit(harness, 20)
+    harness = harness.restarted()
+    assert await fetch(harness, stable=True) == UNSTABLE
+    await end_transaction(harness, commit=is_commit)
+    assert await fetch(harness, stable=True) == expected
+    assert await fetch(harness.restarted(), stable=True) == expected
 
 
 async def test_pending_commit_creates_group_and_ignores_other_producers_marker() -> None:
-    rig = GroupRig()
-    assert await commit(rig, 5) == 0
-    assert rig.coordinator.get_group("g").is_empty
-    await end(rig, commit=True, producer_id=PID + 1)
-    assert await fetch(rig, stable=True) == UNSTABLE
-    await end(rig, commit=False)
-    assert await fetch(rig, stable=True) == (-1, 0)
+    harness = GroupRig()
+    assert await commit(harness, 5) == 0
+    assert harness.coordinator.get_group("g").is_empty
+    await end_transaction(harness, commit=True, producer_id=PRODUCER_ID + 1)
+    assert await fetch(harness, stable=True) == UNSTABLE
+    await end_transaction(harness, commit=False)
+    assert await fetch(harness, stable=True) == (-1, 0)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_verification_mode_depends_on_version(version: int) -> None:
-    rig = GroupRig()
-    flow = (
+    harness = GroupRig()
+    operation = (
         TransactionSupportedOperation.ADD_PARTITION
         if version == 5
         else TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
         if version == 4
         else TransactionSupportedOperation.DEFAULT_ERROR
     )
-    await commit(rig, 5, version=version)
-    tp = TopicPartition("__consumer_offsets", partition_for("g", rig.partition_count))
-    assert rig.verifier.calls == [(TransactionalProducer("id", PID, EPOCH, flow), {tp: -1})]
-    assert rig.log.verifications == [rig.verifier.verification]
+    await commit(harness, 5, version=version)
+    tp = TopicPartition("__consumer_offsets", partition_for("g", harness.partition_count))
+    assert harness.verifier.calls == [(TransactionalProducer("id", PRODUCER_ID, EPOCH, operation), {tp: -1})]
+    assert harness.log.verifications == [harness.verifier.verification]
 
 
 async def test_records_carry_the_producer_and_belong_to_its_transaction() -> None:
-    rig = GroupRig()
-    await commit(rig, 5)
-    ((data,),) = rig.log.batches.values()
+    harness = GroupRig()
+    await commit(harness, 5)
+    ((data,),) = harness.log.batches.values()
     header = parse_header(data)
     assert header.is_transactional and not header.is_control
-    assert (header.producer_id, header.producer_epoch, header.base_sequence) == (PID, EPOCH, 0)
+    assert (header.producer_id, header.producer_epoch, header.base_sequence) == (PRODUCER_ID, EPOCH, 0)
 
 
 @pytest.mark.parametrize(
@@ -153,28 +159,28 @@ async def test_records_carry_the_producer_and_belong_to_its_transaction() -> Non
     [E.INVALID_TXN_STATE, E.INVALID_PRODUCER_EPOCH, E.INVALID_PRODUCER_ID_MAPPING, E.CONCURRENT_TRANSACTIONS],
 )
 async def test_unverified_commit_is_not_stored(code: ErrorCode) -> None:
-    rig = GroupRig()
-    rig.verifier.error = code
-    assert await commit(rig, 5) == code
-    assert not rig.log.batch_count()
-    rig.verifier.error = None
-    assert await fetch(rig, stable=True) == (-1, 0)
+    harness = GroupRig()
+    harness.verifier.error = code
+    assert await commit(harness, 5) == code
+    assert not harness.log.batch_count()
+    harness.verifier.error = None
+    assert await fetch(harness, stable=True) == (-1, 0)
 
 
 async def test_loading_maps_to_coordinator_not_available_before_v2() -> None:
-    rig = GroupRig()
-    rig.verifier.error = E.COORDINATOR_LOAD_IN_PROGRESS
-    codes = [await commit(rig, 5, version=version) for version in VERSIONS]
+    harness = GroupRig()
+    harness.verifier.error = E.COORDINATOR_LOAD_IN_PROGRESS
+    codes = [await commit(harness, 5, version=version) for version in VERSIONS]
     assert codes == [E.COORDINATOR_NOT_AVAILABLE] * 2 + [E.COORDINATOR_LOAD_IN_PROGRESS] * 4
 
 
 async def test_unknown_partition_and_oversized_metadata_are_rejected() -> None:
-    rig = GroupRig()
-    assert await commit(rig, 5, partition=9) == E.UNKNOWN_TOPIC_OR_PARTITION
-    assert await commit(rig, 5, topic="nowhere") == E.UNKNOWN_TOPIC_OR_PARTITION
-    assert not rig.verifier.calls
-    assert await commit(rig, 5, metadata="m" * 4097) == E.OFFSET_METADATA_TOO_LARGE
-    assert await commit(rig, 5, metadata=None) == 0
+    harness = GroupRig()
+    assert await commit(harness, 5, partition=9) == E.UNKNOWN_TOPIC_OR_PARTITION
+    assert await commit(harness, 5, topic="nowhere") == E.UNKNOWN_TOPIC_OR_PARTITION
+    assert not harness.verifier.calls
+    assert await commit(harness, 5, metadata="m" * 4097) == E.OFFSET_METADATA_TOO_LARGE
+    assert await commit(harness, 5, metadata=None) == 0
 
 
 async def test_empty_group_id_is_rejected() -> None:
@@ -182,101 +188,101 @@ async def test_empty_group_id_is_rejected() -> None:
 
 
 async def test_without_an_offsets_topic_the_first_commit_creates_it() -> None:
-    rig = GroupRig(is_started=False)
-    assert await commit(rig, 5) == 0
-    assert rig.created == ["__consumer_offsets"]
+    harness = GroupRig(is_started=False)
+    assert await commit(harness, 5) == 0
+    assert harness.created == ["__consumer_offsets"]
 
 
 async def test_member_is_validated_only_if_identified() -> None:
-    rig = GroupRig()
-    assert await commit(rig, 5, generation_id=3) == E.ILLEGAL_GENERATION
-    joining = rig.start(join_request(), 3)
-    await rig.time.advance(0)
+    harness = GroupRig()
+    assert await commit(harness, 5, generation_id=3) == E.ILLEGAL_GENERATION
+    joining = harness.start(join_request(), 3)
+    await harness.time.advance(0)
     member_id, generation = (await joining).member_id, 1
     # Also allowed during a rebalance, when a consumer finishes its work from the previous generation.
-    assert await commit(rig, 5, generation_id=generation, member_id=member_id) == 0
-    await rig.call(sync_request(generation, member_id, {}), 5)
-    assert await commit(rig, 6, generation_id=generation, member_id=member_id) == 0
-    assert await commit(rig, 6, generation_id=generation + 1, member_id=member_id) == E.ILLEGAL_GENERATION
-    assert await commit(rig, 6, generation_id=generation, member_id="somebody") == E.UNKNOWN_MEMBER_ID
-    assert await commit(rig, 6, member_id="somebody") == E.UNKNOWN_MEMBER_ID
-    assert await commit(rig, 6, group_instance_id="somebody") == E.UNKNOWN_MEMBER_ID
-    assert await commit(rig, 7) == 0
-    await end(rig, commit=True)
-    assert await fetch(rig, stable=True) == (7, 0)
+    assert await commit(harness, 5, generation_id=generation, member_id=member_id) == 0
+    await harness.call(sync_request(generation, member_id, {}), 5)
+    assert await commit(harness, 6, generation_id=generation, member_id=member_id) == 0
+    assert await commit(harness, 6, generation_id=generation + 1, member_id=member_id) == E.ILLEGAL_GENERATION
+    assert await commit(harness, 6, generation_id=generation, member_id="somebody") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 6, member_id="somebody") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 6, group_instance_id="somebody") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 7) == 0
+    await end_transaction(harness, commit=True)
+    assert await fetch(harness, stable=True) == (7, 0)
 
 
 async def test_a_failed_write_leaves_nothing_pending() -> None:
-    rig = GroupRig()
-    rig.log.failure = StorageDown()
-    assert await commit(rig, 5) == E.NOT_COORDINATOR
-    rig.log.failure = None
-    assert await fetch(rig, stable=True) == (-1, 0)
+    harness = GroupRig()
+    harness.log.failure = StorageDown()
+    assert await commit(harness, 5) == E.NOT_COORDINATOR
+    harness.log.failure = None
+    assert await fetch(harness, stable=True) == (-1, 0)
 
 
 async def test_marker_is_ordered_after_earlier_commits() -> None:
-    rig = GroupRig()
-    rig.log.stall = asyncio.Event()
-    committing = asyncio.create_task(commit(rig, 5))
+    harness = GroupRig()
+    harness.log.stall = asyncio.Event()
+    committing = asyncio.create_task(commit(harness, 5))
     await settle()
-    ending = asyncio.create_task(end(rig, commit=True))
+    ending = asyncio.create_task(end_transaction(harness, commit=True))
     await settle()
     assert not committing.done() and not ending.done()
-    rig.log.stall.set()
+    harness.log.stall.set()
     await ending
     assert committing.done() and await committing == 0
-    assert await fetch(rig, stable=True) == (5, 0)
+    assert await fetch(harness, stable=True) == (5, 0)
 
 
 async def test_marker_write_failure_raises_and_keeps_offsets_pending() -> None:
-    rig = GroupRig()
-    await commit(rig, 5)
-    rig.log.failure = StorageDown()
+    harness = GroupRig()
+    await commit(harness, 5)
+    harness.log.failure = StorageDown()
     with pytest.raises(StorageDown):
-        await end(rig, commit=True)
-    rig.log.failure = None
-    assert await fetch(rig, stable=True) == UNSTABLE
+        await end_transaction(harness, commit=True)
+    harness.log.failure = None
+    assert await fetch(harness, stable=True) == UNSTABLE
 
 
 async def test_unloaded_coordinator_rejects_markers() -> None:
-    rig = GroupRig(is_started=False)
+    harness = GroupRig(is_started=False)
     with pytest.raises(NotLeader):
-        await end(rig, commit=True)
+        await end_transaction(harness, commit=True)
 
 
 async def test_group_deletion_drops_pending_offsets() -> None:
-    rig = GroupRig()
-    await commit(rig, 5)
-    deleted = await rig.call(DeleteGroupsRequest(groups_names=["g"]), 2)
+    harness = GroupRig()
+    await commit(harness, 5)
+    deleted = await harness.call(DeleteGroupsRequest(groups_names=["g"]), 2)
     assert deleted.results[0].error_code == 0
-    for item in (rig, rig.restarted()):
+    for item in (harness, harness.restarted()):
         assert await fetch(item, stable=True) == (-1, 0)
-    await end(rig, commit=True)
-    assert await fetch(rig, stable=True) == (-1, 0)
-    assert await fetch(rig.restarted(), stable=True) == (-1, 0)
+    await end_transaction(harness, commit=True)
+    assert await fetch(harness, stable=True) == (-1, 0)
+    assert await fetch(harness.restarted(), stable=True) == (-1, 0)
 
 
 async def test_topic_deletion_drops_pending_offsets() -> None:
-    rig = GroupRig()
-    await commit(rig, 5)
-    await commit(rig, 6, topic="u")
-    rig.coordinator.on_topics_deleted(["t"])
+    harness = GroupRig()
+    await commit(harness, 5)
+    await commit(harness, 6, topic="u")
+    harness.coordinator.on_topics_deleted(["t"])
     await settle()
-    await end(rig, commit=True)
-    assert await fetch(rig, stable=True) == (-1, 0)
-    committed = await rig.coordinator.fetch_offsets("g", None, require_stable=True)
+    await end_transaction(harness, commit=True)
+    assert await fetch(harness, stable=True) == (-1, 0)
+    committed = await harness.coordinator.fetch_offsets("g", None, require_stable=True)
     assert [topic.topic for topic in committed] == ["u"]
 
 
 async def test_pending_commit_prevents_offset_expiration() -> None:
-    rig = GroupRig(offsets_retention_minutes=1)
-    await plain_commit(rig, 10)
-    await commit(rig, 20)
-    await rig.time.advance(120_000)
-    await rig.coordinator.expire_offsets()
+    harness = GroupRig(offsets_retention_minutes=1)
+    await commit_without_transaction(harness, 10)
+    await commit(harness, 20)
+    await harness.time.advance(120_000)
+    await harness.coordinator.expire_offsets()
     await settle()
-    assert await fetch(rig) == (10, 0)
-    await end(rig, commit=False)
-    await rig.coordinator.expire_offsets()
+    assert await fetch(harness) == (10, 0)
+    await end_transaction(harness, commit=False)
+    await harness.coordinator.expire_offsets()
     await settle()
-    assert await fetch(rig) == (-1, 0)
+    assert await fetch(harness) == (-1, 0)

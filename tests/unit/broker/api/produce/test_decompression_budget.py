@@ -1,4 +1,4 @@
-"""Tests for the per-request budget for decompression on the event loop."""
+"""Tests for the limit on the time that one request may spend decompressing on the event loop."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def new_budget() -> DecompressionBudget:
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_typical_batch_is_decompressed_inline(codec: CompressionType) -> None:
-    plain = batch_of(64_000, count=64, codec=CompressionType.NONE)
-    is_ready, decompressed = new_budget().try_decompress(
+    uncompressed = batch_of(64_000, count=64, codec=CompressionType.NONE)
+    can_validate_inline, decompressed = new_budget().try_decompress(
         batch_of(64_000, count=64, codec=codec), PRODUCER_CODEC_PARTITION
     )
-    assert (is_ready, decompressed) == (True, plain[HEADER_SIZE:])
+    assert (can_validate_inline, decompressed) == (True, uncompressed[HEADER_SIZE:])
 
 
 def test_uncompressed_or_missing_batches_need_no_decompression() -> None:
@@ -59,7 +59,7 @@ def test_the_batches_of_a_request_share_a_budget(codec: CompressionType) -> None
     while budget.try_decompress(batch, PRODUCER_CODEC_PARTITION)[0]:
         accepted += 1
     assert 1 <= accepted * 100_000 <= DECOMPRESSION_BUDGET_NS
-    assert new_budget().try_decompress(batch, PRODUCER_CODEC_PARTITION)[0], "the next request has its own"
+    assert new_budget().try_decompress(batch, PRODUCER_CODEC_PARTITION)[0], "each request gets a new budget"
 
 
 def test_record_count_is_charged_to_budget() -> None:

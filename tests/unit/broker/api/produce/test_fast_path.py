@@ -124,9 +124,9 @@ def single_record_batch(value: bytes = b"v", **options: Any) -> bytes:
 def connection(tmp_path: Path) -> Iterator[FakeConnection]:
     hosted = PartitionHost(tmp_path)
     hosted.create("t", 3)
-    wire = FakeConnection(hosted)
-    yield wire
-    wire.pools.close()
+    connection = FakeConnection(hosted)
+    yield connection
+    connection.pools.close()
 
 
 @pytest.mark.parametrize("version", range(3, 14))
@@ -173,8 +173,8 @@ def test_rejected_batch_does_not_affect_other_batches(connection: FakeConnection
 def test_excessive_delivery_delay_fails_only_its_partition(connection: FakeConnection, use_fast_path: bool) -> None:
     connection.use_fast_path = use_fast_path
     connection.hosted.configure("t", LogConfig(delivery_mode="scheduled", delivery_max_delay_ms=1000))
-    due, far = (bytes(build_batch([(b"k", b"v")], timestamp=NOW_MS + ms)) for ms in (1000, 1001))
-    results = connection.send_all(("t", 0, due), ("t", 1, far), ("t", 2, due), version=9)
+    at_limit, over_limit = (bytes(build_batch([(b"k", b"v")], timestamp=NOW_MS + ms)) for ms in (1000, 1001))
+    results = connection.send_all(("t", 0, at_limit), ("t", 1, over_limit), ("t", 2, at_limit), version=9)
     assert [result.error_code for result in results] == [0, ErrorCode.INVALID_TIMESTAMP, 0]
     assert "delivery.max.delay.ms" in (results[1].error_message or "") and not results[1].record_errors
     assert [connection.hosted.manager.get("t", index).log.log_end_offset for index in range(3)] == [1, 0, 1]
@@ -241,7 +241,7 @@ def test_invalid_batches_are_rejected_without_appending(connection: FakeConnecti
 
 
 @pytest.mark.parametrize("timestamp_type", ["CreateTime", "LogAppendTime"])
-@pytest.mark.parametrize("attributes", [0, LOG_APPEND_TIME_BIT], ids=["own time", "taken time"])
+@pytest.mark.parametrize("attributes", [0, LOG_APPEND_TIME_BIT], ids=["CreateTime batch", "LogAppendTime batch"])
 @pytest.mark.parametrize("fault", ["too large for a segment", "out of order", "old epoch", "no fault"])
 def test_both_paths_return_the_same_error(
     connection: FakeConnection, timestamp_type: str, attributes: int, fault: str
@@ -305,14 +305,14 @@ def test_config_changes_apply_to_next_request(connection: FakeConnection) -> Non
     keyless = bytes(build_batch([(None, b"v")], timestamp=NOW_MS))
     assert connection.send(keyless).error_code == ErrorCode.INVALID_RECORD
     connection.hosted.configure("t", LogConfig(message_timestamp_after_max_ms=0))
-    early = bytes(build_batch([(b"k", b"v")], timestamp=NOW_MS + 1))
-    assert connection.send(early).error_code == ErrorCode.INVALID_TIMESTAMP
+    future_batch = bytes(build_batch([(b"k", b"v")], timestamp=NOW_MS + 1))
+    assert connection.send(future_batch).error_code == ErrorCode.INVALID_TIMESTAMP
     assert connection.send(single_record_batch()).error_code == ErrorCode.NONE
 
 
-def stored_codec(wire: FakeConnection, offset: int) -> int:
+def stored_codec(connection: FakeConnection, offset: int) -> int:
     """Return the codec of the batch at an offset."""
-    log = wire.hosted.manager.get("t", 0).log
+    log = connection.hosted.manager.get("t", 0).log
     found = log.read(offset, max_bytes=1, max_offset=log.log_end_offset, min_one_batch=True)
     assert found.region is not None
     codec = parse_header(found.region.read()).codec
@@ -370,10 +370,12 @@ def test_compressed_batches_are_decompressed_inline(
     connection: FakeConnection, codec: CompressionType, timestamp_type: str
 ) -> None:
     connection.hosted.configure("t", LogConfig(message_timestamp_type=timestamp_type))
-    stamp = -1 if timestamp_type == "CreateTime" else NOW_MS
+    expected_append_time_ms = -1 if timestamp_type == "CreateTime" else NOW_MS
     batch = bytes(build_batch([(b"k", bytes(range(256)) * 4)] * 30, timestamp=NOW_MS, codec=codec))
     results = connection.send_all(*(("t", index, batch) for index in range(3)))
-    assert [(a.error_code, a.base_offset, a.log_append_time_ms) for a in results] == [(0, 0, stamp)] * 3
+    assert [(a.error_code, a.base_offset, a.log_append_time_ms) for a in results] == [
+        (0, 0, expected_append_time_ms)
+    ] * 3
     assert connection.fast_path_count == 1
     assert stored_codec(connection, 0) == codec
 

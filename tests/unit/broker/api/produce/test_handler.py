@@ -28,8 +28,8 @@ from odradek.protocol.records.record import iter_records
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
 from tests.support.transaction_verifier import ScriptedVerifier
 
-BY_NAME = 12
-BY_ID = 13
+TOPIC_NAME_VERSION = 12
+TOPIC_ID_VERSION = 13
 GZIP = 1
 
 
@@ -38,13 +38,13 @@ class Producer:
 
     def __init__(self, hosted: PartitionHost) -> None:
         self.hosted = hosted
-        self.pools = Executors()
+        self.executors = Executors()
         self.verifier = ScriptedVerifier(hosted.manager)
         self.api = ProduceApi(
             hosted.manager,
             hosted.image,
             LeaderHints(hosted.image),
-            self.pools,
+            self.executors,
             self.verifier,
             frozenset({"__consumer_offsets"}),
         )
@@ -54,7 +54,7 @@ class Producer:
         self,
         *batches: tuple[str, int, bytes | None],
         acks: int = -1,
-        version: int = BY_NAME,
+        version: int = TOPIC_NAME_VERSION,
         transactional_id: str | None = None,
         client_id: str = "test",
     ) -> ProduceResponse | None:
@@ -86,7 +86,7 @@ class Producer:
 async def producer(hosted: PartitionHost) -> AsyncIterator[Producer]:
     producer = Producer(hosted)
     yield producer
-    producer.pools.close()
+    producer.executors.close()
 
 
 def batch(*values: bytes, **options: Any) -> bytearray:
@@ -137,8 +137,10 @@ async def test_partition_errors_are_independent(producer: Producer) -> None:
 
 async def test_topic_ids_are_used_from_v13(producer: Producer) -> None:
     producer.hosted.create("t")
-    assert (await producer.send(batch(b"a"), version=BY_ID)).base_offset == 0
-    assert (await producer.send(batch(b"a"), "unknown", version=BY_ID)).error_code == ErrorCode.UNKNOWN_TOPIC_ID
+    assert (await producer.send(batch(b"a"), version=TOPIC_ID_VERSION)).base_offset == 0
+    assert (
+        await producer.send(batch(b"a"), "unknown", version=TOPIC_ID_VERSION)
+    ).error_code == ErrorCode.UNKNOWN_TOPIC_ID
 
 
 @pytest.mark.parametrize("acks", [-2, 2])
@@ -161,8 +163,8 @@ async def test_acks_0_has_no_response_and_closes_connection_on_error(producer: P
 
 
 async def test_under_min_isr_rejects_only_acks_all(producer: Producer) -> None:
-    two = LogConfig(min_insync_replicas=2)
-    partition = producer.hosted.create("t", config=two, replicas=(NODE_ID, OTHER_ID), isr=(NODE_ID,))
+    config = LogConfig(min_insync_replicas=2)
+    partition = producer.hosted.create("t", config=config, replicas=(NODE_ID, OTHER_ID), isr=(NODE_ID,))
     rejected = await producer.send(batch(b"a"))
     assert rejected.error_code == ErrorCode.NOT_ENOUGH_REPLICAS
     assert partition.log.log_end_offset == 0
@@ -217,21 +219,23 @@ async def test_a_batch_above_the_topics_limit_is_too_large(producer: Producer) -
 async def test_idempotent_duplicate_is_acknowledged_and_gap_rejected(producer: Producer) -> None:
     partition = producer.hosted.create("t")
 
-    def numbered(sequence: int) -> bytearray:
+    def batch_with_sequence(sequence: int) -> bytearray:
         return batch(b"v", producer_id=7, producer_epoch=0, base_sequence=sequence)
 
-    assert [(await producer.send(numbered(n))).base_offset for n in (0, 1, 2)] == [0, 1, 2]
-    again = await producer.send(numbered(1))
+    assert [(await producer.send(batch_with_sequence(n))).base_offset for n in (0, 1, 2)] == [0, 1, 2]
+    again = await producer.send(batch_with_sequence(1))
     assert (again.error_code, again.base_offset) == (0, 1)
     assert partition.log.log_end_offset == 3
     assert partition.stats.messages_in == 3
-    assert (await producer.send(numbered(9))).error_code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert (await producer.send(batch_with_sequence(9))).error_code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
 
 
 async def test_transactional_batches_need_a_transactional_id(producer: Producer) -> None:
     partition = producer.hosted.create("t")
-    part = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
-    assert (await producer.send(batch(b"v", **part))).error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    producer_fields = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
+    assert (
+        await producer.send(batch(b"v", **producer_fields))
+    ).error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     assert partition.log.log_end_offset == 0 and not producer.verifier.coordinator.calls
 
 
@@ -250,7 +254,9 @@ async def test_batches_survive_buffer_reuse_during_executor_validation(
         for name, start, end in (("compressed", 0, len(first)), ("plain", len(first), len(buffer)))
     ]
     request = ProduceRequest(acks=-1, topic_data=topics)
-    produce_task = asyncio.ensure_future(producer.api.produce(request, request_context(ApiKey.PRODUCE, BY_NAME)))
+    produce_task = asyncio.ensure_future(
+        producer.api.produce(request, request_context(ApiKey.PRODUCE, TOPIC_NAME_VERSION))
+    )
     await asyncio.sleep(0)
     assert not produce_task.done(), "a compressed batch of this size is validated in an executor"
     buffer[:] = bytes(len(buffer))

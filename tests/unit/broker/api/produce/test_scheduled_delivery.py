@@ -1,4 +1,9 @@
-"""Tests for producing to scheduled topics: maximum delay, monotonic order and retries."""
+"""Tests for producing to scheduled topics: maximum delay, monotonic order and retries.
+
+On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
+uncertainty margin has passed. It is then due. The delivery watermark is the offset of the first pending batch, and
+consumers cannot read past it.
+"""
 
 from __future__ import annotations
 
@@ -86,16 +91,16 @@ async def test_scheduled_topic_ignores_message_timestamp_limits(broker: Schedule
 
 async def test_understated_max_timestamp_is_corrected_before_validation(broker: ScheduledTopicHarness) -> None:
     broker.configure(delivery_max_delay_ms=MAX_DELAY_MS)
-    batch = _understated(broker.now_ms, MAX_DELAY_MS + 1)
+    batch = _batch_with_understated_max_timestamp(broker.now_ms, MAX_DELAY_MS + 1)
     assert await broker.produce(batch=batch) == (INVALID_TIMESTAMP, -1)
-    assert await broker.produce(batch=_understated(broker.now_ms, MAX_DELAY_MS)) == (0, 0)
+    assert await broker.produce(batch=_batch_with_understated_max_timestamp(broker.now_ms, MAX_DELAY_MS)) == (0, 0)
     broker.advance_ms(CLOCK_UNCERTAINTY_MS)
     assert await broker.list_offset(isolation_level=READ_COMMITTED) == 0
     broker.advance_ms(MAX_DELAY_MS)
     assert await broker.list_offset(isolation_level=READ_COMMITTED) == 2
 
 
-def _understated(now_ms: int, ahead_ms: int) -> bytearray:
+def _batch_with_understated_max_timestamp(now_ms: int, ahead_ms: int) -> bytearray:
     """Build a batch with a valid CRC whose header understates the maximum timestamp."""
     batch = build_batch([(b"k", b"v", (), now_ms), (b"k", b"v", (), now_ms + ahead_ms)])
     batch[35:43] = now_ms.to_bytes(8, "big")

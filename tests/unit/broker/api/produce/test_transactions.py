@@ -28,10 +28,10 @@ from odradek.storage.types import TopicPartition
 from tests.support.partition_host import NOW_MS, PartitionHost, request_context, topic_id_for
 from tests.support.transaction_verifier import ScriptedVerifier
 
-PID = 7
+PRODUCER_ID = 7
 T0, T1 = TopicPartition("t", 0), TopicPartition("t", 1)
-ADDED_BEFORE, ABORTABLE, ADDS, BY_ID = 10, 11, 12, 13
-VERSIONS = [3, ADDED_BEFORE, ABORTABLE, ADDS, BY_ID]
+EXPLICIT_ADD_VERSION, ABORTABLE_ERROR_VERSION, IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION = 10, 11, 12, 13
+VERSIONS = [3, EXPLICIT_ADD_VERSION, ABORTABLE_ERROR_VERSION, IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION]
 
 
 class Producer:
@@ -39,16 +39,16 @@ class Producer:
 
     def __init__(self, hosted: PartitionHost) -> None:
         self.hosted = hosted
-        self.pools = Executors()
+        self.executors = Executors()
         self.verifier = ScriptedVerifier(hosted.manager)
         self.coordinator = self.verifier.coordinator
         self.api = ProduceApi(
-            hosted.manager, hosted.image, LeaderHints(hosted.image), self.pools, self.verifier, frozenset()
+            hosted.manager, hosted.image, LeaderHints(hosted.image), self.executors, self.verifier, frozenset()
         )
         self.hosted.create("t", partitions=3)
 
     async def send_all(
-        self, *parts: tuple[int, bytearray], version: int = ADDS, acks: int = -1, topic: str = "t"
+        self, *parts: tuple[int, bytearray], version: int = IMPLICIT_ADD_VERSION, acks: int = -1, topic: str = "t"
     ) -> list[PartitionProduceResponse]:
         data = [PartitionProduceData(index=index, records=memoryview(batch)) for index, batch in parts]
         topics = [TopicProduceData(name=topic, topic_id=topic_id_for(topic), partition_data=data)]
@@ -57,7 +57,10 @@ class Producer:
         response = await self.api.produce(request, self.context)
         return [] if response is None else response.responses[0].partition_responses
 
-    async def code(self, sequence: int = 0, index: int = 0, *, version: int = ADDS, **fields: Any) -> int:
+    async def send(
+        self, sequence: int = 0, index: int = 0, *, version: int = IMPLICIT_ADD_VERSION, **fields: Any
+    ) -> int:
+        """Send one batch and return its error code."""
         (result,) = await self.send_all((index, batch(sequence, **fields)), version=version)
         return result.error_code
 
@@ -65,11 +68,16 @@ class Producer:
         return self.hosted.manager.get("t", index).log.log_end_offset
 
     def write_abort_marker(self, index: int = 0, *, epoch: int = 0, version: int = 0) -> None:
-        self.hosted.manager.get("t", index).append_marker(TransactionMarker(PID, epoch, False, 0, version))
+        self.hosted.manager.get("t", index).append_marker(TransactionMarker(PRODUCER_ID, epoch, False, 0, version))
 
 
 def batch(sequence: int = 0, **fields: Any) -> bytearray:
-    options = {"producer_id": PID, "producer_epoch": 0, "base_sequence": sequence, "is_transactional": True} | fields
+    options = {
+        "producer_id": PRODUCER_ID,
+        "producer_epoch": 0,
+        "base_sequence": sequence,
+        "is_transactional": True,
+    } | fields
     return build_batch([(None, b"v")], timestamp=NOW_MS, **options)
 
 
@@ -77,7 +85,7 @@ def batch(sequence: int = 0, **fields: Any) -> bytearray:
 async def producer(hosted: PartitionHost) -> AsyncIterator[Producer]:
     producer = Producer(hosted)
     yield producer
-    producer.pools.close()
+    producer.executors.close()
 
 
 def test_supported_operation_by_version() -> None:
@@ -92,16 +100,18 @@ def test_supported_operation_by_version() -> None:
 
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_partition_is_verified_once_per_transaction(producer: Producer, version: int) -> None:
-    assert [await producer.code(n, version=version) for n in range(3)] == [0, 0, 0]
-    assert [(item.partitions, item.add) for item in producer.coordinator.calls] == [((T0,), version >= ADDS)]
+    assert [await producer.send(n, version=version) for n in range(3)] == [0, 0, 0]
+    assert [(item.partitions, item.add) for item in producer.coordinator.calls] == [
+        ((T0,), version >= IMPLICIT_ADD_VERSION)
+    ]
     producer.write_abort_marker()
-    assert await producer.code(3, version=version) == 0
+    assert await producer.send(3, version=version) == 0
     assert len(producer.coordinator.calls) == 2
 
 
 @pytest.mark.parametrize(
     ("version", "expected"),
-    [(ADDED_BEFORE, ErrorCode.INVALID_TXN_STATE), (ABORTABLE, ErrorCode.TRANSACTION_ABORTABLE)],
+    [(EXPLICIT_ADD_VERSION, ErrorCode.INVALID_TXN_STATE), (ABORTABLE_ERROR_VERSION, ErrorCode.TRANSACTION_ABORTABLE)],
 )
 async def test_partition_not_in_transaction_rejects_batch(
     producer: Producer, version: int, expected: ErrorCode
@@ -113,7 +123,7 @@ async def test_partition_not_in_transaction_rejects_batch(
     assert (producer.log_end_offset(0), producer.log_end_offset(1)) == (0, 1)
 
 
-@pytest.mark.parametrize("version", [ADDED_BEFORE, ABORTABLE, ADDS])
+@pytest.mark.parametrize("version", [EXPLICIT_ADD_VERSION, ABORTABLE_ERROR_VERSION, IMPLICIT_ADD_VERSION])
 async def test_transient_coordinator_errors_are_retriable(producer: Producer, version: int) -> None:
     for code in (
         ErrorCode.COORDINATOR_LOAD_IN_PROGRESS,
@@ -124,36 +134,38 @@ async def test_transient_coordinator_errors_are_retriable(producer: Producer, ve
         producer.coordinator.codes = [code]
         (result,) = await producer.send_all((0, batch()), version=version)
         expected = (
-            code if version == ADDS and code is ErrorCode.CONCURRENT_TRANSACTIONS else ErrorCode.NOT_ENOUGH_REPLICAS
+            code
+            if version == IMPLICIT_ADD_VERSION and code is ErrorCode.CONCURRENT_TRANSACTIONS
+            else ErrorCode.NOT_ENOUGH_REPLICAS
         )
         assert result.error_code == expected
         assert expected is code or code.name in (result.error_message or "")
     producer.coordinator.codes = []
-    assert await producer.code(version=version) == 0
+    assert await producer.send(version=version) == 0
 
 
 async def test_fenced_producer_gets_invalid_producer_epoch(producer: Producer) -> None:
     producer.coordinator.codes = [ErrorCode.PRODUCER_FENCED]
-    assert await producer.code() == ErrorCode.INVALID_PRODUCER_EPOCH
+    assert await producer.send() == ErrorCode.INVALID_PRODUCER_EPOCH
     assert producer.log_end_offset() == 0
 
 
 async def test_multiple_producers_fail_all_partitions(producer: Producer) -> None:
-    for other in (batch(producer_id=PID + 1), batch(producer_epoch=1)):
+    for other in (batch(producer_id=PRODUCER_ID + 1), batch(producer_epoch=1)):
         results = await producer.send_all((0, batch()), (1, other))
         assert [result.error_code for result in results] == [ErrorCode.INVALID_PRODUCER_ID_MAPPING] * 2
     assert not producer.coordinator.calls and producer.log_end_offset(0) == producer.log_end_offset(1) == 0
 
 
 async def test_non_transactional_batch_in_open_transaction_is_rejected(producer: Producer) -> None:
-    assert await producer.code() == 0
-    assert await producer.code(1, is_transactional=False) == ErrorCode.INVALID_TXN_STATE
-    assert await producer.code(1) == 0
+    assert await producer.send() == 0
+    assert await producer.send(1, is_transactional=False) == ErrorCode.INVALID_TXN_STATE
+    assert await producer.send(1) == 0
 
 
 async def test_abort_during_verification_rejects_batch(producer: Producer) -> None:
     producer.coordinator.stall = asyncio.Event()
-    sending = asyncio.create_task(producer.code(version=ADDED_BEFORE))
+    sending = asyncio.create_task(producer.send(version=EXPLICIT_ADD_VERSION))
     await asyncio.sleep(0)
     assert len(producer.coordinator.calls) == 1
     producer.write_abort_marker(epoch=0)
@@ -178,36 +190,36 @@ async def test_batch_survives_buffer_reuse_during_verification(producer: Produce
 async def test_log_directory_move_during_verification_keeps_batch(producer: Producer) -> None:
     partition = producer.hosted.manager.get("t", 0)
     producer.coordinator.stall = asyncio.Event()
-    sending = asyncio.create_task(producer.code())
+    sending = asyncio.create_task(producer.send())
     await asyncio.sleep(0)
-    after = producer.hosted.manager.get("t", 2).log  # also empty
+    future_log = producer.hosted.manager.get("t", 2).log  # also empty
     partition.durability.begin_log_replacement()
-    partition.replace_log(after)
+    partition.replace_log(future_log)
     partition.durability.end_log_replacement()
     producer.coordinator.stall.set()
     assert await sending == 0
-    assert after.log_end_offset == 1 and after.last_stable_offset == 0
+    assert future_log.log_end_offset == 1 and future_log.last_stable_offset == 0
 
 
 async def test_a_resent_batch_of_an_ended_transaction_is_a_duplicate(producer: Producer) -> None:
-    assert await producer.code(version=ADDED_BEFORE) == 0
+    assert await producer.send(version=EXPLICIT_ADD_VERSION) == 0
     producer.write_abort_marker()
-    (result,) = await producer.send_all((0, batch()), version=ADDED_BEFORE)
+    (result,) = await producer.send_all((0, batch()), version=EXPLICIT_ADD_VERSION)
     assert (result.error_code, result.base_offset) == (0, 0)
     assert producer.log_end_offset() == 2
 
 
 async def test_new_producer_must_start_at_sequence_zero_only_from_v12(producer: Producer) -> None:
-    assert await producer.code(5, 0, version=ABORTABLE) == 0
-    assert await producer.code(5, 1, version=ADDS) == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert await producer.code(0, 1, version=ADDS) == 0
+    assert await producer.send(5, 0, version=ABORTABLE_ERROR_VERSION) == 0
+    assert await producer.send(5, 1, version=IMPLICIT_ADD_VERSION) == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert await producer.send(0, 1, version=IMPLICIT_ADD_VERSION) == 0
 
 
 async def test_disabling_verification_affects_only_older_versions(producer: Producer) -> None:
     producer.verifier.verification_config = VerificationConfig(partition_verification_enable=False)
-    assert await producer.code(version=ADDED_BEFORE) == 0
+    assert await producer.send(version=EXPLICIT_ADD_VERSION) == 0
     assert not producer.coordinator.calls
-    assert await producer.code(0, 1, version=ADDS) == 0
+    assert await producer.send(0, 1, version=IMPLICIT_ADD_VERSION) == 0
     assert len(producer.coordinator.calls) == 1
 
 
@@ -233,22 +245,22 @@ async def test_corrupt_batches_are_rejected(producer: Producer) -> None:
 
 
 async def test_batch_validated_in_executor_is_also_verified(producer: Producer) -> None:
-    heavy = build_batch(
-        [(None, bytes(8000))], timestamp=NOW_MS, codec=1, producer_id=PID, producer_epoch=0, base_sequence=0,
+    compressed_batch = build_batch(
+        [(None, bytes(8000))], timestamp=NOW_MS, codec=1, producer_id=PRODUCER_ID, producer_epoch=0, base_sequence=0,
         is_transactional=True,
     )  # fmt: skip
     producer.hosted.configure("t", LogConfig(compression_type="zstd"))
-    (result,) = await producer.send_all((0, heavy))
+    (result,) = await producer.send_all((0, compressed_batch))
     assert result.error_code == 0
     producer.coordinator.codes = [ErrorCode.TRANSACTION_ABORTABLE]
-    (result,) = await producer.send_all((1, heavy))
+    (result,) = await producer.send_all((1, compressed_batch))
     assert result.error_code == ErrorCode.INVALID_TXN_STATE
 
 
 async def test_next_transaction_waits_for_previous_one_in_same_epoch(producer: Producer) -> None:
-    assert await producer.code(version=ADDED_BEFORE) == 0
+    assert await producer.send(version=EXPLICIT_ADD_VERSION) == 0
     producer.verifier.completing_ids.add("id")
-    assert await producer.code(1) == ErrorCode.CONCURRENT_TRANSACTIONS
+    assert await producer.send(1) == ErrorCode.CONCURRENT_TRANSACTIONS
     assert producer.log_end_offset() == 1
 
     def complete() -> None:
@@ -257,6 +269,6 @@ async def test_next_transaction_waits_for_previous_one_in_same_epoch(producer: P
 
     producer.verifier.on_backoff = complete
     producer.coordinator.calls.clear()
-    assert await producer.code(1) == 0
+    assert await producer.send(1) == 0
     assert [item.add for item in producer.coordinator.calls] == [True]
     assert producer.log_end_offset() == 3

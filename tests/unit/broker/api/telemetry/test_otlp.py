@@ -27,7 +27,7 @@ def test_gauges_and_sums_of_both_number_types_with_their_attributes() -> None:
     ]
 
 
-def test_attributes_need_not_be_text() -> None:
+def test_non_string_attributes_are_formatted_as_strings() -> None:
     def attribute(value: bytes) -> bytes:
         return message(7, message(1, b"k") + message(2, value))
 

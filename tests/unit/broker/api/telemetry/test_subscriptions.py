@@ -62,12 +62,12 @@ def test_no_metrics_are_requested_without_subscription() -> None:
 
 
 def test_matching_subscriptions_are_merged() -> None:
-    rig = SubscriptionsHarness(
+    harness = SubscriptionsHarness(
         {"metrics": "a.,b.", "interval.ms": "5000", "match": "client_id=app-.*"},
         {"metrics": "b.,c.", "interval.ms": "9000"},
         {"metrics": "d.", "interval.ms": "100", "match": "client_id=app-.*,client_software_name=librdkafka"},
     )
-    instance = rig.instance()
+    instance = harness.instance()
     assert (instance.metrics, instance.interval_ms) == (("a.", "b.", "c."), 5000)
 
 
@@ -76,7 +76,7 @@ def test_wildcard_replaces_other_metrics() -> None:
 
 
 @pytest.mark.parametrize(
-    ("match", "hits"),
+    ("match", "is_match"),
     [
         ("client_id=app-1", True),
         ("client_id=app", False),
@@ -86,19 +86,19 @@ def test_wildcard_replaces_other_metrics() -> None:
         (f"client_instance_id={format_uuid(ID)}", True),
     ],
 )
-def test_pattern_must_match_whole_attribute(match: str, hits: bool) -> None:
-    assert bool(SubscriptionsHarness({"metrics": "a.", "match": match}).instance().metrics) is hits
+def test_pattern_must_match_whole_attribute(match: str, is_match: bool) -> None:
+    assert bool(SubscriptionsHarness({"metrics": "a.", "match": match}).instance().metrics) is is_match
 
 
 def test_overlong_attribute_matches_no_pattern() -> None:
-    rig = SubscriptionsHarness({"metrics": "a.", "match": "client_id=x*"})
-    assert rig.instance(b"1" * 16, CLIENT._replace(client_id="x" * 1024)).metrics == ("a.",)
-    assert rig.instance(b"2" * 16, CLIENT._replace(client_id="x" * 1025)).metrics == ()
+    harness = SubscriptionsHarness({"metrics": "a.", "match": "client_id=x*"})
+    assert harness.instance(b"1" * 16, CLIENT._replace(client_id="x" * 1024)).metrics == ("a.",)
+    assert harness.instance(b"2" * 16, CLIENT._replace(client_id="x" * 1025)).metrics == ()
 
 
 def test_invalid_pattern_does_not_affect_other_subscriptions() -> None:
-    rig = SubscriptionsHarness({"metrics": "a.", "match": "client_id=(?=app).*"}, {"metrics": "b."})
-    assert rig.instance().metrics == ("b.",)
+    harness = SubscriptionsHarness({"metrics": "a.", "match": "client_id=(?=app).*"}, {"metrics": "b."})
+    assert harness.instance().metrics == ("b.",)
 
 
 def test_subscription_id_depends_on_instance_and_config() -> None:
@@ -115,27 +115,27 @@ def test_a_client_without_an_id_gets_one() -> None:
 
 
 def test_push_interval_is_enforced() -> None:
-    rig = SubscriptionsHarness({"interval.ms": "1000"})
-    assert rig.get_subscription() is E.NONE
-    assert rig.get_subscription() is E.THROTTLING_QUOTA_EXCEEDED
-    rig.now_ms = 10
-    assert rig.push() is E.NONE, "the first push may come at any time"
-    assert rig.push() is E.THROTTLING_QUOTA_EXCEEDED
-    rig.now_ms = 1009
-    assert rig.push() is E.THROTTLING_QUOTA_EXCEEDED
-    rig.now_ms = 1010
-    assert rig.push() is E.NONE
-    assert rig.get_subscription() is E.THROTTLING_QUOTA_EXCEEDED
+    harness = SubscriptionsHarness({"interval.ms": "1000"})
+    assert harness.get_subscription() is E.NONE
+    assert harness.get_subscription() is E.THROTTLING_QUOTA_EXCEEDED
+    harness.now_ms = 10
+    assert harness.push() is E.NONE, "the first push may come at any time"
+    assert harness.push() is E.THROTTLING_QUOTA_EXCEEDED
+    harness.now_ms = 1009
+    assert harness.push() is E.THROTTLING_QUOTA_EXCEEDED
+    harness.now_ms = 1010
+    assert harness.push() is E.NONE
+    assert harness.get_subscription() is E.THROTTLING_QUOTA_EXCEEDED
 
 
 def test_changed_subscription_can_be_fetched_immediately() -> None:
-    rig = SubscriptionsHarness({"interval.ms": "1000", "metrics": "a."})
-    assert rig.get_subscription() is E.NONE
-    old = rig.instance().subscription_id
-    rig.manager.update([{"interval.ms": "1000", "metrics": "b."}])
-    assert rig.push(old) is E.UNKNOWN_SUBSCRIPTION_ID
-    assert rig.get_subscription() is E.NONE
-    assert rig.instance().metrics == ("b.",)
+    harness = SubscriptionsHarness({"interval.ms": "1000", "metrics": "a."})
+    assert harness.get_subscription() is E.NONE
+    old = harness.instance().subscription_id
+    harness.manager.update([{"interval.ms": "1000", "metrics": "b."}])
+    assert harness.push(old) is E.UNKNOWN_SUBSCRIPTION_ID
+    assert harness.get_subscription() is E.NONE
+    assert harness.instance().metrics == ("b.",)
 
 
 @pytest.mark.parametrize(
@@ -149,54 +149,54 @@ def test_changed_subscription_can_be_fetched_immediately() -> None:
     ],
 )
 def test_push_validation(push: dict[str, int], code: ErrorCode) -> None:
-    rig = SubscriptionsHarness()
-    assert rig.get_subscription() is E.NONE
-    assert rig.push(**push) is code
+    harness = SubscriptionsHarness()
+    assert harness.get_subscription() is E.NONE
+    assert harness.push(**push) is code
 
 
 @pytest.mark.parametrize(
-    ("push", "again"),
+    ("push", "expected_code"),
     [({"subscription_id": 1}, E.NONE), ({"codec": 9}, E.NONE), ({"size": 101}, E.THROTTLING_QUOTA_EXCEEDED)],
 )
-def test_subscription_or_codec_error_allows_immediate_refresh(push: dict[str, int], again: ErrorCode) -> None:
-    rig = SubscriptionsHarness()
-    rig.get_subscription()
-    rig.push(**push)
-    assert rig.get_subscription() is again
+def test_subscription_or_codec_error_allows_immediate_refresh(push: dict[str, int], expected_code: ErrorCode) -> None:
+    harness = SubscriptionsHarness()
+    harness.get_subscription()
+    harness.push(**push)
+    assert harness.get_subscription() is expected_code
 
 
 def test_push_after_terminating_push_is_rejected() -> None:
-    rig = SubscriptionsHarness({"interval.ms": "1000"})
-    rig.get_subscription()
-    rig.push()
-    assert rig.push(terminating=True) is E.NONE, "a terminating push ignores the interval"
-    rig.now_ms = 5000
-    assert rig.push(terminating=True) is E.INVALID_REQUEST
+    harness = SubscriptionsHarness({"interval.ms": "1000"})
+    harness.get_subscription()
+    harness.push()
+    assert harness.push(terminating=True) is E.NONE, "a terminating push ignores the interval"
+    harness.now_ms = 5000
+    assert harness.push(terminating=True) is E.INVALID_REQUEST
 
 
 def test_idle_instances_expire_after_three_intervals() -> None:
-    rig = SubscriptionsHarness({"interval.ms": "100000"})
-    rig.instance()
-    rig.now_ms = 299_999
-    rig.instance(b"d" * 16)
-    assert rig.removed == []
-    rig.now_ms = 300_000
-    rig.instance(b"d" * 16)
-    assert rig.removed == [format_uuid(ID)]
-    assert len(rig.manager) == 1
+    harness = SubscriptionsHarness({"interval.ms": "100000"})
+    harness.instance()
+    harness.now_ms = 299_999
+    harness.instance(b"d" * 16)
+    assert harness.removed == []
+    harness.now_ms = 300_000
+    harness.instance(b"d" * 16)
+    assert harness.removed == [format_uuid(ID)]
+    assert len(harness.manager) == 1
 
 
 def test_expiry_is_at_least_one_minute() -> None:
-    rig = SubscriptionsHarness({"interval.ms": "100"})
-    rig.instance()
-    rig.now_ms = 59_999
-    rig.instance(b"d" * 16)
-    assert rig.removed == []
+    harness = SubscriptionsHarness({"interval.ms": "100"})
+    harness.instance()
+    harness.now_ms = 59_999
+    harness.instance(b"d" * 16)
+    assert harness.removed == []
 
 
 def test_instance_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_INSTANCES", 2)
-    rig = SubscriptionsHarness()
+    harness = SubscriptionsHarness()
     for instance_id in (b"a" * 16, b"b" * 16, b"a" * 16, b"d" * 16):
-        rig.instance(instance_id)
-    assert rig.removed == [format_uuid(b"b" * 16)]
+        harness.instance(instance_id)
+    assert harness.removed == [format_uuid(b"b" * 16)]

@@ -25,7 +25,7 @@ from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost, request_context
 
 E = ErrorCode
-PID = 7
+PRODUCER_ID = 7
 
 
 class TransactionsHarness:
@@ -50,7 +50,7 @@ class TransactionsHarness:
         return list(response.topics[0].partitions)
 
     def append(
-        self, sequence: int = 0, *, epoch: int = 0, is_transactional: bool = True, producer_id: int = PID
+        self, sequence: int = 0, *, epoch: int = 0, is_transactional: bool = True, producer_id: int = PRODUCER_ID
     ) -> None:
         batch = build_batch(
             [(None, b"v")],
@@ -78,7 +78,7 @@ class TransactionsHarness:
 
 def marker(
     topics: dict[str, list[int]] | None = None, *, epoch: int = 0, commit: bool = True, coordinator_epoch: int = 0,
-    producer_id: int = PID, version: int = 0,
+    producer_id: int = PRODUCER_ID, version: int = 0,
 ) -> WritableTxnMarker:  # fmt: skip
     return WritableTxnMarker(
         producer_id=producer_id,
@@ -94,7 +94,7 @@ def marker(
 
 
 @pytest.fixture
-def rig(hosted: PartitionHost) -> TransactionsHarness:
+def harness(hosted: PartitionHost) -> TransactionsHarness:
     return TransactionsHarness(hosted)
 
 
@@ -109,33 +109,36 @@ def fields(row: Any) -> tuple[int, ...]:
     )
 
 
-async def test_duplicate_partitions_are_described_once(rig: TransactionsHarness) -> None:
-    assert [row.partition_index for row in await rig.describe("t", 1, 0, 1, 1)] == [1, 0]
+async def test_duplicate_partitions_are_described_once(harness: TransactionsHarness) -> None:
+    assert [row.partition_index for row in await harness.describe("t", 1, 0, 1, 1)] == [1, 0]
     topics = [TopicRequest(name="t", partition_indexes=[0, 0])] * 3
-    response = await rig.call(DescribeProducersRequest(topics=topics), 0)
+    response = await harness.call(DescribeProducersRequest(topics=topics), 0)
     assert [[row.partition_index for row in topic.partitions] for topic in response.topics] == [[0]]
 
 
-async def test_writing_many_markers_yields_to_event_loop(rig: TransactionsHarness) -> None:
-    ends: list[int] = []
-    asyncio.get_running_loop().call_soon(lambda: ends.append(rig.partition.log.log_end_offset))
-    await rig.write_markers(*(marker(producer_id=producer_id) for producer_id in range(200)))
-    assert 0 < ends[0] < rig.partition.log.log_end_offset == 200
+async def test_writing_many_markers_yields_to_event_loop(harness: TransactionsHarness) -> None:
+    end_offsets: list[int] = []
+    asyncio.get_running_loop().call_soon(lambda: end_offsets.append(harness.partition.log.log_end_offset))
+    await harness.write_markers(*(marker(producer_id=producer_id) for producer_id in range(200)))
+    assert 0 < end_offsets[0] < harness.partition.log.log_end_offset == 200
 
 
-async def test_producers_are_described_with_the_start_of_their_open_transaction(rig: TransactionsHarness) -> None:
-    rig.append(4, is_transactional=False, producer_id=8)
-    rig.append(0, epoch=3)
-    rig.append(1, epoch=3)
-    first, second = await rig.describe("t", 0, 1)
+async def test_producers_are_described_with_the_start_of_their_open_transaction(harness: TransactionsHarness) -> None:
+    harness.append(4, is_transactional=False, producer_id=8)
+    harness.append(0, epoch=3)
+    harness.append(1, epoch=3)
+    first, second = await harness.describe("t", 0, 1)
     assert (first.error_code, first.error_message, second.error_code, second.active_producers) == (0, None, 0, [])
-    assert [fields(row) for row in first.active_producers] == [(8, 0, 4, NOW_MS, -1, -1), (PID, 3, 1, NOW_MS, -1, 1)]
-    await rig.write_markers(marker(epoch=3, coordinator_epoch=5))
-    assert fields((await rig.describe())[0].active_producers[1]) == (PID, 3, 1, NOW_MS, 5, -1)
+    assert [fields(row) for row in first.active_producers] == [
+        (8, 0, 4, NOW_MS, -1, -1),
+        (PRODUCER_ID, 3, 1, NOW_MS, -1, 1),
+    ]
+    await harness.write_markers(marker(epoch=3, coordinator_epoch=5))
+    assert fields((await harness.describe())[0].active_producers[1]) == (PRODUCER_ID, 3, 1, NOW_MS, 5, -1)
 
 
-async def test_describe_errors_include_message(rig: TransactionsHarness) -> None:
-    rig.hosted.create("elsewhere", leader=OTHER_ID)
+async def test_describe_errors_include_message(harness: TransactionsHarness) -> None:
+    harness.hosted.create("elsewhere", leader=OTHER_ID)
     for topic, index, code in (
         ("bad name!", 0, E.INVALID_TOPIC_EXCEPTION),
         ("", 0, E.INVALID_TOPIC_EXCEPTION),
@@ -144,57 +147,60 @@ async def test_describe_errors_include_message(rig: TransactionsHarness) -> None
         ("t", -1, E.UNKNOWN_TOPIC_OR_PARTITION),
         ("elsewhere", 0, E.NOT_LEADER_OR_FOLLOWER),
     ):
-        (row,) = await rig.describe(topic, index)
+        (row,) = await harness.describe(topic, index)
         assert (row.partition_index, row.error_code, row.active_producers) == (index, code, [])
         assert row.error_message
 
 
 @pytest.mark.parametrize("commit", [True, False])
-async def test_a_marker_ends_the_transaction(rig: TransactionsHarness, commit: bool) -> None:
-    rig.append()
-    assert rig.partition.log.last_stable_offset == 0
-    assert await rig.write_markers(marker(commit=commit)) == {PID: {"t": {0: 0}}}
-    assert rig.partition.log.last_stable_offset == rig.partition.log.high_watermark == 2
-    assert rig.partition.log.transactions.collect_aborted(0, 2) == ([] if commit else [(PID, 0)])
+async def test_a_marker_ends_the_transaction(harness: TransactionsHarness, commit: bool) -> None:
+    harness.append()
+    assert harness.partition.log.last_stable_offset == 0
+    assert await harness.write_markers(marker(commit=commit)) == {PRODUCER_ID: {"t": {0: 0}}}
+    assert harness.partition.log.last_stable_offset == harness.partition.log.high_watermark == 2
+    assert harness.partition.log.transactions.collect_aborted(0, 2) == ([] if commit else [(PRODUCER_ID, 0)])
 
 
-async def test_manual_marker_is_logged_with_client(rig: TransactionsHarness, caplog: pytest.LogCaptureFixture) -> None:
-    rig.append()
+async def test_manual_marker_is_logged_with_client(
+    harness: TransactionsHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness.append()
     with caplog.at_level("INFO"):
-        await rig.write_markers(marker({"t": [0], "missing": [0]}, commit=False))
+        await harness.write_markers(marker({"t": [0], "missing": [0]}, commit=False))
     assert [record.getMessage() for record in caplog.records] == [
-        f"transaction ended manually partition=t-0 producer_id={PID} producer_epoch=0 result=abort client=127.0.0.1"
+        f"transaction ended manually partition=t-0 producer_id={PRODUCER_ID} producer_epoch=0 result=abort "
+        f"client=127.0.0.1"
     ]
 
 
-async def test_results_are_grouped_by_producer_and_partition(rig: TransactionsHarness) -> None:
-    rig.append(epoch=2)
-    codes = await rig.write_markers(
+async def test_results_are_grouped_by_producer_and_partition(harness: TransactionsHarness) -> None:
+    harness.append(epoch=2)
+    codes = await harness.write_markers(
         marker({"t": [0, 1, 9], "missing": [0]}, epoch=1),
         marker({"t": [1]}, producer_id=8),
         marker({"t": [0]}, epoch=2),
     )
     assert codes == {
-        PID: {
+        PRODUCER_ID: {
             "t": {0: 0, 1: 0, 9: E.UNKNOWN_TOPIC_OR_PARTITION},
             "missing": {0: E.UNKNOWN_TOPIC_OR_PARTITION},
         },
         8: {"t": {1: 0}},
     }
-    assert await rig.write_markers(marker(epoch=1)) == {PID: {"t": {0: E.INVALID_PRODUCER_EPOCH}}}
-    assert await rig.write_markers(marker(epoch=2, coordinator_epoch=-1)) == {
-        PID: {"t": {0: E.TRANSACTION_COORDINATOR_FENCED}}
+    assert await harness.write_markers(marker(epoch=1)) == {PRODUCER_ID: {"t": {0: E.INVALID_PRODUCER_EPOCH}}}
+    assert await harness.write_markers(marker(epoch=2, coordinator_epoch=-1)) == {
+        PRODUCER_ID: {"t": {0: E.TRANSACTION_COORDINATOR_FENCED}}
     }
 
 
-async def test_transaction_version_controls_epoch_validation_from_v2(rig: TransactionsHarness) -> None:
-    rig.append(epoch=2)
+async def test_transaction_version_controls_epoch_validation_from_v2(harness: TransactionsHarness) -> None:
+    harness.append(epoch=2)
     late = marker(epoch=2, version=2)
-    assert await rig.write_markers(late, version=2) == {PID: {"t": {0: E.INVALID_PRODUCER_EPOCH}}}
-    assert await rig.write_markers(marker(epoch=3, version=2), version=2) == {PID: {"t": {0: 0}}}
-    assert await rig.write_markers(marker(epoch=3, version=2), version=2) == {PID: {"t": {0: 0}}}
+    assert await harness.write_markers(late, version=2) == {PRODUCER_ID: {"t": {0: E.INVALID_PRODUCER_EPOCH}}}
+    assert await harness.write_markers(marker(epoch=3, version=2), version=2) == {PRODUCER_ID: {"t": {0: 0}}}
+    assert await harness.write_markers(marker(epoch=3, version=2), version=2) == {PRODUCER_ID: {"t": {0: 0}}}
 
 
-async def test_empty_marker_request_returns_empty_response(rig: TransactionsHarness) -> None:
-    assert await rig.write_markers() == {}
-    assert rig.routes[ApiKey.WRITE_TXN_MARKERS].min_version == 1
+async def test_empty_marker_request_returns_empty_response(harness: TransactionsHarness) -> None:
+    assert await harness.write_markers() == {}
+    assert harness.routes[ApiKey.WRITE_TXN_MARKERS].min_version == 1

@@ -13,9 +13,9 @@ from tests.support.partition_host import PartitionHost
 
 @pytest.fixture
 async def harness(tmp_path: Path) -> AsyncIterator[CleanerHarness]:
-    hosted = PartitionHost(tmp_path / "a", tmp_path / "b")
-    harness = CleanerHarness(hosted)
+    host = PartitionHost(tmp_path / "a", tmp_path / "b")
+    harness = CleanerHarness(host)
     yield harness
     harness.blocks_tasks = False
     await harness.cleaner.close()
-    hosted.logs.close(clean=False)
+    host.logs.close(clean=False)

@@ -62,7 +62,7 @@ async def test_deletion_at_any_swap_step_is_safe(harness: CleanerHarness, step: 
             harness.hosted.delete("t")
             harness.cleaner.publish(MetadataDelta(deleted_topics=(topic,)), harness.hosted.current_image)
 
-    harness.pools.before = before
+    harness.executors.before = before
     for _ in range(2):
         await harness.scan()
         await harness.finish()
@@ -103,14 +103,14 @@ async def test_truncation_aborts_pass_without_marking_log_uncleanable(
 ) -> None:
     partition = harness.create("t")
     if is_read_before:
-        harness.pools.before = lambda call: partition.log.truncate_to(30)
+        harness.executors.before = lambda call: partition.log.truncate_to(30)
         await harness.scan()
     else:
         block_workers(harness)
         await harness.scan()
         partition.log.truncate_to(30)
     await harness.finish()
-    harness.pools.before = lambda call: None
+    harness.executors.before = lambda call: None
     assert harness.leftovers("t") == []
     assert harness.hosted.logs.cleaner_checkpoint(partition.tp) is None
     assert [record.offset for record in harness.records("t")] == list(range(30))
@@ -147,7 +147,7 @@ async def test_close_during_swap_completes_swap(harness: CleanerHarness, step: i
         if calls == step:
             closing.append(harness.cleaner._tasks.spawn("close", harness.cleaner.close()))
 
-    harness.pools.before = before
+    harness.executors.before = before
     await harness.scan()
     while harness.cleaner.is_cleaning(partition.tp):
         await harness.run_loop()

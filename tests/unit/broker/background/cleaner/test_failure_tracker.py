@@ -18,15 +18,15 @@ COMPACT = LogConfig(cleanup_policy=frozenset({"compact"}))
 
 
 @pytest.fixture
-def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
+def host(tmp_path: Path) -> Iterator[PartitionHost]:
     hosted = PartitionHost(tmp_path)
     yield hosted
     hosted.logs.close(clean=False)
 
 
 @pytest.fixture
-def log(hosted: PartitionHost) -> PartitionLog:
-    return hosted.create("t", config=COMPACT).log
+def log(host: PartitionHost) -> PartitionLog:
+    return host.create("t", config=COMPACT).log
 
 
 @pytest.fixture
@@ -45,9 +45,9 @@ def test_uncleanable_log_is_skipped_until_policy_changes(tracker: CleanerFailure
 
 
 def test_prune_drops_removed_and_reconfigured_logs(
-    tracker: CleanerFailureTracker, hosted: PartitionHost, log: PartitionLog
+    tracker: CleanerFailureTracker, host: PartitionHost, log: PartitionLog
 ) -> None:
-    other = hosted.create("u", config=COMPACT).log
+    other = host.create("u", config=COMPACT).log
     for entry in (log, other):
         tracker.mark_uncleanable(entry, "bad batch")
     tracker.prune([log, other])
@@ -60,13 +60,13 @@ def test_prune_drops_removed_and_reconfigured_logs(
 
 
 def test_recreated_log_does_not_inherit_failures(
-    tracker: CleanerFailureTracker, hosted: PartitionHost, log: PartitionLog
+    tracker: CleanerFailureTracker, host: PartitionHost, log: PartitionLog
 ) -> None:
     tracker.mark_uncleanable(log, "bad batch")
-    tracker.schedule_retry(hosted.create("u", config=COMPACT).log, 0, 1_000)
+    tracker.schedule_retry(host.create("u", config=COMPACT).log, 0, 1_000)
     for name in ("t", "u"):
-        hosted.delete(name)
-        assert not tracker.should_skip(hosted.create(name, incarnation=2, config=COMPACT).log, 0)
+        host.delete(name)
+        assert not tracker.should_skip(host.create(name, incarnation=2, config=COMPACT).log, 0)
 
 
 def test_backoff_is_exponential_bounded_and_jittered(tracker: CleanerFailureTracker, log: PartitionLog) -> None:

@@ -181,7 +181,7 @@ async def test_groups_are_installed_during_pass(harness: CleanerHarness) -> None
     partition = harness.create("t", segments=4, config=config, keys=20)
     before = partition.log.segment_count
     swaps: list[bool] = []
-    harness.pools.before = lambda call: swaps.append(harness.cleaner.is_cleaning(partition.tp))
+    harness.executors.before = lambda call: swaps.append(harness.cleaner.is_cleaning(partition.tp))
     await harness.scan()
     await harness.finish()
     assert swaps
@@ -367,12 +367,12 @@ async def test_start_progress_and_completion_are_logged(
     messages = [record.message for record in caplog.records if "cleaning" in record.message]
     assert len(messages) == 3
     assert messages[0].startswith("cleaning started topic=t partition=0 first_dirty_offset=0 end_offset=60 ")
-    assert f"read_bytes={1 << 20} of={4 << 20} written_bytes=77 mib_per_s=0.1 left_s=30" in messages[1]
+    assert f"read_bytes={1 << 20} total_bytes={4 << 20} written_bytes=77 mib_per_s=0.1 eta_s=30" in messages[1]
     assert messages[2].startswith("cleaning done topic=t partition=0 end_offset=60 ")
     assert "removed_records=58" in messages[2]
     read_bytes = int(messages[2].split("read_bytes=")[1].split()[0])
     seconds = PROGRESS_INTERVAL_NS / 1e9
-    assert messages[2].endswith(f"seconds={seconds:.3f} mib_per_s={read_bytes / (1 << 20) / seconds:.1f}")
+    assert messages[2].endswith(f"took_s={seconds:.3f} mib_per_s={read_bytes / (1 << 20) / seconds:.1f}")
 
 
 async def test_time_since_last_run_increases(harness: CleanerHarness) -> None:
@@ -386,7 +386,9 @@ async def test_pass_exposes_progress(harness: CleanerHarness) -> None:
     harness.blocks_tasks = True
     await harness.scan()
     (running,) = harness.cleaner.active_passes()
-    assert (running.tp.topic, running.read_bytes, running.remaining_bytes) == ("t", 0, 0), "it has just begun"
+    assert (running.tp.topic, running.read_bytes, running.remaining_bytes) == ("t", 0, 0), (
+        "no progress has been reported yet"
+    )
     harness.workers[0].report(CleaningProgress(300, 1000, 20))
     assert (running.read_bytes, running.remaining_bytes) == (300, 700)
     harness.workers[0].report(CleaningProgress(910, 900, 50))

@@ -29,12 +29,12 @@ from tests.support.partition_host import PartitionHost
 
 DEADLINE_S = 20
 
-PREAMBLE = """
+JOB_SCRIPT_IMPORTS = """
 import errno, os, signal, sys, time
 from odradek.broker.background.cleaner.process import main
 from odradek.storage.compaction.task import CleaningProgress
 """
-PARENT = """
+PARENT_SCRIPT = """
 import asyncio, sys
 from odradek.broker.background.cleaner.child import CleanerProcess
 from odradek.broker.background.cleaner.ipc import CleanRequest
@@ -53,7 +53,10 @@ StartProcess = Callable[[str], Awaitable[CleanerProcess]]
 def write_job(directory: Path, body: str) -> Path:
     script = directory / "job.py"
     script.write_text(
-        PREAMBLE + "def job(task, report):\n" + textwrap.indent(textwrap.dedent(body), "    ") + "\nmain(job)\n"
+        JOB_SCRIPT_IMPORTS
+        + "def job(task, report):\n"
+        + textwrap.indent(textwrap.dedent(body), "    ")
+        + "\nmain(job)\n"
     )
     return script
 
@@ -94,7 +97,7 @@ def wait_for_exit(pid: int) -> bool:
 
 
 async def test_process_runs_tasks_sequentially_and_returns_results(start: StartProcess) -> None:
-    child = await start("print('said by the job'); return task * 2")
+    child = await start("print('stray output'); return task * 2")
     assert [await clean(child, task) for task in (2, "ab", b"x" * 1_000_000)] == [4, "abab", b"x" * 2_000_000]
     assert child.is_alive
 
@@ -213,7 +216,7 @@ def test_process_exits_and_stops_writing_when_broker_is_killed(tmp_path: Path) -
         """,
     )
     with subprocess.Popen(
-        [sys.executable, "-c", PARENT, str(script), str(written)],
+        [sys.executable, "-c", PARENT_SCRIPT, str(script), str(written)],
         stdout=subprocess.PIPE,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     ) as parent:

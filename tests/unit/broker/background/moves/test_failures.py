@@ -1,4 +1,4 @@
-"""Tests for topic deletion, directory failure and log corruption during a move."""
+"""Tests for topic deletion, directory failure and log corruption during a log directory move."""
 
 from __future__ import annotations
 
@@ -29,33 +29,35 @@ async def test_topic_deletion_aborts_move(harness: LogDirMoveHarness, paths: lis
 
 async def test_future_log_deletion_waits_for_running_step(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_until(lambda: harness.pools.waiting)
+    await harness.run_until(lambda: harness.executors.waiting)
     harness.host.delete("t")
     harness.moves.abort_obsolete_moves()
     assert normalized_dir_names(paths[1]) == ["t-0-future"]
-    harness.pools.release()
+    harness.executors.release()
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert normalized_dir_names(paths[1]) == ["t-0-delete"]
     assert harness.host.failed_dirs == []
 
 
-@pytest.mark.parametrize("recreate_in", [None, 0, 1], ids=["", "recreated", "recreated in the destination"])
+@pytest.mark.parametrize(
+    "recreate_in", [None, 0, 1], ids=["not recreated", "recreated", "recreated in the destination"]
+)
 async def test_topic_deleted_before_future_log_is_created(
     harness: LogDirMoveHarness, paths: list[Path], recreate_in: int | None
 ) -> None:
     partition = harness.create("t", paths[0])
-    harness.pools.is_blocked = lambda pool: pool == str(paths[1])
+    harness.executors.is_blocked = lambda pool: pool == str(paths[1])
     await harness.moves.start()
     request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[1])))
-    await harness.run_until(lambda: harness.pools.waiting)
+    await harness.run_until(lambda: harness.executors.waiting)
     harness.host.delete("t")
     if recreate_in is not None:
         harness.create("t", paths[recreate_in])
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release()
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release()
     with pytest.raises(UnknownPartition):
         await request
     assert not harness.logs.future_logs and not harness.moves.active_moves()
@@ -68,31 +70,31 @@ async def test_topic_deleted_before_future_log_is_created(
 
 async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     old = harness.create("t", paths[0])
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(old.tp, str(paths[1]))
-    await harness.run_until(lambda: harness.pools.waiting)
+    await harness.run_until(lambda: harness.executors.waiting)
     harness.host.delete("t")
     new = harness.create("t", paths[0])
     before = read_log_bytes(new)
     request = asyncio.ensure_future(harness.moves.alter(new.tp, str(paths[1])))
     await harness.run_loop()
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release(len(harness.pools.waiting))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release(len(harness.executors.waiting))
     await request
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert (harness.log_dir_name(new), read_log_bytes(new)) == ("b", before)
     assert cleaner_pause_count(harness, "t") == 0
 
 
-@pytest.mark.parametrize("turns", range(0, 60, 3))
+@pytest.mark.parametrize("loop_iterations", range(0, 60, 3))
 async def test_topic_deletion_at_any_point_removes_both_logs(
-    harness: LogDirMoveHarness, paths: list[Path], turns: int
+    harness: LogDirMoveHarness, paths: list[Path], loop_iterations: int
 ) -> None:
     partition = harness.create("t", paths[0])
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(turns)
+    await harness.run_loop(loop_iterations)
     harness.host.delete("t")
     harness.moves.abort_obsolete_moves()
     await harness.run_until(lambda: not harness.moves.active_moves())
@@ -102,16 +104,16 @@ async def test_topic_deletion_at_any_point_removes_both_logs(
     assert cleaner_pause_count(harness, "t") == 0
 
 
-@pytest.mark.parametrize("turns", range(0, 60, 3))
+@pytest.mark.parametrize("loop_iterations", range(0, 60, 3))
 @pytest.mark.parametrize("failing", [0, 1])
 async def test_directory_failure_at_any_point_leaves_at_most_one_served_log(
-    harness: LogDirMoveHarness, paths: list[Path], turns: int, failing: int
+    harness: LogDirMoveHarness, paths: list[Path], loop_iterations: int, failing: int
 ) -> None:
     partition = harness.create("t", paths[0])
     before = read_log_bytes(partition)
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(turns)
+    await harness.run_loop(loop_iterations)
     was_in_failed_dir = harness.logs.dir_for_partition(partition.tp) is harness.logs.dirs[failing]
     harness.fail(paths[failing])
     await harness.run_until(lambda: not harness.moves.active_moves())

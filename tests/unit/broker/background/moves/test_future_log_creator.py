@@ -57,7 +57,7 @@ async def test_concurrent_creations_share_one_fsync() -> None:
 
 async def test_failed_creation_does_not_affect_others() -> None:
     disk = FakeDisk()
-    disk.failures[TPS[1]] = LogClosed("it has gone")
+    disk.failures[TPS[1]] = LogClosed("the log was deleted")
     first, second, *others = await create(disk)
     assert [future_log.tp for future_log in (first, *others)] == [TPS[0], *TPS[2:]] and isinstance(second, LogClosed)
     assert disk.calls[-1] == "sync"
@@ -73,7 +73,7 @@ async def test_failed_fsync_fails_all_creations() -> None:
 
 async def test_unexpected_exception_does_not_affect_later_creations() -> None:
     disk = FakeDisk()
-    disk.failures[TPS[0]] = AssertionError("a mistake")
+    disk.failures[TPS[0]] = AssertionError("injected failure")
     creator = FutureLogCreator(disk, disk)  # type: ignore[arg-type]
     with pytest.raises(AssertionError):
         await creator.create(TPS[0], disk, LogConfig())  # type: ignore[arg-type]

@@ -1,4 +1,7 @@
-"""Tests for log directory moves under concurrent appends and flushes, and their order and throttling."""
+"""Tests for log directory moves under concurrent appends and flushes, and their order and throttling.
+
+The swap is the final step of a move, in which the future log replaces the current log.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ async def test_move_updates_checkpoints_of_both_directories(harness: LogDirMoveH
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_until(lambda: not harness.moves.active_moves())
-    await harness.checkpoints.checkpoint_pending()
+    await harness.checkpoints.checkpoint_if_requested()
     for name in ("recovery-point-offset", "replication-offset", "log-start-offset", "cleaner-offset"):
         assert "t 0" not in (paths[0] / f"{name}-checkpoint").read_text(), name
     expected = {"recovery-point-offset": 20, "replication-offset": 20, "cleaner-offset": 3}
@@ -62,7 +65,7 @@ async def test_move_updates_checkpoints_of_both_directories(harness: LogDirMoveH
 async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=50)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     appended = 50
@@ -72,10 +75,10 @@ async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: l
             assert harness.append(partition) == appended
             appended += 1
             assert partition.log is harness.logs.logs[partition.tp]
-        if harness.pools.waiting:
-            harness.pools.release()
+        if harness.executors.waiting:
+            harness.executors.release()
         if appended > 70:
-            harness.pools.is_blocked = lambda pool: False
+            harness.executors.is_blocked = lambda pool: False
     assert partition.log.log_end_offset == appended > 55
     assert len(read_log_bytes(partition)) == partition.log.size_bytes
 
@@ -106,15 +109,15 @@ async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHa
 async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], config=LogConfig(flush_messages=1))
     await harness.run_loop()
-    harness.pools.is_blocked = lambda pool: pool == str(paths[0])
+    harness.executors.is_blocked = lambda pool: pool == str(paths[0])
     harness.append(partition)
     acknowledged = asyncio.ensure_future(partition.durability.wait_until_durable(11))
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_loop(500)
     assert harness.assigned == [] and not acknowledged.done()
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release(len(harness.pools.waiting))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release(len(harness.executors.waiting))
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert acknowledged.done() and partition.log.high_watermark == 11
     harness.append(partition)
@@ -124,15 +127,15 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
 
 async def test_in_flight_flush_delays_renames(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
-    harness.pools.is_blocked = lambda pool: pool == str(paths[0])
+    harness.executors.is_blocked = lambda pool: pool == str(paths[0])
     flush = asyncio.ensure_future(harness.disk.flusher.flush(partition))
     await harness.run_loop()
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_loop(500)
     assert harness.assigned and normalized_dir_names(paths[0]) == ["t-0"]
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release(len(harness.pools.waiting))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release(len(harness.executors.waiting))
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert harness.log_dir_name(partition) == "b" and flush.done()
     assert harness.host.failed_dirs == []
@@ -143,16 +146,16 @@ async def test_future_log_follows_log_start_offset_and_config_changes(
 ) -> None:
     partition = harness.create("t", paths[0], batches=40, config=LogConfig(segment_bytes=1000))
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(4):
-        await harness.run_until(lambda: harness.pools.waiting)
-        harness.pools.release()
+        await harness.run_until(lambda: harness.executors.waiting)
+        harness.executors.release()
     partition.delete_records(25)
     harness.host.configure("t", replace(partition.log.config, segment_bytes=5000, retention_ms=1))
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release(len(harness.pools.waiting))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release(len(harness.executors.waiting))
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert harness.log_dir_name(partition) == "b"
     assert (partition.log.log_start_offset, partition.log.config.segment_bytes) == (25, 5000)
@@ -181,17 +184,17 @@ async def test_move_preserves_delivery_watermark_and_pending_records(
 async def test_truncation_is_applied_to_future_log(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=20)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=500))
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(3):
-        await harness.run_until(lambda: harness.pools.waiting)
-        harness.pools.release()
+        await harness.run_until(lambda: harness.executors.waiting)
+        harness.executors.release()
     partition.log.truncate_to(5)
     harness.host.set_leader("t", 1, 4)
     harness.append(partition, b"another")
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release(len(harness.pools.waiting))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release(len(harness.executors.waiting))
     before = read_log_bytes(partition)
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert harness.log_dir_name(partition) == "b"

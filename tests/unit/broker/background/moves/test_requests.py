@@ -1,4 +1,4 @@
-"""Tests for repeated, cancelled, redirected and rejected move requests."""
+"""Tests for repeated, cancelled, redirected and rejected AlterReplicaLogDirs requests."""
 
 from __future__ import annotations
 
@@ -50,19 +50,19 @@ async def test_new_future_log_does_not_inherit_stale_recovery_point(
 ) -> None:
     partition = harness.create("t", paths[0], batches=50)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.pools.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    harness.executors.is_blocked = lambda pool: pool == f"{paths[1]} moves"
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_until(lambda: harness.pools.waiting)
+    await harness.run_until(lambda: harness.executors.waiting)
     harness.logs.future_logs[partition.tp].log.flush()
-    harness.pools.release()
-    await harness.run_until(lambda: harness.pools.waiting)
+    harness.executors.release()
+    await harness.run_until(lambda: harness.executors.waiting)
     harness.logs.future_logs[partition.tp].log.flush()
     await harness.checkpoints.checkpoint_all()
     recovery_points = paths[1] / "recovery-point-offset-checkpoint"
     assert "t 0 0\n" not in recovery_points.read_text() and "t 0 " in recovery_points.read_text()
     redirected = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[0])))
-    harness.pools.release()
+    harness.executors.release()
     await redirected
     await harness.moves.alter(partition.tp, str(paths[1]))
     assert "t 0 " not in recovery_points.read_text()
@@ -74,14 +74,14 @@ async def test_future_log_recovery_point_is_checkpointed_after_flush(
     monkeypatch.setattr("odradek.storage.log.copier.FLUSH_INTERVAL_BYTES", 1)
     partition = harness.create("t", paths[0], batches=50)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.pools.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    harness.executors.is_blocked = lambda pool: pool == f"{paths[1]} moves"
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(3):
-        await harness.run_until(lambda: harness.pools.waiting)
-        harness.pools.release()
+        await harness.run_until(lambda: harness.executors.waiting)
+        harness.executors.release()
         await harness.run_loop()
-    await harness.checkpoints.checkpoint_pending()
+    await harness.checkpoints.checkpoint_if_requested()
     durable = harness.logs.future_logs[partition.tp].log.recovery_point
     assert durable > 0
     assert f"t 0 {durable}\n" in (paths[1] / "recovery-point-offset-checkpoint").read_text()
@@ -89,14 +89,14 @@ async def test_future_log_recovery_point_is_checkpointed_after_flush(
 
 async def test_redirect_waits_for_running_step(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
-    harness.pools.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    harness.executors.is_blocked = lambda pool: pool == f"{paths[1]} moves"
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_until(lambda: harness.pools.waiting)
+    await harness.run_until(lambda: harness.executors.waiting)
     redirected = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[2])))
     await harness.run_loop()
     assert not redirected.done(), "the running step still owns the future log"
-    harness.pools.release()
+    harness.executors.release()
     await redirected
     assert normalized_dir_names(paths[1]) == ["t-0-delete"]
     await harness.run_until(lambda: not harness.moves.active_moves())
@@ -132,26 +132,26 @@ async def test_reverse_move_waits_for_previous_move_to_finish(harness: LogDirMov
     await harness.moves.alter(partition.tp, str(paths[0]))
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert harness.log_dir_name(partition) == "a"
-    assert cleaner_pause_count(harness, "t") == 0, "it may be cleaned again"
+    assert cleaner_pause_count(harness, "t") == 0, "the log cleaner must be resumed"
 
 
 async def test_cancellation_before_assignment_leaves_partition_unchanged(
     harness: LogDirMoveHarness, paths: list[Path]
 ) -> None:
     partition = harness.create("t", paths[0])
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     while not partition.durability.is_replacing_log:
-        await harness.run_until(lambda: harness.pools.waiting or partition.durability.is_replacing_log)
+        await harness.run_until(lambda: harness.executors.waiting or partition.durability.is_replacing_log)
         if not partition.durability.is_replacing_log:
             harness.append(partition)  # so that there is something left to be copied
-            harness.pools.release()
+            harness.executors.release()
     end = partition.log.log_end_offset
     request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[0])))
     await harness.run_loop()
-    harness.pools.is_blocked = lambda pool: False
-    harness.pools.release(len(harness.pools.waiting))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release(len(harness.executors.waiting))
     await request
     assert harness.assigned == [] and partition.durability.has_append_capacity and not harness.logs.future_logs
     assert harness.append(partition) == end

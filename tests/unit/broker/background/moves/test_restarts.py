@@ -1,4 +1,4 @@
-"""Tests for broker restarts during a move."""
+"""Tests for broker restarts during a log directory move."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ async def test_move_resumes_after_restart(paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=60)
     before = read_log_bytes(partition)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.pools.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(5):
-        await harness.run_until(lambda: harness.pools.waiting)
-        harness.pools.release()
-    await harness.run_until(lambda: harness.pools.waiting)
+        await harness.run_until(lambda: harness.executors.waiting)
+        harness.executors.release()
+    await harness.run_until(lambda: harness.executors.waiting)
     stopping = asyncio.ensure_future(harness.moves.close())
     await harness.run_loop()
     assert not stopping.done()
-    harness.pools.release()
+    harness.executors.release()
     await stopping
     await harness.disk.close()
     harness.logs.close()

@@ -15,19 +15,19 @@ from odradek.protocol.records.builder import build_batch, build_key_value_batch
 from odradek.protocol.stored.group import OffsetCommitKey, OffsetCommitValue
 
 names = st.text(max_size=40)
-numbers = st.integers(-(1 << 63), (1 << 63) - 1)
-small_numbers = st.integers(-(1 << 31), (1 << 31) - 1)
+int64s = st.integers(-(1 << 63), (1 << 63) - 1)
+int32s = st.integers(-(1 << 31), (1 << 31) - 1)
 
 
 @settings(max_examples=100, deadline=None)
 @given(
-    st.builds(OffsetKey, names, names, small_numbers),
+    st.builds(OffsetKey, names, names, int32s),
     st.builds(
         CommittedOffset,
-        numbers,
-        small_numbers,
+        int64s,
+        int32s,
         st.text(max_size=300),
-        numbers,
+        int64s,
         expire_timestamp_ms=st.just(-1),
         topic_id=st.one_of(st.just(bytes(16)), st.binary(min_size=16, max_size=16)),
     ),

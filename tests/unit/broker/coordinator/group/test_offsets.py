@@ -51,7 +51,7 @@ async def test_subscribed_offsets_do_not_expire_even_after_restart() -> None:
     assert len(await rig.committed("g")) == 2
     member.rig = rig.restarted(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
     await rig.time.advance(90_000)
-    assert await member.rig.committed("g") == {("t", 0): 7}, "u is not subscribed to"
+    assert await member.rig.committed("g") == {("t", 0): 7}, "only the offset of the unsubscribed topic u must expire"
 
 
 async def test_retention_starts_when_group_becomes_empty() -> None:
@@ -131,12 +131,12 @@ def test_aborted_offset_is_never_visible() -> None:
     assert not offsets.has_offsets("g")
 
 
-@pytest.mark.parametrize(("plain_at", "expected"), [(0, 2), (5, 1)])
-def test_later_record_wins_between_regular_and_transactional_commit(plain_at: int, expected: int) -> None:
+@pytest.mark.parametrize(("regular_record_offset", "expected"), [(0, 2), (5, 1)])
+def test_later_record_wins_between_regular_and_transactional_commit(regular_record_offset: int, expected: int) -> None:
     offsets = OffsetMetadataManager()
     key = OffsetKey("g", "t", 0)
     offsets.replay(key, committed(2, 3), 9)
-    offsets.replay(key, committed(1, plain_at), -1)
+    offsets.replay(key, committed(1, regular_record_offset), -1)
     offsets.replay_end_transaction(9, is_commit=True)
     assert fetched(offsets, require_stable=True) == (expected, False)
 
@@ -156,17 +156,17 @@ async def test_offset_expiration_yields_between_partitions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rig = GroupRig(partition_count=4)
-    turns = 0
+    iterations = 0
     scan_iterations: list[int] = []
 
     async def count_iterations() -> None:
-        nonlocal turns
+        nonlocal iterations
         while True:
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
 
     def record_scan(shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
-        scan_iterations.append(turns)
+        scan_iterations.append(iterations)
         return CoordinatorResult(None)
 
     monkeypatch.setattr(GroupCoordinatorShard, "expire_offsets", record_scan)

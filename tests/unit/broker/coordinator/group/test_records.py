@@ -20,7 +20,7 @@ from tests.support.sim.groups import START_MS, GroupRig
 from tests.support.sim.members import join_request, sync_request
 
 KEY = OffsetKey("g", "t", 2)
-STAMP = (1234).to_bytes(8, "big")
+TIMESTAMP_BYTES = (1234).to_bytes(8, "big")
 
 
 def test_offset_key_layout() -> None:
@@ -40,7 +40,7 @@ def test_key_prefix_of_long_group_id_is_not_cached() -> None:
 def test_commit_uses_version_4_with_topic_id() -> None:
     topic_id = bytes(range(16))
     record = offset_record(KEY, CommittedOffset(7, 3, "m", 1234, topic_id=topic_id))
-    fixed = (7).to_bytes(8, "big") + (3).to_bytes(4, "big") + b"\x02m" + STAMP
+    fixed = (7).to_bytes(8, "big") + (3).to_bytes(4, "big") + b"\x02m" + TIMESTAMP_BYTES
     assert record.value == b"\x00\x04" + fixed + b"\x01\x00\x10" + topic_id
     assert parse_offset_value(record.value, record_offset=5) == CommittedOffset(
         7, 3, "m", 1234, topic_id=topic_id, record_offset=5
@@ -51,7 +51,7 @@ def test_commit_uses_version_4_with_topic_id() -> None:
 
 def test_commit_with_explicit_expiration_uses_version_1() -> None:
     record = offset_record(KEY, CommittedOffset(7, 3, "m", 1234, expire_timestamp_ms=9999))
-    expected = b"\x00\x01" + (7).to_bytes(8, "big") + b"\x00\x01m" + STAMP + (9999).to_bytes(8, "big")
+    expected = b"\x00\x01" + (7).to_bytes(8, "big") + b"\x00\x01m" + TIMESTAMP_BYTES + (9999).to_bytes(8, "big")
     assert record.value == expected
     read = parse_offset_value(expected, record_offset=0)
     assert (read.leader_epoch, read.expire_timestamp_ms) == (-1, 9999)
@@ -60,7 +60,7 @@ def test_commit_with_explicit_expiration_uses_version_1() -> None:
 @pytest.mark.parametrize("version", [0, 2, 3])
 def test_older_commit_versions_are_readable(version: int) -> None:
     epoch = b"\x00\x00\x00\x05" if version == 3 else b""
-    value = version.to_bytes(2, "big") + (7).to_bytes(8, "big") + epoch + b"\x00\x01m" + STAMP
+    value = version.to_bytes(2, "big") + (7).to_bytes(8, "big") + epoch + b"\x00\x01m" + TIMESTAMP_BYTES
     read = parse_offset_value(value, record_offset=0)
     assert (read.offset, read.leader_epoch, read.metadata) == (7, 5 if version == 3 else -1, "m")
 

@@ -15,8 +15,8 @@ from tests.support.sim.members import join_request
 
 
 def make_rig() -> GroupRig:
-    settings = PerGroupConfig(45_000, 5_000, 0)
-    return GroupRig(consumer=ConsumerGroupConfig(defaults=settings, minimums=PerGroupConfig(1, 1, 0)))
+    group_config = PerGroupConfig(45_000, 5_000, 0)
+    return GroupRig(consumer=ConsumerGroupConfig(defaults=group_config, minimums=PerGroupConfig(1, 1, 0)))
 
 
 async def test_rebalances_are_counted_by_group_type() -> None:
@@ -54,7 +54,7 @@ async def test_load_write_and_queue_times_are_recorded() -> None:
     await settle()
     rig.log.stall.set()
     await asyncio.gather(*commits)
-    assert sum(stats.write_seconds.counts) == 2, "the first, and those that waited for it"
+    assert sum(stats.write_seconds.counts) == 2, "one write for the first commit, one for the two queued commits"
     assert sum(stats.queue_seconds.counts) == 2
 
 
@@ -69,15 +69,15 @@ async def test_failed_load_is_counted() -> None:
 # -- topic deletion --
 
 
-def with_topic() -> MetadataImage:
+def image_with_offsets_topic() -> MetadataImage:
     topic = topic_image(GROUP_METADATA_TOPIC, bytes(15) + b"\x09", 4)
     return MetadataImage("cluster", {topic.name: topic}, {topic.topic_id: topic})
 
 
 async def test_deleting_offsets_topic_discards_all_groups() -> None:
     rig = GroupRig(is_started=False, initial_rebalance_delay_ms=3_000)
-    rig.coordinator._node_id = NODE_ID  # which leads the topic
-    image_with_topic, empty_image = with_topic(), MetadataImage("cluster", {}, {})
+    rig.coordinator._node_id = NODE_ID  # The leader of all partitions in the image.
+    image_with_topic, empty_image = image_with_offsets_topic(), MetadataImage("cluster", {}, {})
     rig.coordinator.publish(full_delta(image_with_topic), image_with_topic)
     assert await rig.commit("g", 5) == [ErrorCode.NONE]
     pending = rig.start(join_request("h"), 3)

@@ -38,7 +38,7 @@ class RecordingShard:
 
 
 class History:
-    """One run over one partition."""
+    """Runs a random sequence of operations and faults against one partition and checks the outcome."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -83,7 +83,7 @@ class History:
         return await self.runtime.execute(0, lambda _: self.random_result(name), is_batchable=kind < 0.75)
 
     def reject(self, shard: RecordingShard) -> CoordinatorResult[str]:
-        raise CoordinatorError("refused")
+        raise CoordinatorError("rejected")
 
     async def step(self, number: int) -> None:
         action = self.rng.random()
@@ -112,10 +112,10 @@ class History:
         assert self.shard.keys == stored
         assert len(stored) == len(set(stored))
         names = [key.split(b"/")[0] for key in stored]
-        assert names == sorted(names, key=lambda name: int(name[1:])), "first come, first written"
+        assert names == sorted(names, key=lambda name: int(name[1:])), "writes must keep arrival order"
         for name, response in self.responses.items():
             has_failed = response.exception() is not None
-            assert not (has_failed and name.encode() in names), f"{name} was refused and is in the log"
+            assert not (has_failed and name.encode() in names), f"{name} failed but is in the log"
             assert has_failed or self.write_codes.get(name.encode(), ErrorCode.NONE) is ErrorCode.NONE
 
 

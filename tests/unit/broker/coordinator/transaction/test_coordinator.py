@@ -36,7 +36,7 @@ S = TransactionState
 T0, T1, U0 = ("t", 0), ("t", 1), ("u", 0)
 
 
-async def end(
+async def end_txn(
     rig: TransactionRig, producer: ProducerIdAndEpoch, *, is_commit: bool = True, version: int = 2
 ) -> ProducerIdAndEpoch:
     return await rig.coordinator.end_transaction("x", producer, is_commit=is_commit, client_version=version)
@@ -57,14 +57,20 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
     rig = TransactionRig()
     producer = await rig.begin("x", T0, T1, U0)
     rig.partitions.stall = asyncio.Event()
-    after = await end(rig, producer, is_commit=is_commit, version=version)
+    after = await end_txn(rig, producer, is_commit=is_commit, version=version)
     assert after == ProducerIdAndEpoch(producer.producer_id, producer.epoch + (version >= 2))
     assert rig.state("x").state is (S.PREPARE_COMMIT if is_commit else S.PREPARE_ABORT)
     assert rig.coordinator.completing_count == 1
     await settle()
-    assert await raised_error_code(end(rig, producer, is_commit=is_commit, version=version)) == 51
-    assert await raised_error_code(rig.coordinator.init_producer_id("x", 1, None)) == 51
-    assert await raised_error_code(rig.coordinator.add_partitions("x", after, [TopicPartition("t", 2)])) == 51
+    assert (
+        await raised_error_code(end_txn(rig, producer, is_commit=is_commit, version=version))
+        == ErrorCode.CONCURRENT_TRANSACTIONS
+    )
+    assert await raised_error_code(rig.coordinator.init_producer_id("x", 1, None)) == ErrorCode.CONCURRENT_TRANSACTIONS
+    assert (
+        await raised_error_code(rig.coordinator.add_partitions("x", after, [TopicPartition("t", 2)]))
+        == ErrorCode.CONCURRENT_TRANSACTIONS
+    )
     rig.partitions.stall.set()
     await settle()
     for tp in (T0, T1, U0):
@@ -73,7 +79,7 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
     assert ended.state is (S.COMPLETE_COMMIT if is_commit else S.COMPLETE_ABORT)
     assert ended.producer == after
     assert rig.coordinator.completing_count == 0
-    assert await end(rig, producer, is_commit=is_commit, version=version) == after
+    assert await end_txn(rig, producer, is_commit=is_commit, version=version) == after
     assert len(rig.markers(*T0)) == 1
 
 
@@ -81,9 +87,9 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
 async def test_older_transaction_version_does_not_bump_epoch_of_v2_client(server_version: int) -> None:
     rig = TransactionRig(server_version=server_version)
     producer = await rig.begin("x", T0, version=2)
-    assert await end(rig, producer) == producer
+    assert await end_txn(rig, producer) == producer
     await settle()
-    assert await end(rig, producer) == producer
+    assert await end_txn(rig, producer) == producer
     assert (rig.state("x").producer, rig.state("x").client_version) == (producer, 0)
 
 
@@ -91,7 +97,7 @@ async def test_concurrent_end_txn_requests_write_one_marker() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
     responses = await asyncio.gather(
-        end(rig, producer), end(rig, producer), end(rig, producer, is_commit=False), return_exceptions=True
+        end_txn(rig, producer), end_txn(rig, producer), end_txn(rig, producer, is_commit=False), return_exceptions=True
     )
     assert responses[0] == ProducerIdAndEpoch(producer.producer_id, producer.epoch + 1)
     assert [type(item) for item in responses[1:]] == [ConcurrentTransactions] * 2
@@ -103,7 +109,7 @@ async def test_marker_is_retried_until_written() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0, T1)
     rig.partitions.failures[TopicPartition(*T1)] = StorageDown()
-    await end(rig, producer)
+    await end_txn(rig, producer)
     await rig.time.advance(60_000)
     assert rig.state("x").state is S.PREPARE_COMMIT
     assert rig.coordinator.retrying_count == 1
@@ -120,7 +126,7 @@ async def test_marker_for_deleted_topic_is_skipped() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0, U0)
     rig.partitions.failures[TopicPartition(*U0)] = StorageDown()
-    await end(rig, producer)
+    await end_txn(rig, producer)
     await rig.time.advance(500)
     assert rig.state("x").state is S.PREPARE_COMMIT
     del rig.topics["u"]
@@ -133,11 +139,11 @@ async def test_failed_prepare_write_leaves_transaction_ongoing() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
     rig.log.failure = StorageDown()
-    assert await raised_error_code(end(rig, producer)) == ErrorCode.NOT_COORDINATOR
+    assert await raised_error_code(end_txn(rig, producer)) == ErrorCode.NOT_COORDINATOR
     assert rig.state("x").state is S.ONGOING
     assert await raised_error_code(rig.coordinator.init_producer_id("x", 1, None)) == ErrorCode.NOT_COORDINATOR
     rig.log.failure = None
-    await end(rig, producer)
+    await end_txn(rig, producer)
     await settle()
     assert rig.markers(*T0) == [WrittenMarker(producer.producer_id, producer.epoch + 1, True, 3)]
 
@@ -147,7 +153,7 @@ async def test_failed_complete_write_is_retried(failure: Exception) -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
     rig.partitions.stall = asyncio.Event()
-    await end(rig, producer)
+    await end_txn(rig, producer)
     rig.log.failure = failure
     rig.partitions.stall.set()
     await rig.time.advance(1_000)
@@ -168,7 +174,7 @@ async def test_prepared_transaction_completes_after_crash(version: int, *, is_co
     rig = TransactionRig()
     producer = await rig.begin("x", T0, T1)
     rig.partitions.failures[TopicPartition(*T1)] = StorageDown()
-    after = await end(rig, producer, is_commit=is_commit, version=version)
+    after = await end_txn(rig, producer, is_commit=is_commit, version=version)
     await settle()
     assert len(rig.markers(*T0)) == 1
     restarted = rig.restarted()
@@ -188,7 +194,7 @@ async def test_ongoing_transaction_continues_after_crash() -> None:
     restarted = rig.restarted()
     assert restarted.state("x") == before
     await restarted.coordinator.add_partitions("x", producer, [TopicPartition(*T1)])
-    await end(restarted, producer)
+    await end_txn(restarted, producer)
     await settle()
     assert len(restarted.markers(*T0)) == len(restarted.markers(*T1)) == 1
 
@@ -202,7 +208,7 @@ async def test_producer_id_rotation_survives_crash() -> None:
         shard.transactions["x"] = rig.state("x")._replace(producer_epoch=32_766)
         producer = rig.state("x").producer
     rig.partitions.stall = asyncio.Event()
-    after = await end(rig, producer)
+    after = await end_txn(rig, producer)
     assert after.epoch == 0
     assert after.producer_id != producer.producer_id
     restarted = rig.restarted()
@@ -210,14 +216,14 @@ async def test_producer_id_rotation_survives_crash() -> None:
     await settle()
     assert restarted.state("x").producer == after
     assert restarted.markers(*T0) == [WrittenMarker(producer.producer_id, 32_767, True, 3)]
-    assert await end(restarted, producer) == after
+    assert await end_txn(restarted, producer) == after
 
 
 async def test_losing_leadership_cancels_marker_retries() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
     rig.partitions.failures[TopicPartition(*T0)] = StorageDown()
-    await end(rig, producer)
+    await end_txn(rig, producer)
     rig.coordinator.update_leadership(4, ())
     attempts = rig.partitions.attempts
     await rig.time.advance(60_000)
@@ -225,7 +231,7 @@ async def test_losing_leadership_cancels_marker_retries() -> None:
     assert rig.coordinator.completing_count == 0
     assert not rig.coordinator.is_coordinator_for("x")
     with pytest.raises(NotCoordinator):
-        await end(rig, producer)
+        await end_txn(rig, producer)
     rig.partitions.failures.clear()
     rig.coordinator.update_leadership(4, range(4))
     await settle()
@@ -236,7 +242,7 @@ async def test_write_finishing_after_unload_is_not_acknowledged() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
     rig.log.stall = asyncio.Event()
-    call = asyncio.ensure_future(end(rig, producer))
+    call = asyncio.ensure_future(end_txn(rig, producer))
     await settle()
     rig.coordinator.update_leadership(4, ())
     rig.log.stall.set()
@@ -283,14 +289,16 @@ async def test_large_log_loads_incrementally(monkeypatch: pytest.MonkeyPatch) ->
 async def test_init_aborts_ongoing_transaction_first() -> None:
     rig = TransactionRig()
     first = await rig.begin("x", T0)
-    assert await raised_error_code(rig.coordinator.init_producer_id("x", 1_000, None)) == 51
+    assert (
+        await raised_error_code(rig.coordinator.init_producer_id("x", 1_000, None)) == ErrorCode.CONCURRENT_TRANSACTIONS
+    )
     await settle()
     assert rig.state("x").state is S.COMPLETE_ABORT
     assert rig.markers(*T0) == [WrittenMarker(first.producer_id, first.epoch + 1, False, 3)]
     second = await rig.coordinator.init_producer_id("x", 1_000, None)
     assert second == ProducerIdAndEpoch(first.producer_id, first.epoch + 2)
     with pytest.raises(ProducerFenced):
-        await end(rig, first)
+        await end_txn(rig, first)
     with pytest.raises(ProducerFenced):
         await rig.coordinator.add_partitions("x", first, [TopicPartition(*T0)])
 
@@ -318,7 +326,8 @@ async def test_same_id_cannot_be_initialized_twice_in_one_batch() -> None:
     await settle()
     rig.log.stall.set()
     responses = await asyncio.gather(*requests, return_exceptions=True)
-    # The first gets its own batch and is fenced by the second. The third conflicts with the second's pending write.
+    # The first request is written alone, and the second then fences its producer. The third request fails because the
+    # write of the second is still pending.
     assert [type(item).__name__ for item in responses] == [
         "ProducerIdAndEpoch",
         "ProducerIdAndEpoch",
@@ -364,7 +373,7 @@ async def test_timed_out_transaction_is_aborted_and_producer_fenced(server_versi
     for tp in (T0, T1):
         assert rig.markers(*tp) == [WrittenMarker(producer.producer_id, producer.epoch + 1, False, 3)]
     with pytest.raises(ProducerFenced):
-        await end(rig, producer, version=0)
+        await end_txn(rig, producer, version=0)
     with pytest.raises(ProducerFenced):
         await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T0)])
 

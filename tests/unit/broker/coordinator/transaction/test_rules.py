@@ -1,4 +1,8 @@
-"""Each request in each transaction state, with (v2) and without (v1) per-transaction epoch bumps."""
+"""Each request in each transaction state, with (v2) and without (v1) per-transaction epoch bumps.
+
+Numeric outcomes are Kafka error codes: 48 is INVALID_TXN_STATE, 49 is INVALID_PRODUCER_ID_MAPPING, 51 is
+CONCURRENT_TRANSACTIONS and 90 is PRODUCER_FENCED.
+"""
 
 from __future__ import annotations
 
@@ -191,7 +195,7 @@ def test_epoch_overflow_rotates_producer_id_and_allows_retry(*, is_commit: bool)
         before, producer, is_commit=is_commit, client_version=2, context=make_context(before, new_id=900)
     )
     assert after is not None
-    # The markers still carry the old id, at the epoch that no producer ever has.
+    # The markers carry the old producer id with epoch 32767, which is reserved for fencing.
     assert after.producer == ProducerIdAndEpoch(PID, 32_767)
     assert producer_after_completion(after) == ProducerIdAndEpoch(900, 0)
     ended = prepare_complete(after, now_ms=NOW)

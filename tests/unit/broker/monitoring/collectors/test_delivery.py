@@ -1,4 +1,8 @@
-"""Scheduled delivery metrics and the lifetime of their series."""
+"""Scheduled delivery metrics and the lifetime of their series.
+
+Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hides a record from consumers until the time
+in its timestamp. Hidden records are called pending, and the delivery watermark is the first pending offset.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ PARTITION_METRICS = (
     "odradek_delivery_pending_records",
     "odradek_delivery_next_timestamp_seconds",
 )
-LATENESS = "odradek_delivery_activation_lateness_seconds"
+DELIVERY_DELAY_METRIC = "odradek_delivery_activation_lateness_seconds"
 
 
 def delivery_values(exported: MetricsHarness, topic: str = "later") -> list[float | None]:
@@ -74,12 +78,12 @@ def test_series_follow_delivery_mode_changes(exported: MetricsHarness) -> None:
     assert delivery_values(exported) == [0, 1, (NOW_MS + 5_000 + CLOCK_UNCERTAINTY_MS) / 1000]
 
 
-def test_lateness_is_recorded_for_pending_batches(exported: MetricsHarness) -> None:
+def test_delivery_delay_is_recorded_when_pending_batch_becomes_visible(exported: MetricsHarness) -> None:
     exported.create_scheduled_topic(-CLOCK_UNCERTAINTY_MS, 0, 5_000)
     advance_ms(exported, CLOCK_UNCERTAINTY_MS)
-    assert exported.value(f"{LATENESS}_count") == 1
-    assert exported.value(f"{LATENESS}_bucket", le="0.005") == 1
-    assert exported.value(f"{LATENESS}_bucket", le="30.0") == 1
+    assert exported.value(f"{DELIVERY_DELAY_METRIC}_count") == 1
+    assert exported.value(f"{DELIVERY_DELAY_METRIC}_bucket", le="0.005") == 1
+    assert exported.value(f"{DELIVERY_DELAY_METRIC}_bucket", le="30.0") == 1
 
 
 def test_wakeups_counted_only_with_scheduled_topics(exported: MetricsHarness) -> None:
@@ -99,9 +103,9 @@ def test_delivery_metrics_can_be_disabled(exported: MetricsHarness) -> None:
     exported.create_scheduled_topic(5_000)
     exported.config = MetricsConfig(per_partition=False)
     assert delivery_values(exported) == [None, None, None]
-    assert exported.value(f"{LATENESS}_count") == 0
+    assert exported.value(f"{DELIVERY_DELAY_METRIC}_count") == 0
     exported.config = MetricsConfig(families=("jmx", "kafka_exporter"))
-    assert exported.value(f"{LATENESS}_count") is None
+    assert exported.value(f"{DELIVERY_DELAY_METRIC}_count") is None
 
 
 def test_current_offset_stops_at_delivery_watermark(exported: MetricsHarness) -> None:

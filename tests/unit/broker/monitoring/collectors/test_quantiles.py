@@ -30,9 +30,9 @@ def test_empty_histogram_returns_nan() -> None:
     assert math.isnan(estimate_quantile(0.5, (1.0,), (0, 0)))
 
 
-def test_zero_observations_rank_first() -> None:
-    assert estimate_quantile(0.5, (1.0,), (5, 0), zeros=5) == 0.0
-    assert estimate_quantile(0.75, (1.0,), (5, 0), zeros=5) == 0.5
+def test_zero_duration_observations_sort_before_first_bucket() -> None:
+    assert estimate_quantile(0.5, (1.0,), (5, 0), zero_count=5) == 0.0
+    assert estimate_quantile(0.75, (1.0,), (5, 0), zero_count=5) == 0.5
 
 
 def observe_many(histogram: Histogram, seconds: float, count: int) -> None:

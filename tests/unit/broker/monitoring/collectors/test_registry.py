@@ -38,7 +38,7 @@ def test_names_are_legal_and_counters_end_in_total(exported: MetricsHarness) -> 
     }
     for metric in METRICS:
         assert re.fullmatch(r"(kafka|odradek)_[a-z0-9_]+", metric.name)
-        assert not metric.name.endswith("_total"), "the exporter adds it"
+        assert not metric.name.endswith("_total"), "the _total suffix is added during rendering"
         expected = f"{metric.name}_bucket" if metric.kind is MetricType.HISTOGRAM else metric.exported_name
         assert expected in names
 

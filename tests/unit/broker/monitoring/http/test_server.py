@@ -26,7 +26,7 @@ from odradek.broker.monitoring.http.server import (
 from odradek.broker.monitoring.metrics.endpoint import accepts_gzip, gzip_compress
 from odradek.broker.monitoring.metrics.prometheus_adapter import negotiate_format
 
-LARGE = bytes(16 * 1024 * 1024)
+LARGE_BODY = bytes(16 * 1024 * 1024)
 """Larger than the kernel's socket buffers."""
 TIMEOUT_S = 30.0
 
@@ -58,20 +58,20 @@ class HttpHarness:
     def __init__(self) -> None:
         registry = CollectorRegistry()
         Gauge("some_gauge", "A number", registry=registry).set(7)
-        self.reason = ""
+        self.not_ready_reason = ""
         routes = {
-            **health_routes(self.scrape, lambda: self.reason),
+            **health_routes(self.scrape, lambda: self.not_ready_reason),
             "/": self.echo,
             "/under/": self.echo,
             "/broken": self.fail,
-            "/held": self.hold,
+            "/held": self.respond_when_allowed,
             "/large": self.respond_large,
         }
         self.server = HttpServer(routes, NOT_FOUND_HINT)
         self.registry = registry
         self.port = 0
         self.may_respond = asyncio.Event()
-        self.arrived: asyncio.Queue[str] = asyncio.Queue()
+        self.received_paths: asyncio.Queue[str] = asyncio.Queue()
 
     async def scrape(self, accept: str, accept_encoding: str) -> tuple[str, bytes, bool]:
         exposition_format = negotiate_format(accept)
@@ -85,14 +85,14 @@ class HttpHarness:
     async def fail(self, request: HttpRequest) -> HttpResponse:
         raise ValueError("internal detail")
 
-    async def hold(self, request: HttpRequest) -> HttpResponse:
-        self.arrived.put_nowait(request.path)
+    async def respond_when_allowed(self, request: HttpRequest) -> HttpResponse:
+        self.received_paths.put_nowait(request.path)
         await self.may_respond.wait()
         return text_response("released")
 
     async def respond_large(self, request: HttpRequest) -> HttpResponse:
-        self.arrived.put_nowait(request.path)
-        return HttpResponse("200 OK", "application/octet-stream", LARGE)
+        self.received_paths.put_nowait(request.path)
+        return HttpResponse("200 OK", "application/octet-stream", LARGE_BODY)
 
     async def send(self, request: bytes) -> tuple[bytes, dict[bytes, bytes], bytes]:
         """Send raw bytes and return the status line, headers and body."""
@@ -153,11 +153,11 @@ async def test_invalid_format_version_is_tolerated(harness: HttpHarness, version
 
 
 async def test_healthz_succeeds_while_readyz_reports_reason(harness: HttpHarness) -> None:
-    harness.reason = "log recovery"
+    harness.not_ready_reason = "log recovery"
     assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
     status, _, body = await harness.get("/readyz")
     assert (status, body) == (b"HTTP/1.1 503 Service Unavailable", b"not ready: log recovery\n")
-    harness.reason = ""
+    harness.not_ready_reason = ""
     status, _, body = await harness.get("/readyz")
     assert (status, body) == (b"HTTP/1.1 200 OK", b"ready\n")
 
@@ -243,7 +243,7 @@ async def test_connection_limit_rejects_new_client_when_all_are_busy(harness: Ht
     harness.may_respond.clear()
     requests = [asyncio.ensure_future(harness.get("/held")) for _ in range(MAX_CONNECTIONS)]
     for _ in requests:
-        await harness.arrived.get()
+        await harness.received_paths.get()
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
     assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
     writer.close()
@@ -261,11 +261,11 @@ async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, mon
 async def test_stalled_client_is_dropped_at_unsent_bytes_limit(
     harness: HttpHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "MAX_UNSENT_BYTES", len(LARGE))
+    monkeypatch.setattr(server, "MAX_UNSENT_BYTES", len(LARGE_BODY))
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # older, but has no unsent bytes
     with connect_stalled_client(harness.port) as first, connect_stalled_client(harness.port) as second:
         first.sendall(b"GET /large HTTP/1.1\r\n\r\n")
-        await harness.arrived.get()
+        await harness.received_paths.get()
         second.sendall(b"GET /large HTTP/1.1\r\n\r\n")
         await wait_for_reset(first)
         assert not second.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -301,7 +301,7 @@ async def test_close_cancels_running_handler_without_logging(
     harness: HttpHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     request = asyncio.ensure_future(harness.get("/held"))
-    await harness.arrived.get()
+    await harness.received_paths.get()
     await harness.server.close()
     assert await request == (b"", {}, b"")
     assert not caplog.records
@@ -313,7 +313,7 @@ async def test_silent_client_is_dropped_after_timeout(harness: HttpHarness, monk
 
 
 async def test_large_response_is_sent_completely(harness: HttpHarness) -> None:
-    assert (await harness.get("/large"))[2] == LARGE
+    assert (await harness.get("/large"))[2] == LARGE_BODY
 
 
 @pytest.mark.parametrize("is_half_close", [True, False])
@@ -324,7 +324,7 @@ async def test_client_may_close_while_handler_runs(
     await harness.get("/healthz")  # each round trip lets the server process the previous step
     writer.write(b"GET /held HTTP/1.0\r\n\r\n")
     (writer.write_eof if is_half_close else writer.close)()
-    await harness.arrived.get()
+    await harness.received_paths.get()
     await harness.get("/healthz")
     harness.may_respond.set()
     await harness.get("/healthz")

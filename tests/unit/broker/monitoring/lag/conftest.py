@@ -29,7 +29,7 @@ class LagHarness:
         self.host = host
         self.groups: dict[str, Any] = {}
         self.offsets = OffsetMetadataManager()
-        self.monitor = LagMonitor(host.manager, host.pools, host.clock)
+        self.monitor = LagMonitor(host.manager, host.executors, host.clock)
         self.shard: GroupCoordinatorShard = SimpleNamespace(  # type: ignore[assignment]
             all_groups=lambda: iter(self.groups.values()), offsets=self.offsets
         )
@@ -69,9 +69,9 @@ def _values_by_partition(snapshot: LagSnapshot, column: Sequence[N | None]) -> d
 
 @pytest.fixture
 async def harness(tmp_path: Path) -> AsyncIterator[LagHarness]:
-    host = PartitionHost(tmp_path, pools=Executors())
+    host = PartitionHost(tmp_path, executors=Executors())
     harness = LagHarness(host)
     yield harness
     await harness.monitor.close()
-    host.pools.close()
+    host.executors.close()
     host.logs.close(clean=False)

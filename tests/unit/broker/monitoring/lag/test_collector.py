@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-import odradek.broker.monitoring.lag.collector as look_module
+from odradek.broker.monitoring.lag import collector as collector_module
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.config.views import LogConfig
@@ -69,7 +69,7 @@ async def test_lag_stops_at_delivery_watermark(harness: LagHarness) -> None:
     harness.commit("g", "t", 8)
     harness.advance_seconds(9.75)
     assert await harness.lags() == {LABELS: 2}
-    assert await harness.time_lags() == {LABELS: 70.0}  # only known to have appeared after the first refresh
+    assert await harness.time_lags() == {LABELS: 70.0}  # measured from the last refresh that did not see it
 
 
 async def test_commit_beyond_end_gives_negative_lag_and_zero_time_lag(harness: LagHarness) -> None:
@@ -182,7 +182,7 @@ async def test_log_append_time_gives_exact_time_lag(harness: LagHarness) -> None
     assert await harness.time_lags() == {LABELS: 12.5}
 
 
-async def test_time_lag_in_sealed_segments(harness: LagHarness) -> None:
+async def test_time_lag_in_inactive_segments(harness: LagHarness) -> None:
     harness.host.create("t", config=LogConfig(segment_bytes=1000, index_interval_bytes=200))
     for _ in range(100):
         harness.produce("t", 3)
@@ -212,7 +212,7 @@ async def test_open_transaction_counts_towards_lag(harness: LagHarness) -> None:
 async def test_omitted_partitions_count_in_sums_and_maxima(
     harness: LagHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(look_module, "MAX_SERIES", 3)
+    monkeypatch.setattr(collector_module, "MAX_SERIES", 3)
     harness.host.create("t", partitions=5)
     for partition in range(5):
         harness.produce("t", partition + 1, partition=partition)
@@ -226,7 +226,7 @@ async def test_omitted_partitions_count_in_sums_and_maxima(
 
 
 async def test_topic_series_are_limited(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(look_module, "MAX_SERIES", 2)
+    monkeypatch.setattr(collector_module, "MAX_SERIES", 2)
     for topic in "tuvw":
         harness.host.create(topic)
         harness.produce(topic)
@@ -236,7 +236,7 @@ async def test_topic_series_are_limited(harness: LagHarness, monkeypatch: pytest
 
 
 async def test_group_limit_prefers_groups_with_members(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(look_module, "MAX_GROUPS", 2)
+    monkeypatch.setattr(collector_module, "MAX_GROUPS", 2)
     harness.host.create("t")
     for group in "abcd":
         harness.commit(group, "t", 0)
@@ -248,7 +248,7 @@ async def test_group_limit_prefers_groups_with_members(harness: LagHarness, monk
     assert sum(snapshot.group_counts.values()) == 4
 
 
-async def test_concurrent_refreshes_share_one_collection(harness: LagHarness) -> None:
+async def test_concurrent_refreshes_compute_lag_once(harness: LagHarness) -> None:
     harness.host.create("t")
     harness.produce("t")
     harness.commit("g", "t", 0)
@@ -272,7 +272,7 @@ async def test_concurrent_refreshes_share_one_collection(harness: LagHarness) ->
 async def test_refresh_tolerates_concurrent_group_changes(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     harness.host.create("t", partitions=4)
     harness.host.create("u")
-    monkeypatch.setattr(look_module, "PARTITIONS_PER_YIELD", 1)
+    monkeypatch.setattr(collector_module, "PARTITIONS_PER_YIELD", 1)
     for group in "abc":
         for partition in range(4):
             harness.commit(group, "t", 0, partition=partition)

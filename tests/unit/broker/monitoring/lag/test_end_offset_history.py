@@ -37,18 +37,18 @@ def test_bounds_stay_valid_after_downsampling(steps: list[tuple[int, int]], offs
         end, now_ms = end + offset_delta, now_ms + elapsed_ms
         history.record(end, now_ms)
         observations.append((end, now_ms))
-    after_ms, before_ms = history.append_time_bounds(offset)
-    exact_after = max((ms for end, ms in observations if end <= offset), default=None)
-    exact_before = min((ms for end, ms in observations if end > offset), default=None)
+    earliest_ms, latest_ms = history.append_time_bounds(offset)
+    exact_earliest_ms = max((ms for end, ms in observations if end <= offset), default=None)
+    exact_latest_ms = min((ms for end, ms in observations if end > offset), default=None)
     assert len(history) <= MAX_HISTORY_ENTRIES
-    if exact_after is None:
-        assert after_ms is None
+    if exact_earliest_ms is None:
+        assert earliest_ms is None
     else:
-        assert after_ms is None or after_ms <= exact_after
-    if exact_before is None:
-        assert before_ms is None
+        assert earliest_ms is None or earliest_ms <= exact_earliest_ms
+    if exact_latest_ms is None:
+        assert latest_ms is None
     else:
-        assert before_ms is not None and before_ms >= exact_before
+        assert latest_ms is not None and latest_ms >= exact_latest_ms
 
 
 def test_newest_half_is_not_downsampled() -> None:
@@ -57,6 +57,6 @@ def test_newest_half_is_not_downsampled() -> None:
         history.record(number, number * 1000)
     for offset in range(9_970, 9_999):
         assert history.append_time_bounds(offset) == (offset * 1000, offset * 1000 + 1000)
-    after_ms, before_ms = history.append_time_bounds(5_000)
-    assert after_ms is None or after_ms <= 5_000_000
-    assert before_ms is not None and before_ms > 5_000_000
+    earliest_ms, latest_ms = history.append_time_bounds(5_000)
+    assert earliest_ms is None or earliest_ms <= 5_000_000
+    assert latest_ms is not None and latest_ms > 5_000_000

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-import odradek.broker.monitoring.lag.monitor as watch_module
-import odradek.broker.monitoring.lag.timestamps as record_times_module
+from odradek.broker.monitoring.lag import timestamps as timestamps_module, monitor as monitor_module
 from odradek.broker.monitoring.lag.timestamps import TIMESTAMP_UNAVAILABLE, PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.errors import StorageFailure
@@ -18,21 +17,21 @@ from tests.support.partition_host import NOW_MS
 from tests.unit.broker.monitoring.lag.conftest import LagHarness
 
 
-class CountingPools:
+class RecordingExecutors:
     """Forwards executor calls and records the offsets they look up."""
 
-    def __init__(self, pools: Executors) -> None:
-        self._pools = pools
-        self.looked_up: list[int] = []
-        self.gate: asyncio.Event | None = None
+    def __init__(self, executors: Executors) -> None:
+        self._executors = executors
+        self.looked_up_offsets: list[int] = []
+        self.resume_event: asyncio.Event | None = None
 
     async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
-        if self.gate is not None:
-            await self.gate.wait()
+        if self.resume_event is not None:
+            await self.resume_event.wait()
         assert isinstance(call, partial)
         for plan in call.args[0]:
-            self.looked_up += [lookup.offset for lookup in plan._targets]
-        return await self._pools.run_io(log_dir, call)
+            self.looked_up_offsets += [lookup.offset for lookup in plan._targets]
+        return await self._executors.run_io(log_dir, call)
 
 
 class TimestampRequester:
@@ -40,19 +39,19 @@ class TimestampRequester:
 
     def __init__(self, harness: LagHarness) -> None:
         self.failures: list[StorageFailure] = []
-        self.pools = CountingPools(harness.host.pools)
-        self.cache = RecordTimestampCache(self.pools, harness.host.clock.monotonic_ns, self.failures.append)  # type: ignore[arg-type]
+        self.executors = RecordingExecutors(harness.host.executors)
+        self.cache = RecordTimestampCache(self.executors, harness.host.clock.monotonic_ns, self.failures.append)  # type: ignore[arg-type]
         self.partition = harness.host.create("t")
         for _ in range(20):
             harness.produce("t")
             harness.advance_seconds(1)
 
     async def request(self, *offsets: int, timeout_seconds: float = 5.0) -> list[int | None]:
-        self.cache.begin_collection()
+        self.cache.begin_refresh()
         timestamps = self.cache.for_partition(self.partition)
         for offset in offsets:
             timestamps.request(offset)
-        await self.cache.end_collection(partial(asyncio.sleep, 0))
+        await self.cache.end_refresh(partial(asyncio.sleep, 0))
         await self.cache.wait_for_lookups(timeout_seconds)
         return [timestamps.get_timestamp(offset) for offset in offsets]
 
@@ -66,32 +65,32 @@ async def test_offset_stays_cached_while_requested(requester: TimestampRequester
     assert await requester.request(3, 5, 3) == [NOW_MS + 3000, NOW_MS + 5000, NOW_MS + 3000]
     await requester.request(3, 5)
     await requester.request(5, 7)
-    assert requester.pools.looked_up == [3, 5, 7]
+    assert requester.executors.looked_up_offsets == [3, 5, 7]
     await requester.request(3)
-    assert requester.pools.looked_up == [3, 5, 7, 3], "evicted by the previous collection"
+    assert requester.executors.looked_up_offsets == [3, 5, 7, 3], "evicted by the previous refresh"
 
 
 async def test_lookups_run_in_chunks(requester: TimestampRequester, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(record_times_module, "OFFSETS_PER_CHUNK", 3)
-    monkeypatch.setattr(record_times_module, "PAUSE_FACTOR", 0)
+    monkeypatch.setattr(timestamps_module, "OFFSETS_PER_CHUNK", 3)
+    monkeypatch.setattr(timestamps_module, "PAUSE_FACTOR", 0)
     assert await requester.request(*range(20)) == [NOW_MS + 1000 * offset for offset in range(20)]
 
 
-async def test_slow_lookup_completes_in_later_collection(requester: TimestampRequester) -> None:
-    requester.pools.gate = asyncio.Event()
+async def test_slow_lookup_completes_in_later_refresh(requester: TimestampRequester) -> None:
+    requester.executors.resume_event = asyncio.Event()
     assert await requester.request(3, timeout_seconds=0) == [None]
     assert await requester.request(3, 4, timeout_seconds=0) == [None, None]
-    requester.pools.gate.set()
+    requester.executors.resume_event.set()
     assert await requester.request(3, 4) == [NOW_MS + 3000, NOW_MS + 4000]
 
 
 async def test_result_is_discarded_after_concurrent_truncation(
     requester: TimestampRequester, harness: LagHarness
 ) -> None:
-    requester.pools.gate = asyncio.Event()
+    requester.executors.resume_event = asyncio.Event()
     await requester.request(3, timeout_seconds=0)
     requester.partition.log.truncate_to(2)
-    requester.pools.gate.set()
+    requester.executors.resume_event.set()
     await requester.cache.wait_for_lookups(5)
     harness.produce("t", 4)
     assert await requester.request(3) == [NOW_MS + 20_000]
@@ -104,14 +103,14 @@ async def test_io_error_is_reported_and_corruption_is_not_retried(
     log._state.segments.active.log.open().write_at(bytes(16), 0)
     assert await requester.request(3) == [None]
     assert await requester.request(3) == [None]
-    assert requester.pools.looked_up == [3]
+    assert requester.executors.looked_up_offsets == [3]
     assert requester.failures == []
 
-    def fails(*_args: Any, **_options: Any) -> Any:
+    def raise_io_error(*_args: Any, **_options: Any) -> Any:
         raise OSError(5, "bad disk")
 
     log._state.segments.active.release_files()
-    monkeypatch.setattr(type(log._state.fs), "open", fails)
+    monkeypatch.setattr(type(log._state.fs), "open", raise_io_error)
     assert await requester.request(4) == [None]
     assert [failure.path for failure in requester.failures] == [log.path]
 
@@ -130,7 +129,7 @@ async def test_history_gives_estimate_while_lookup_is_pending(
     await harness.refresh()
     harness.advance_seconds(10)
     harness.produce("t")
-    monkeypatch.setattr(watch_module, "LOOKUP_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr(monitor_module, "LOOKUP_TIMEOUT_SECONDS", 0)
     assert await harness.time_lags() == {("g", "t", "0"): 5.0}
     assert harness.monitor._timestamp_cache is not None
     await harness.monitor._timestamp_cache.wait_for_lookups(5)
@@ -141,14 +140,14 @@ async def test_previous_timestamp_is_used_while_lookup_is_pending(
     requester: TimestampRequester, harness: LagHarness
 ) -> None:
     await requester.request(3, 9)
-    requester.pools.gate = asyncio.Event()
+    requester.executors.resume_event = asyncio.Event()
     await requester.request(12, timeout_seconds=0)
     timestamps = requester.cache.for_partition(requester.partition)
     assert timestamps.get_timestamp(12) is None
     assert timestamps.estimate_append_time_ms(12) == NOW_MS + 9000
     assert timestamps.estimate_append_time_ms(8) == NOW_MS + 3000
     assert timestamps.estimate_append_time_ms(2) is None
-    requester.pools.gate.set()
+    requester.executors.resume_event.set()
     await requester.cache.wait_for_lookups(5)
     assert timestamps.estimate_append_time_ms(12) == NOW_MS + 12_000
 

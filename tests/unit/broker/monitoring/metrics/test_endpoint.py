@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
-from prometheus_client.parser import text_string_to_metric_families as parse_plain
+from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
 from odradek.broker.monitoring.metrics.catalog import custom, jmx
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, accepts_gzip
@@ -52,7 +52,7 @@ async def test_sources_read_on_every_scrape_and_library_imported_once() -> None:
     assert harness.executor_calls.count("_import_adapter") == 1
 
 
-@pytest.mark.parametrize(("accept", "parse"), [("", parse_plain), (OPENMETRICS, parse_openmetrics)])
+@pytest.mark.parametrize(("accept", "parse"), [("", parse_prometheus), (OPENMETRICS, parse_openmetrics)])
 async def test_response_parses_and_includes_process_metrics(accept: str, parse: Callable[[str], Any]) -> None:
     harness = EndpointHarness(scalar_source(custom.REJECTED_FRAMES, lambda: 1))
     _, body, _ = await harness.endpoint.scrape(accept)

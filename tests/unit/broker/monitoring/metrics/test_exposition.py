@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from prometheus_client.exposition import generate_latest as plain_text
+from prometheus_client.exposition import generate_latest as prometheus_text
 from prometheus_client.openmetrics.exposition import generate_latest as openmetrics_text
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
-from prometheus_client.parser import text_string_to_metric_families as parse_plain
+from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
 from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricFamily, MetricType
 from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format_value, render_exposition
@@ -25,12 +25,12 @@ from tests.support.prometheus import build_registry
 CONFIG = MetricsConfig()
 COUNTER = Metric(MetricFamily.ODRADEK, "c", MetricType.COUNTER, 'A "help" with \\ and \n in it', ("a", "b"))
 GAUGE = Metric(MetricFamily.JMX, "g", MetricType.GAUGE, "Another", ("a", "b"))
-OTHER = Metric(MetricFamily.KAFKA_EXPORTER, "h", MetricType.GAUGE, "A third", ("a", "b"))
+OTHER_GAUGE = Metric(MetricFamily.KAFKA_EXPORTER, "h", MetricType.GAUGE, "A third", ("a", "b"))
 HISTOGRAM = Metric(MetricFamily.ODRADEK, "s", MetricType.HISTOGRAM, "Seconds", ("a",))
 
 
 def parse_families(text: str, parse: Callable[[str], Any]) -> list[Any]:
-    """Return all families with their samples, NaN made comparable."""
+    """Parse the metric families. Sample values are returned as strings so that NaN compares equal to NaN."""
     return [
         (
             family.name,
@@ -54,7 +54,9 @@ def assert_matches_library(sources: list[AnySource]) -> None:
     sources = [freeze(source) for source in sources]
     registry = build_registry(sources, lambda: CONFIG)
     rendered = "".join(render_exposition(sources, CONFIG, is_openmetrics=False))
-    assert parse_families(rendered, parse_plain) == parse_families(plain_text(registry).decode(), parse_plain)
+    assert parse_families(rendered, parse_prometheus) == parse_families(
+        prometheus_text(registry).decode(), parse_prometheus
+    )
     rendered = "".join(render_exposition(sources, CONFIG, is_openmetrics=True)) + "# EOF\n"
     assert parse_families(rendered, parse_openmetrics) == parse_families(
         openmetrics_text(registry).decode(), parse_openmetrics
@@ -76,13 +78,13 @@ def test_arbitrary_labels_and_values_match_library(rows: dict[tuple[str, str], t
     lines = [*rows.items(), None]
     counter_samples = [(labels, abs(numbers[0])) for labels, numbers in rows.items() if not math.isnan(numbers[0])]
     assert_matches_library(
-        [MetricSource(COUNTER, lambda: [None, *counter_samples]), TableSource((GAUGE, OTHER), lambda: lines)]
+        [MetricSource(COUNTER, lambda: [None, *counter_samples]), TableSource((GAUGE, OTHER_GAUGE), lambda: lines)]
     )
 
 
 @given(st.lists(st.floats(0, 100), max_size=5))
 @settings(max_examples=50, deadline=None)
-def test_histograms(seconds: list[float]) -> None:
+def test_histograms_match_library(seconds: list[float]) -> None:
     histogram = Histogram()
     for observed in seconds:
         histogram.observe(observed)
@@ -100,7 +102,9 @@ def test_lone_surrogate_is_replaced() -> None:
 def test_chunk_size_is_bounded(count: int) -> None:
     rows = [((str(index), ""), (index, index)) for index in range(count)]
     source = MetricSource(COUNTER, lambda: [(labels, numbers[0]) for labels, numbers in rows])
-    chunks = list(render_exposition([source, TableSource((GAUGE, OTHER), lambda: rows)], CONFIG, is_openmetrics=False))
+    chunks = list(
+        render_exposition([source, TableSource((GAUGE, OTHER_GAUGE), lambda: rows)], CONFIG, is_openmetrics=False)
+    )
     assert max(chunk.count("\n") for chunk in chunks) <= 10 * LINES_PER_CHUNK
     assert "".join(chunks).count("{") == 3 * count
 
@@ -115,7 +119,9 @@ def test_renderer_yields_when_source_emits_none() -> None:
             yield None
         yield (("", ""), (1, 2))
 
-    seen = [read_count for _ in render_exposition([TableSource((GAUGE, OTHER), lines)], CONFIG, is_openmetrics=False)]
+    seen = [
+        read_count for _ in render_exposition([TableSource((GAUGE, OTHER_GAUGE), lines)], CONFIG, is_openmetrics=False)
+    ]
     assert seen[:5] == [1, 2, 3, 4, 5]
 
 
@@ -123,9 +129,9 @@ def test_renderer_yields_when_source_emits_none() -> None:
     ("families", "shown"), [(("jmx",), "g"), (("kafka_exporter",), "h"), (("jmx", "kafka_exporter"), "gh"), ((), "")]
 )
 def test_table_renders_only_enabled_metrics(families: tuple[str, ...], shown: str) -> None:
-    table = TableSource((GAUGE, OTHER), lambda: [(("x", "y"), (1, 2))])
+    table = TableSource((GAUGE, OTHER_GAUGE), lambda: [(("x", "y"), (1, 2))])
     text = "".join(render_exposition([table], MetricsConfig(families), is_openmetrics=False))
-    assert [family.name for family in parse_plain(text)] == list(shown)
+    assert [family.name for family in parse_prometheus(text)] == list(shown)
 
 
 def test_values_keep_full_precision() -> None:

@@ -16,7 +16,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.monitoring.status.pagination import ROWS_PER_PAGE
-from odradek.broker.monitoring.status.readers.activity import MAX_MOVES
+from odradek.broker.monitoring.status.readers.activity import MAX_SHOWN_LOG_DIR_MOVES
 from odradek.broker.monitoring.status.readers.groups import MAX_MEMBERS
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
@@ -24,8 +24,8 @@ from odradek.storage.errors import StorageFailure
 from tests.support.partition_host import NOW_MS, OTHER_ID
 from tests.support.status import StatusHarness, fake_move
 
-HOSTILE = "</td><script>alert('x')</script><img src=x onerror=alert(1)>\"&"
-VOID = {"meta", "link", "input", "img"}
+XSS_PAYLOAD = "</td><script>alert('x')</script><img src=x onerror=alert(1)>\"&"
+VOID_ELEMENTS = {"meta", "link", "input", "img"}
 
 
 class ParsedPage(HTMLParser):
@@ -33,20 +33,20 @@ class ParsedPage(HTMLParser):
 
     def __init__(self, text: str) -> None:
         super().__init__()
-        self.open: list[str] = []
+        self.open_tags: list[str] = []
         self.elements: list[tuple[str, dict[str, str | None]]] = []
         self.texts: list[str] = []
         self.feed(text)
         self.close()
-        assert not self.open
+        assert not self.open_tags
 
     def handle_starttag(self, tag: str, attributes: Any) -> None:
         self.elements.append((tag, dict(attributes)))
-        if tag not in VOID:
-            self.open.append(tag)
+        if tag not in VOID_ELEMENTS:
+            self.open_tags.append(tag)
 
     def handle_endtag(self, tag: str) -> None:
-        assert self.open.pop() == tag
+        assert self.open_tags.pop() == tag
 
     def handle_data(self, data: str) -> None:
         self.texts.append(data)
@@ -55,11 +55,11 @@ class ParsedPage(HTMLParser):
     def text(self) -> str:
         return " ".join(" ".join(self.texts).split())
 
-    def all(self, tag: str) -> list[dict[str, str | None]]:
+    def find_all(self, tag: str) -> list[dict[str, str | None]]:
         return [attributes for name, attributes in self.elements if name == tag]
 
     def links(self) -> set[str | None]:
-        return {attributes["href"] for attributes in self.all("a")}
+        return {attributes["href"] for attributes in self.find_all("a")}
 
 
 @pytest.fixture
@@ -107,10 +107,10 @@ async def test_overview_shows_all_sections(harness: StatusHarness) -> None:
         "3 open connections, event loop utilization 0 %",
     ):
         assert text in document.text
-    labels = [attributes["aria-label"] for attributes in document.all("progress")]
+    labels = [attributes["aria-label"] for attributes in document.find_all("progress")]
     assert "25\u00a0% of t-0 copied" in labels
     assert "Retention: 50\u00a0% done" in labels
-    assert len([svg for svg in document.all("svg") if svg.get("role") == "img"]) == 5
+    assert len([svg for svg in document.find_all("svg") if svg.get("role") == "img"]) == 5
 
 
 @pytest.mark.parametrize("path", ["/", "/topics", "/groups", "/topics/orders", "/groups/g"])
@@ -118,47 +118,49 @@ async def test_pages_have_accessible_structure(harness: StatusHarness, path: str
     harness.host.create("orders")
     harness.groups.add(ConsumerGroup("g"), {"orders": {0: 0}})
     document = await get_page(harness, path)
-    assert document.all("html") == [{"lang": "en"}]
-    assert [len(document.all(tag)) for tag in ("h1", "main", "header", "footer", "title")] == [
+    assert document.find_all("html") == [{"lang": "en"}]
+    assert [len(document.find_all(tag)) for tag in ("h1", "main", "header", "footer", "title")] == [
         1,
         1,
         1,
         1,
-        1 + len([svg for svg in document.all("svg") if svg.get("role") == "img"]),
+        1 + len([svg for svg in document.find_all("svg") if svg.get("role") == "img"]),
     ]
     assert (
         document.elements[next(i for i, (tag, _) in enumerate(document.elements) if tag == "a")][1]["href"] == "#main"
     )
-    assert len(document.all("caption")) == len(document.all("table")) > 0
-    assert all("scope" in head for head in document.all("th"))
+    assert len(document.find_all("caption")) == len(document.find_all("table")) > 0
+    assert all("scope" in head for head in document.find_all("th"))
     identifiers = [attributes["id"] for _, attributes in document.elements if "id" in attributes]
     assert len(identifiers) == len(set(identifiers))
     referenced_ids = {
         attributes[key] for _, attributes in document.elements for key in ("aria-labelledby",) if key in attributes
     }
     assert referenced_ids <= set(identifiers)
-    assert {attributes.get("for") for attributes in document.all("label")} <= set(identifiers)
+    assert {attributes.get("for") for attributes in document.find_all("label")} <= set(identifiers)
 
 
 async def test_no_external_or_inline_resources(harness: StatusHarness) -> None:
     response = await get(harness, "/")
-    assert "default-src 'none'" in response.content_policy
-    assert "unsafe" not in response.content_policy
+    assert "default-src 'none'" in response.content_security_policy
+    assert "unsafe" not in response.content_security_policy
     document = ParsedPage(response.body.decode())
     sources = [attributes.get("src") or attributes.get("href") for _, attributes in document.elements]
     assert all(source is None or source.startswith(("/", "#", "?")) for source in sources)
     for tag, attributes in document.elements:
         assert tag != "style"
         assert not any(name == "style" or name.startswith("on") for name in attributes)
-    assert document.all("script") == [{"src": "/live.js", "defer": None}]
+    assert document.find_all("script") == [{"src": "/live.js", "defer": None}]
 
 
 async def test_client_supplied_names_are_escaped(harness: StatusHarness) -> None:
-    group = ConsumerGroup(HOSTILE)
-    group.members["m"] = ConsumerGroupMember(f"m{HOSTILE}", f"i{HOSTILE}", client_id=HOSTILE, client_host=HOSTILE)
-    harness.groups.add(group, {HOSTILE: {0: 1}})
-    logging.getLogger("odradek.broker.x").error("refused client=%s", HOSTILE)
-    harness.moves.append(fake_move(harness.host, last_error=HOSTILE))
+    group = ConsumerGroup(XSS_PAYLOAD)
+    group.members["m"] = ConsumerGroupMember(
+        f"m{XSS_PAYLOAD}", f"i{XSS_PAYLOAD}", client_id=XSS_PAYLOAD, client_host=XSS_PAYLOAD
+    )
+    harness.groups.add(group, {XSS_PAYLOAD: {0: 1}})
+    logging.getLogger("odradek.broker.x").error("refused client=%s", XSS_PAYLOAD)
+    harness.moves.append(fake_move(harness.host, last_error=XSS_PAYLOAD))
     overview = await get_page(harness, "/")
     [link] = [link for link in overview.links() if link and link.startswith("/groups/")]
     pages = [
@@ -168,10 +170,10 @@ async def test_client_supplied_names_are_escaped(harness: StatusHarness) -> None
         await get_page(harness, link),
     ]
     for document in pages:
-        assert HOSTILE in document.text
-        assert document.all("script") == [{"src": "/live.js", "defer": None}]
-        assert [image["src"] for image in document.all("img")] == ["/icon.svg"]
-    assert pages[2].all("input")[0]["value"] == "<script>"
+        assert XSS_PAYLOAD in document.text
+        assert document.find_all("script") == [{"src": "/live.js", "defer": None}]
+        assert [image["src"] for image in document.find_all("img")] == ["/icon.svg"]
+    assert pages[2].find_all("input")[0]["value"] == "<script>"
 
 
 async def test_group_links_handle_special_characters(harness: StatusHarness) -> None:
@@ -244,7 +246,7 @@ async def test_long_lists_are_paginated(harness: StatusHarness) -> None:
     document = await get_page(harness, "/groups", "q=G01&sort=name")
     assert f"10 of {ROWS_PER_PAGE + 2} groups" in document.text
     assert "?q=G01&sort=lag" in document.links()
-    assert {"aria-sort": "ascending", "scope": "col"} in document.all("th")
+    assert {"aria-sort": "ascending", "scope": "col"} in document.find_all("th")
     assert "No groups found." in (await get_page(harness, "/groups", "q=unknown")).text
 
 
@@ -270,14 +272,14 @@ async def test_pending_records_appear_in_html_and_json(harness: StatusHarness) -
     assert expected in document.text
     assert "600 pending" in document.text and "600 pending" in (await get_page(harness, "/topics")).text
     assert "Log end Pending Next due in Segments" in " ".join((await get_page(harness, "/topics/later")).text.split())
-    inventory = json.loads((await get(harness, "/status.json")).body)["inventory"]
-    scheduled_delivery = inventory["scheduled_delivery"]
+    resources = json.loads((await get(harness, "/status.json")).body)["inventory"]
+    scheduled_delivery = resources["scheduled_delivery"]
     assert (
         scheduled_delivery["pending_count"],
         scheduled_delivery["pending_partition_count"],
         scheduled_delivery["partition_count"],
     ) == (600, 1, 2)
-    assert {row["name"]: row["pending_count"] for row in inventory["topics"]} == {"t": None, "later": 600}
+    assert {row["name"]: row["pending_count"] for row in resources["topics"]} == {"t": None, "later": 600}
     harness.host.manager.get("later", 1).append(build_batch([(None, b"x")], timestamp=2**63 - 1))
     assert "over 1,000 years" in (await get_page(harness, "/topics/later")).text
 
@@ -295,21 +297,21 @@ async def test_truncated_lists_report_omitted_rows(harness: StatusHarness) -> No
     group = ConsumerGroup("g")
     group.members.update({f"m{index}": ConsumerGroupMember(f"m{index}") for index in range(MAX_MEMBERS + 3)})
     harness.groups.add(group)
-    harness.moves += [fake_move(harness.host)] * (MAX_MOVES + 2)
+    harness.moves += [fake_move(harness.host)] * (MAX_SHOWN_LOG_DIR_MOVES + 2)
     assert "and 3 more" in (await get_page(harness, "/groups/g")).text
     assert "and 2 more" in (await get_page(harness, "/")).text
 
 
 async def test_pages_are_available_as_json(harness: StatusHarness) -> None:
     harness.host.create("orders").append(build_batch([(None, b"x")] * 5, timestamp=NOW_MS))
-    harness.groups.add(ConsumerGroup(HOSTILE), {"orders": {0: 2}})
+    harness.groups.add(ConsumerGroup(XSS_PAYLOAD), {"orders": {0: 2}})
     for response in (await get(harness, "/status.json"), await get(harness, "/", accept="application/json")):
         assert response.content_type == "application/json"
         value = json.loads(response.body)
         assert value["broker"]["health"] == {"is_ready": True, "level": "ok", "phase": "running", "issues": []}
         assert value["inventory"]["topics"][0]["record_count"] == 5
         assert value["inventory"]["groups"][0] == {
-            "group_id": HOSTILE,
+            "group_id": XSS_PAYLOAD,
             "group_type": "consumer",
             "state": "Empty",
             "member_count": 0,

@@ -13,7 +13,7 @@ STYLE = (Path(odradek.broker.monitoring.status.__file__).parent / "assets" / "st
 TEXT_CONTRAST, GRAPHICS_CONTRAST = 4.5, 3.0
 """WCAG 2.2 AA: 1.4.3 and 1.4.11."""
 
-TEXT = [
+TEXT_COLOR_PAIRS = [
     ("text", "page"),
     ("text", "card"),
     ("text", "track"),
@@ -24,7 +24,7 @@ TEXT = [
     *((level, f"{level}-soft") for level in ("ok", "warning", "error")),
     ("error", "page"),
 ]
-GRAPHICS = [
+GRAPHICS_COLOR_PAIRS = [
     ("fill", "card"),
     ("fill", "track"),
     ("warning", "track"),
@@ -55,22 +55,22 @@ def contrast(one: str, other: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize(("foreground", "background"), TEXT)
+@pytest.mark.parametrize(("foreground", "background"), TEXT_COLOR_PAIRS)
 def test_text_contrast(scheme: str, foreground: str, background: str) -> None:
-    named = colors()[scheme]
-    assert contrast(named[foreground], named[background]) >= TEXT_CONTRAST
+    palette = colors()[scheme]
+    assert contrast(palette[foreground], palette[background]) >= TEXT_CONTRAST
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize(("foreground", "background"), GRAPHICS)
+@pytest.mark.parametrize(("foreground", "background"), GRAPHICS_COLOR_PAIRS)
 def test_graphics_and_focus_contrast(scheme: str, foreground: str, background: str) -> None:
-    named = colors()[scheme]
-    assert contrast(named[foreground], named[background]) >= GRAPHICS_CONTRAST
+    palette = colors()[scheme]
+    assert contrast(palette[foreground], palette[background]) >= GRAPHICS_CONTRAST
 
 
 def test_all_colors_use_variables() -> None:
-    without_names = re.sub(r":root \{.*?\}", "", STYLE, flags=re.DOTALL)
-    assert not re.findall(r"#[0-9a-fA-F]{3,8}\b|rgba?\(|hsla?\(", without_names)
+    css_without_variables = re.sub(r":root \{.*?\}", "", STYLE, flags=re.DOTALL)
+    assert not re.findall(r"#[0-9a-fA-F]{3,8}\b|rgba?\(|hsla?\(", css_without_variables)
 
 
 def test_stylesheet_has_no_external_resources() -> None:

@@ -91,7 +91,7 @@ def test_missing_file(capsys):
 
 def test_version(capsys):
     assert main(["--version"]) == 0
-    assert capsys.readouterr().out == f"odradek {VERSION} ({_compiled.description()})\n"
+    assert capsys.readouterr().out == f"odradek {VERSION} ({_compiled.describe_build()})\n"
 
 
 @pytest.mark.parametrize("arguments", [["fly"], ["serve", "a", "b"], ["serve", "--override"], ["config", "--fly"]])

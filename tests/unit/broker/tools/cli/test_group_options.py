@@ -89,7 +89,7 @@ def test_consume_rejects_invalid_options(command_line: str, reason: str):
     ],
 )
 def test_consume_options_set_start_position(command_line: str, start: StartPosition):
-    assert parse_consume(command_line.split())[1].start == start
+    assert parse_consume(command_line.split())[1].start_position == start
 
 
 def test_consume_reads_group_and_auto_commit_from_properties():

@@ -12,7 +12,7 @@ from odradek.broker.tools.cli.verify import EXIT_CANNOT_VERIFY
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support import batches
 
-TIME = 1_700_000_000_000
+TIMESTAMP_MS = 1_700_000_000_000
 
 
 @pytest.fixture
@@ -20,10 +20,12 @@ def partition_dir(tmp_path: Path) -> Path:
     """Create a partition directory with two batches and valid indexes."""
     path = tmp_path / "topic-0"
     path.mkdir()
-    content = batches.from_values("a", timestamp=TIME) + batches.from_values("b", base_offset=1, timestamp=TIME + 1)
+    content = batches.from_values("a", timestamp=TIMESTAMP_MS) + batches.from_values(
+        "b", base_offset=1, timestamp=TIMESTAMP_MS + 1
+    )
     (path / f"{0:020}.log").write_bytes(content)
     (path / f"{0:020}.index").touch()
-    (path / f"{0:020}.timeindex").write_bytes((TIME + 1).to_bytes(8, "big") + b"\0\0\0\1")
+    (path / f"{0:020}.timeindex").write_bytes((TIMESTAMP_MS + 1).to_bytes(8, "big") + b"\0\0\0\1")
     return path
 
 
@@ -38,7 +40,7 @@ def test_files_are_dumped(partition_dir: Path, capsys: pytest.CaptureFixture[str
     )
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == f"Dumping {segment(partition_dir)}"
-    assert lines[-1] == f"timestamp: {TIME + 1} offset: 1"
+    assert lines[-1] == f"timestamp: {TIMESTAMP_MS + 1} offset: 1"
 
 
 @pytest.mark.parametrize("option", ["--print-data-log", "--value-decoder-class", "--key-decoder-class"])

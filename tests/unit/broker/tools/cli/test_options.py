@@ -34,7 +34,7 @@ def test_commands_accept_numbers_beyond_int_digit_limit(arguments, capsys):
 
 @pytest.mark.parametrize("arguments", [("produce", "--delay", "5"), ("consume", "--max-mess=1")], ids=" ".join)
 def test_abbreviated_options_are_rejected(arguments, capsys):
-    """Matches Kafka's tools. A user who writes `--delay 5` might mean seconds."""
+    """As in Kafka's tools, `--delay` is not short for `--delay-ms`; the user might have meant seconds."""
     assert main([*arguments, "--topic", "t", "--bootstrap-server", "127.0.0.1:1"]) == 1
     command, *rest = arguments
     expected = f"odradek: unrecognized arguments: {' '.join(rest)} (see `odradek {command} --help`)\n"

@@ -92,12 +92,12 @@ def describe_topics(legacy_broker, *arguments):
 def test_describe_falls_back_to_metadata(legacy_broker):
     summary, *rows = describe_topics(legacy_broker)
     assert summary == "Topic: t\tPartitionCount: 3\tReplicationFactor: 2\tConfigs: min.insync.replicas=2"
-    tail = "\tElr: N/A\tLastKnownElr: N/A"
+    elr_columns = "\tElr: N/A\tLastKnownElr: N/A"
     assert rows == [
-        f"\tTopic: t\tPartition: 0\tLeader: 1\tReplicas: 1,2\tIsr: 1{tail}",
-        f"\tTopic: t\tPartition: 1\tLeader: none\tReplicas: 1,2\tIsr: 2{tail}",
+        f"\tTopic: t\tPartition: 0\tLeader: 1\tReplicas: 1,2\tIsr: 1{elr_columns}",
+        f"\tTopic: t\tPartition: 1\tLeader: none\tReplicas: 1,2\tIsr: 2{elr_columns}",
         f"\tTopic: t\tPartition: 2\tLeader: 1\tReplicas: 1,2,3\tIsr: 1,2"
-        f"\tAdding Replicas: 3\tRemoving Replicas: {tail}",
+        f"\tAdding Replicas: 3\tRemoving Replicas: {elr_columns}",
     ]
 
 

@@ -42,14 +42,14 @@ class FakeBroker(ScriptedBroker):
         return InitProducerIdResponse(producer_id=self.producer_id_count, producer_epoch=0)
 
     def produce(self, request):
-        step = self.faults.pop(0) if self.faults else 0
-        if step is DISCONNECT:
+        fault = self.faults.pop(0) if self.faults else 0
+        if fault is DISCONNECT:
             return DISCONNECT
         rows = []
         for row in request.topic_data[0].partition_data:
-            code = self.append(row.index, bytes(row.records)) if step in (0, "lost") else step
+            code = self.append(row.index, bytes(row.records)) if fault in (0, "lost") else fault
             rows.append(PartitionProduceResponse(index=row.index, error_code=code))
-        if step == "lost":
+        if fault == "lost":
             return DISCONNECT
         return ProduceResponse(responses=[TopicProduceResponse(topic_id=b"t" * 16, partition_responses=rows)])
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.tools.offline import readers as walk
+from odradek.broker.tools.offline import readers
 from odradek.broker.tools.offline.readers import BatchFileReader, FileBatch
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support import batches
@@ -28,22 +28,22 @@ def write_and_scan(
     return reader, file_batches, data
 
 
-@pytest.mark.parametrize("window_bytes", [61, 100, 333, 1 << 20])
-def test_batches_are_complete_for_any_window_size(tmp_path: Path, window_bytes: int) -> None:
+@pytest.mark.parametrize("buffer_bytes", [61, 100, 333, 1 << 20])
+def test_batches_are_complete_for_any_buffer_size(tmp_path: Path, buffer_bytes: int) -> None:
     content = SMALL_BATCHES + batches.of_size(5000, base_offset=100) + batches.from_values("z", base_offset=101)
-    reader, file_batches, data = write_and_scan(tmp_path / "log", content, window_bytes=window_bytes)
+    reader, file_batches, data = write_and_scan(tmp_path / "log", content, buffer_bytes=buffer_bytes)
     assert b"".join(chunk or b"" for chunk in data) == content
     assert [batch.header.base_offset for batch in file_batches] == [*range(0, 100, 2), 100, 101]
     assert all(batch.is_valid for batch in file_batches)
-    assert (reader.end, reader.corruption) == (len(content), "")
+    assert (reader.end_position, reader.corruption_reason) == (len(content), "")
 
 
-@pytest.mark.parametrize("cut", [1, 16, 40, 61, 70])
-def test_truncated_batch_stops_scan(tmp_path: Path, cut: int) -> None:
+@pytest.mark.parametrize("kept_bytes", [1, 16, 40, 61, 70])
+def test_truncated_batch_stops_scan(tmp_path: Path, kept_bytes: int) -> None:
     last = batches.from_values("last", base_offset=100)
-    reader, file_batches, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + last[:cut])
-    assert (len(file_batches), reader.end) == (50, len(SMALL_BATCHES))
-    assert reader.corruption and reader.is_truncated
+    reader, file_batches, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + last[:kept_bytes])
+    assert (len(file_batches), reader.end_position) == (50, len(SMALL_BATCHES))
+    assert reader.corruption_reason and reader.is_truncated
 
 
 def test_crc_mismatch_is_flagged_and_scan_continues(tmp_path: Path) -> None:
@@ -51,22 +51,22 @@ def test_crc_mismatch_is_flagged_and_scan_continues(tmp_path: Path) -> None:
     corrupted[70] ^= 1
     reader, file_batches, _ = write_and_scan(tmp_path / "log", bytes(corrupted))
     assert [batch.is_valid for batch in file_batches] == [False] + [True] * 49
-    assert reader.corruption == ""
+    assert reader.corruption_reason == ""
 
 
 def test_invalid_length_stops_scan(tmp_path: Path) -> None:
     reader, file_batches, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + b"\xff" * 80)
-    assert (len(file_batches), reader.end) == (50, len(SMALL_BATCHES))
-    assert "batch length" in reader.corruption and not reader.is_truncated
+    assert (len(file_batches), reader.end_position) == (50, len(SMALL_BATCHES))
+    assert "batch length" in reader.corruption_reason and not reader.is_truncated
 
 
 def test_oversized_batch_is_checksummed_without_buffering(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(walk, "MAX_BUFFERED_BYTES", 4000)
-    monkeypatch.setattr(walk, "WINDOW_BYTES", 1000)
+    monkeypatch.setattr(readers, "MAX_BUFFERED_BYTES", 4000)
+    monkeypatch.setattr(readers, "READ_BUFFER_BYTES", 1000)
     good = batches.of_size(5000)
     bad = bytearray(batches.of_size(5000, base_offset=1))
     bad[-1] ^= 1
-    _, file_batches, data = write_and_scan(tmp_path / "log", good + bad, window_bytes=1000)
+    _, file_batches, data = write_and_scan(tmp_path / "log", good + bad, buffer_bytes=1000)
     assert [batch.is_valid for batch in file_batches] == [True, False]
     assert data == [None, None]
 
@@ -76,7 +76,7 @@ def test_length_beyond_end_of_file_is_reported_as_truncation(tmp_path: Path) -> 
     head[8:12] = (2_000_000_000).to_bytes(4, "big")
     reader, file_batches, _ = write_and_scan(tmp_path / "log", bytes(head))
     assert file_batches == []
-    assert "is truncated after" in reader.corruption
+    assert "is truncated after" in reader.corruption_reason
 
 
 def test_legacy_formats_are_read(tmp_path: Path) -> None:
@@ -84,10 +84,10 @@ def test_legacy_formats_are_read(tmp_path: Path) -> None:
     reader, file_batches, _ = write_and_scan(tmp_path / "log", content)
     assert {batch.header.magic for batch in file_batches} == {0, 1}
     assert all(batch.is_valid for batch in file_batches)
-    assert reader.end == len(content)
+    assert reader.end_position == len(content)
 
 
 @pytest.mark.parametrize(("rest", "is_zero"), [(bytes(5000), True), (bytes(5000) + b"\1", False), (b"", True)])
-def test_zero_filled_tail_is_detected(tmp_path: Path, rest: bytes, is_zero: bool) -> None:
+def test_trailing_zeros_are_detected(tmp_path: Path, rest: bytes, is_zero: bool) -> None:
     reader, _, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + rest)
-    assert reader.has_zero_filled_tail(PosixFileSystem()) is is_zero
+    assert reader.has_only_trailing_zeros(PosixFileSystem()) is is_zero

@@ -17,14 +17,14 @@ def test_symlinks_are_followed(tmp_path: Path) -> None:
     assert SizeLimitedFileSystem().open(str(tmp_path / "link"), writable=False).size() == 7
 
 
-@pytest.mark.parametrize("kind", ["pipe", "device", "folder", "too large"])
+@pytest.mark.parametrize("kind", ["pipe", "device", "directory", "too large"])
 def test_special_and_oversized_files_are_rejected(kind: str, tmp_path: Path) -> None:
     path = tmp_path / "x"
     if kind == "pipe":
         os.mkfifo(path)
     elif kind == "device":
         path.symlink_to("/dev/zero")
-    elif kind == "folder":
+    elif kind == "directory":
         path.mkdir()
     else:
         path.touch()

@@ -9,14 +9,14 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest
 from tests.support.sim.groups import GroupRig
 from tests.support.sim.members import PARTITIONS, SimMember, all_owned_partitions
 
-ALL = list(range(PARTITIONS))
+ALL_PARTITIONS = list(range(PARTITIONS))
 
 
 def assert_invariants(members: list[SimMember]) -> None:
     """Assert that generations increase and that no partition has two owners in one generation."""
     by_generation: dict[int, list[int]] = {}
     for member in members:
-        assert member.generations == sorted(set(member.generations)), "generations only grow"
+        assert member.generations == sorted(set(member.generations)), "generations must increase"
         by_generation.setdefault(member.generation_id, []).extend(member.owned or ())
     for generation, owned in by_generation.items():
         assert len(owned) == len(set(owned)), f"two owners in generation {generation}"
@@ -30,19 +30,19 @@ async def test_group_converges_after_joins_leaves_and_crashes() -> None:
         await rig.time.advance(1000)
         assert_invariants(members)
     await rig.time.advance(6000)
-    assert all_owned_partitions(members) == ALL
-    assert [member.generations for member in members[:4]] == [[1]] * 4, "each late-comer extends the initial delay"
+    assert all_owned_partitions(members) == ALL_PARTITIONS
+    assert [member.generations for member in members[:4]] == [[1]] * 4, "each join extends the initial delay"
     await members[0].leave()
     await rig.time.advance(4000)
     assert_invariants(members)
-    assert all_owned_partitions(members) == ALL
+    assert all_owned_partitions(members) == ALL_PARTITIONS
     await members[1].kill()
     await rig.time.advance(3000)
-    assert all_owned_partitions(members) != ALL, "a dead member keeps its partitions until its session ends"
+    assert all_owned_partitions(members) != ALL_PARTITIONS, "a dead member keeps its partitions until its session ends"
     members[4].start()
     await rig.time.advance(20_000)
     assert_invariants(members)
-    assert all_owned_partitions(members) == ALL
+    assert all_owned_partitions(members) == ALL_PARTITIONS
     live = [member for member in members if member.owned]
     assert len(live) == 3
     assert len({member.generation_id for member in live}) == 1
@@ -73,7 +73,7 @@ async def test_random_histories_converge(seed: int) -> None:
         live.append(members[-1])
     await rig.time.advance(90_000)
     assert_invariants(members)
-    assert all_owned_partitions(live) == ALL
+    assert all_owned_partitions(live) == ALL_PARTITIONS
     assert len({member.generation_id for member in live}) == 1
 
 
@@ -85,7 +85,7 @@ async def test_joins_within_initial_delay_share_one_generation() -> None:
     members[1].start()
     await rig.time.advance(10_000)
     assert [member.generations for member in members] == [[1], [1]]
-    assert all_owned_partitions(members) == ALL
+    assert all_owned_partitions(members) == ALL_PARTITIONS
 
 
 async def test_initial_delay_applies_again_after_group_becomes_empty() -> None:
@@ -120,7 +120,7 @@ async def test_static_member_restart_does_not_rebalance() -> None:
     assert restarted.member_id not in ("", old_id)
     assert (b.generation_id, b.owned) == (generation, owned_by_b)
     assert (restarted.generation_id, b.errors) == (generation, errors_before)
-    assert all_owned_partitions([restarted, b]) == ALL
+    assert all_owned_partitions([restarted, b]) == ALL_PARTITIONS
 
 
 async def test_duplicate_instance_id_fences_older_member() -> None:
@@ -132,7 +132,7 @@ async def test_duplicate_instance_id_fences_older_member() -> None:
     await rig.time.advance(5000)
     assert older.is_fenced
     assert not newer.is_fenced
-    assert all_owned_partitions([older, newer]) == ALL
+    assert all_owned_partitions([older, newer]) == ALL_PARTITIONS
 
 
 async def test_membership_survives_broker_crash() -> None:
@@ -160,8 +160,8 @@ async def test_missing_members_expire_after_broker_crash() -> None:
     restarted = rig.restarted()
     members[0].rig = restarted
     await rig.time.advance(30_000)
-    assert all_owned_partitions(members) == ALL
-    assert members[0].owned == frozenset(ALL)
+    assert all_owned_partitions(members) == ALL_PARTITIONS
+    assert members[0].owned == frozenset(ALL_PARTITIONS)
 
 
 async def test_admin_can_remove_static_member() -> None:
@@ -175,11 +175,11 @@ async def test_admin_can_remove_static_member() -> None:
     response = await rig.call(removal, 5)
     assert [member.error_code for member in response.members] == [0]
     await rig.time.advance(10_000)
-    assert b.owned == frozenset(ALL)
+    assert b.owned == frozenset(ALL_PARTITIONS)
     restarted = SimMember(rig, instance_id="a")
     restarted.start()
     await rig.time.advance(10_000)
-    assert all_owned_partitions([restarted, b]) == ALL
+    assert all_owned_partitions([restarted, b]) == ALL_PARTITIONS
 
 
 async def test_wall_clock_jump_does_not_expire_members() -> None:

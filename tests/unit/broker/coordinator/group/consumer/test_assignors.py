@@ -14,8 +14,8 @@ from odradek.broker.coordinator.group.consumer.assignors import (
 )
 from odradek.broker.coordinator.group.consumer.member import MemberAssignment
 
-A, B, C = (bytes([0] * 15 + [number]) for number in (1, 2, 3))
-TOPICS = [bytes([0] * 15 + [number]) for number in range(1, 6)]
+A, B, C = (bytes([0] * 15 + [index]) for index in (1, 2, 3))
+TOPICS = [bytes([0] * 15 + [index]) for index in range(1, 6)]
 
 
 def spec(
@@ -36,20 +36,20 @@ def loads(members: list[AssignmentMemberSpec], targets: dict[str, MemberAssignme
 def groups(draw: st.DrawFn, *, homogeneous: bool) -> tuple[list[AssignmentMemberSpec], dict[bytes, int]]:
     """Draw members whose previous targets are disjoint but may name invalid partitions."""
     counts = {topic: draw(st.integers(1, 9)) for topic in TOPICS[: draw(st.integers(1, 5))]}
-    names = [f"m{number}" for number in range(draw(st.integers(1, 8)))]
-    held_by = {
-        (topic, number): draw(st.sampled_from([None, *names, "gone"]))
+    names = [f"m{index}" for index in range(draw(st.integers(1, 8)))]
+    previous_owners = {
+        (topic, index): draw(st.sampled_from([None, *names, "gone"]))
         for topic in TOPICS
-        for number in range(counts.get(topic, 2) + 1)
+        for index in range(counts.get(topic, 2) + 1)
     }
     subscriptions = st.frozensets(st.sampled_from(sorted(counts)), min_size=0 if not homogeneous else 1)
     shared = draw(subscriptions)
     members = []
     for name in names:
         previous: dict[bytes, set[int]] = {}
-        for (topic, number), holder in held_by.items():
-            if holder == name:
-                previous.setdefault(topic, set()).add(number)
+        for (topic, index), owner in previous_owners.items():
+            if owner == name:
+                previous.setdefault(topic, set()).add(index)
         topics = shared if homogeneous else draw(subscriptions)
         members.append(AssignmentMemberSpec(name, None, topics, {t: frozenset(ps) for t, ps in previous.items()}))
     return members, counts
@@ -59,7 +59,7 @@ def check_complete(
     members: list[AssignmentMemberSpec], counts: dict[bytes, int], targets: dict[str, MemberAssignment]
 ) -> None:
     subscribed = {topic for member in members for topic in member.topic_ids}
-    assert owners(targets) == Counter((topic, number) for topic in subscribed for number in range(counts[topic]))
+    assert owners(targets) == Counter((topic, index) for topic in subscribed for index in range(counts[topic]))
     for member in members:
         assert targets.get(member.member_id, {}).keys() <= member.topic_ids
 
@@ -78,8 +78,8 @@ def test_uniform_is_balanced_with_minimal_movement(
     members, counts = drawn
     targets = assign_uniform(members, counts)
     check_complete(members, counts, targets)
-    shares = loads(members, targets)
-    assert max(shares.values()) - min(shares.values()) <= 1
+    assigned_counts = loads(members, targets)
+    assert max(assigned_counts.values()) - min(assigned_counts.values()) <= 1
     # Maximum retention: each member keeps up to its quota, and `extra_count` members keep one more.
     topics = members[0].topic_ids
     total = sum(counts[topic] for topic in topics)
@@ -96,7 +96,7 @@ def test_uniform_is_balanced_with_minimal_movement(
         for t, ps in targets.get(member.member_id, {}).items()
     )
     assert retained == best
-    assert assign_uniform(with_previous_targets(members, targets), counts) == targets, "settled"
+    assert assign_uniform(with_previous_targets(members, targets), counts) == targets, "reassignment must be stable"
 
 
 @given(groups(homogeneous=False))
@@ -107,13 +107,13 @@ def test_uniform_balances_heterogeneous_subscriptions(
     members, counts = drawn
     targets = assign_uniform(members, counts)
     check_complete(members, counts, targets)
-    shares = loads(members, targets)
+    assigned_counts = loads(members, targets)
     for source in members:
         for topic in targets.get(source.member_id, {}):
             for destination in members:
                 if topic in destination.topic_ids:
-                    assert shares[source.member_id] - shares[destination.member_id] <= 1
-    assert assign_uniform(with_previous_targets(members, targets), counts) == targets, "settled"
+                    assert assigned_counts[source.member_id] - assigned_counts[destination.member_id] <= 1
+    assert assign_uniform(with_previous_targets(members, targets), counts) == targets, "reassignment must be stable"
 
 
 @given(groups(homogeneous=False))
@@ -125,8 +125,8 @@ def test_range_is_balanced_and_ignores_previous_assignment(
     targets = assign_range(members, counts)
     check_complete(members, counts, targets)
     for topic in counts:
-        shares = [len(targets.get(m.member_id, {}).get(topic, ())) for m in members if topic in m.topic_ids]
-        assert not shares or max(shares) - min(shares) <= 1
+        assigned_counts = [len(targets.get(m.member_id, {}).get(topic, ())) for m in members if topic in m.topic_ids]
+        assert not assigned_counts or max(assigned_counts) - min(assigned_counts) <= 1
         for target in targets.values():
             numbers = sorted(target.get(topic, ()))
             assert numbers == list(range(numbers[0], numbers[0] + len(numbers))) if numbers else True

@@ -21,11 +21,11 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest
 from tests.support.sim.consumer_members import SimConsumer, assert_single_owner
 from tests.support.sim.groups import GroupRig
 
-NO_INTERVAL = PerGroupConfig(45_000, 5_000, 0)
+NO_ASSIGNMENT_INTERVAL = PerGroupConfig(45_000, 5_000, 0)
 
 
-def make_rig(settings: PerGroupConfig = NO_INTERVAL, **config: Any) -> GroupRig:
-    return GroupRig(consumer=ConsumerGroupConfig(defaults=settings, minimums=PerGroupConfig(1, 1, 0), **config))
+def make_rig(group_config: PerGroupConfig = NO_ASSIGNMENT_INTERVAL, **config: Any) -> GroupRig:
+    return GroupRig(consumer=ConsumerGroupConfig(defaults=group_config, minimums=PerGroupConfig(1, 1, 0), **config))
 
 
 def get_group(rig: GroupRig, group_id: str = "g") -> ConsumerGroup:
@@ -41,7 +41,7 @@ def stored_state(rig: GroupRig) -> dict[str, Any]:
     return {k: dict(v) if isinstance(v, dict) else v for k, v in state.items()}
 
 
-async def settle(*members: SimConsumer, rounds: int = 6) -> None:
+async def heartbeat_until_reconciled(*members: SimConsumer, rounds: int = 6) -> None:
     for _ in range(rounds):
         for member in members:
             await member.step()
@@ -68,14 +68,14 @@ async def test_partition_is_reassigned_only_after_revocation() -> None:
     await first.step()
     assert first.owned_partitions() == [0, 1, 2]
     await second.step()
-    assert (second.epoch, second.pending_assignment) == (3, {}), "nothing is free yet"
+    assert (second.epoch, second.pending_assignment) == (3, {}), "m1 still owns all partitions"
     first.revokes_partitions = False
     await first.step()
     await second.step()
     assert (first.epoch, first.owned_partitions()) == (2, [0, 1, 2]), "the epoch is unchanged until revocation"
     assert second.owned == {} and get_group(rig).state.value == "Reconciling"
     first.revokes_partitions = True
-    await settle(first, second)
+    await heartbeat_until_reconciled(first, second)
     assert sorted((*first.owned_partitions(), *second.owned_partitions())) == [0, 1, 2]
     assert first.epoch == second.epoch == 3 and get_group(rig).state.value == "Stable"
 
@@ -141,12 +141,12 @@ async def test_random_histories_keep_single_owner_and_converge(
 async def test_member_is_removed_after_session_timeout() -> None:
     rig = make_rig()
     first, second = SimConsumer(rig, "m1"), SimConsumer(rig, "m2")
-    await settle(first, second)
+    await heartbeat_until_reconciled(first, second)
     for _ in range(9):
         await rig.time.advance(5_000)
         await first.step()
     assert list(get_group(rig).members) == ["m1"]
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     assert first.owned_partitions() == [0, 1, 2]
     assert (await second.step()).error_code == ErrorCode.UNKNOWN_MEMBER_ID
 
@@ -154,7 +154,7 @@ async def test_member_is_removed_after_session_timeout() -> None:
 async def test_member_that_does_not_revoke_is_removed_after_rebalance_timeout() -> None:
     rig = make_rig()
     first, second = SimConsumer(rig, "m1", rebalance_timeout_ms=7_000), SimConsumer(rig, "m2")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     first.revokes_partitions = False
     await second.step()
     for _ in range(7):
@@ -163,14 +163,14 @@ async def test_member_that_does_not_revoke_is_removed_after_rebalance_timeout() 
         await rig.time.advance(1_000)
     assert list(get_group(rig).members) == ["m2"]
     assert (await first.step()).error_code == ErrorCode.UNKNOWN_MEMBER_ID
-    await settle(second)
+    await heartbeat_until_reconciled(second)
     assert second.owned_partitions() == [0, 1, 2]
 
 
 async def test_timeouts_are_rescheduled_after_restart() -> None:
     rig = make_rig()
     first, second = SimConsumer(rig, "m1", rebalance_timeout_ms=60_000), SimConsumer(rig, "m2")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     first.revokes_partitions = False
     await second.step()
     await first.step()
@@ -188,9 +188,9 @@ async def test_group_state_survives_restart() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1", instance_id="a", assignor="range")
     second = SimConsumer(rig, "m2", topics=None, regex="u|t")
-    await settle(first, second)
+    await heartbeat_until_reconciled(first, second)
     await rig.time.advance(11_000)
-    await settle(first, second)
+    await heartbeat_until_reconciled(first, second)
     await first.leave(-2)
     assert stored_state(rig.restarted()) == stored_state(rig)
 
@@ -198,20 +198,20 @@ async def test_group_state_survives_restart() -> None:
 async def test_previous_epoch_is_accepted_after_lost_response() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     rig.add_topic("w", 1)
     await first.send(subscribed_topic_names=["t", "w"])
     response = await first.step()
     assert (response.error_code, response.member_epoch) == (0, 3)
     first.epoch, first.owned = 2, {rig.topics["u"].topic_id: frozenset({0})}
     first.pending_assignment = None
-    assert (await first.step()).error_code == ErrorCode.FENCED_MEMBER_EPOCH, "it owns what it was never given"
+    assert (await first.step()).error_code == ErrorCode.FENCED_MEMBER_EPOCH, "it reports an unassigned partition"
 
 
 async def test_failed_write_leaves_state_unchanged() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     before = stored_state(rig)
     rig.log.failure = RuntimeError("disk")
     assert (await first.send(subscribed_topic_names=["u"])).error_code != 0
@@ -219,7 +219,7 @@ async def test_failed_write_leaves_state_unchanged() -> None:
     rig.log.failure = None
     first.topics = ("u",)
     await first.join()
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     assert first.owned_partitions("u") == [0]
 
 
@@ -231,7 +231,7 @@ async def test_burst_of_joins_shares_one_assignment() -> None:
         await member.step()
     assert (get_group(rig).epoch, get_group(rig).assignment_epoch) == (21, 2)
     await rig.time.advance(1_000)
-    await settle(*members)
+    await heartbeat_until_reconciled(*members)
     assert get_group(rig).assignment_epoch == 21
     assert {len(member.owned_partitions("v")) for member in members} == {2}
 
@@ -240,10 +240,10 @@ async def test_assignment_interval_is_dynamic() -> None:
     rig = make_rig(PerGroupConfig(45_000, 5_000, 15_000))
     rig.add_topic("v", 40)
     members = [SimConsumer(rig, f"m{number}", topics=("v",)) for number in range(3)]
-    await settle(*members)
+    await heartbeat_until_reconciled(*members)
     assert (get_group(rig).epoch, get_group(rig).assignment_epoch) == (4, 2)
-    rig.config = rig.config._replace(consumer=rig.config.consumer._replace(defaults=NO_INTERVAL))
-    await settle(*members)
+    rig.config = rig.config._replace(consumer=rig.config.consumer._replace(defaults=NO_ASSIGNMENT_INTERVAL))
+    await heartbeat_until_reconciled(*members)
     assert get_group(rig).assignment_epoch == 4
 
 
@@ -263,7 +263,7 @@ async def test_group_config_overrides_are_clamped_to_broker_limits() -> None:
 async def test_empty_group_is_listed_deleted_and_expired() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     rows = (await rig.call(ListGroupsRequest(types_filter=["Consumer"]), 5)).groups
     assert [(row.group_id, row.group_state, row.group_type, row.protocol_type) for row in rows] == [
         ("g", "Stable", "consumer", "consumer")
@@ -277,7 +277,7 @@ async def test_empty_group_is_listed_deleted_and_expired() -> None:
     for current_rig in (rig, rig.restarted()):
         assert (await current_rig.call(ListGroupsRequest(), 5)).groups == []
         assert await current_rig.committed("g") == {}
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     await first.leave()
     await rig.coordinator.expire_offsets()
     await rig.time.advance(0)
@@ -287,7 +287,7 @@ async def test_empty_group_is_listed_deleted_and_expired() -> None:
 async def test_unsubscribed_topic_offsets_expire_from_commit_time() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     await rig.commit("g", 1, generation_id=first.epoch, member_id="m1")
     await rig.commit("g", 2, topic="u", generation_id=first.epoch, member_id="m1")
     for _ in range(10_081 * 60 // 40):
@@ -301,7 +301,7 @@ async def test_unsubscribed_topic_offsets_expire_from_commit_time() -> None:
 async def test_describe_includes_partitions_pending_revocation() -> None:
     rig = make_rig()
     first, second = SimConsumer(rig, "m1"), SimConsumer(rig, "m2")
-    await settle(first)
+    await heartbeat_until_reconciled(first)
     first.revokes_partitions = False
     await second.step()
     await first.step()

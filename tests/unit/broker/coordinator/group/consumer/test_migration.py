@@ -32,7 +32,7 @@ CONFIG = ConsumerGroupConfig(defaults=PerGroupConfig(45_000, 5_000, 0))
 
 
 class ClassicConsumer:
-    """A cooperative member of the classic protocol, one request at a time."""
+    """A classic protocol consumer with cooperative rebalancing. The test triggers each request."""
 
     def __init__(self, rig: GroupRig, name: str = "c", *, instance_id: str | None = None, protocol: str = "range"):
         self.rig = rig
@@ -127,55 +127,66 @@ async def classic_group(rig: GroupRig, **options: Any) -> ClassicConsumer:
 
 async def test_first_consumer_member_upgrades_group_and_last_downgrades_it() -> None:
     rig = GroupRig(consumer=CONFIG)
-    old = await classic_group(rig)
-    generation = old.generation
-    new = SimConsumer(rig, "new")
-    assert (await new.step()).error_code == 0
-    assert new.epoch == generation + 1 and new.pending_assignment == {}
+    classic_member = await classic_group(rig)
+    generation = classic_member.generation
+    consumer_member = SimConsumer(rig, "new")
+    assert (await consumer_member.step()).error_code == 0
+    assert consumer_member.epoch == generation + 1 and consumer_member.pending_assignment == {}
     assert isinstance(rig.coordinator.get_group("g"), ConsumerGroup)
     for _ in range(3):
-        await old.catch_up()
-        await new.step()
-    assert sorted((*old.owned, *new.owned_partitions())) == [0, 1, 2] and old.owned and new.owned_partitions()
-    assert await old.heartbeat() == 0
-    await new.leave()
+        await classic_member.catch_up()
+        await consumer_member.step()
+    assert (
+        sorted((*classic_member.owned, *consumer_member.owned_partitions())) == [0, 1, 2]
+        and classic_member.owned
+        and consumer_member.owned_partitions()
+    )
+    assert await classic_member.heartbeat() == 0
+    await consumer_member.leave()
     assert isinstance(rig.coordinator.get_group("g"), ClassicGroup)
-    assert await old.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
-    await old.join()
-    await old.sync((old.member_id, [0, 1, 2]))
-    assert old.generation > generation + 1 and old.owned == [0, 1, 2]
+    assert await classic_member.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
+    await classic_member.join()
+    await classic_member.sync((classic_member.member_id, [0, 1, 2]))
+    assert classic_member.generation > generation + 1 and classic_member.owned == [0, 1, 2]
     restarted = rig.restarted()
     group = restarted.coordinator.get_group("g")
-    assert isinstance(group, ClassicGroup) and group.generation_id == old.generation
+    assert isinstance(group, ClassicGroup) and group.generation_id == classic_member.generation
 
 
 async def test_join_is_logged_once_for_each_protocol(caplog: pytest.LogCaptureFixture) -> None:
     rig = GroupRig(consumer=CONFIG)
     with caplog.at_level("INFO"):
-        new, old = SimConsumer(rig, "new"), ClassicConsumer(rig)
-        await new.step()
-        await old.join()
-        await old.join()
-        await new.step()
+        consumer_member, classic_member = SimConsumer(rig, "new"), ClassicConsumer(rig)
+        await consumer_member.step()
+        await classic_member.join()
+        await classic_member.join()
+        await consumer_member.step()
     messages = [record.getMessage() for record in caplog.records if record.getMessage().startswith("member joining")]
-    assert messages == [f"member joining group=g member={member_id}" for member_id in (new.member_id, old.member_id)]
+    assert messages == [
+        f"member joining group=g member={member_id}"
+        for member_id in (consumer_member.member_id, classic_member.member_id)
+    ]
 
 
 async def test_mixed_group_survives_restart() -> None:
     rig = GroupRig(consumer=CONFIG)
-    old = await classic_group(rig)
-    new = SimConsumer(rig, "new")
-    await new.step()
-    rig = old.rig = new.rig = rig.restarted(consumer=CONFIG)
+    classic_member = await classic_group(rig)
+    consumer_member = SimConsumer(rig, "new")
+    await consumer_member.step()
+    rig = classic_member.rig = consumer_member.rig = rig.restarted(consumer=CONFIG)
     for _ in range(3):
-        await old.catch_up()
-        await new.step()
-    assert sorted((*old.owned, *new.owned_partitions())) == [0, 1, 2] and old.owned and new.owned_partitions()
+        await classic_member.catch_up()
+        await consumer_member.step()
+    assert (
+        sorted((*classic_member.owned, *consumer_member.owned_partitions())) == [0, 1, 2]
+        and classic_member.owned
+        and consumer_member.owned_partitions()
+    )
 
 
 async def test_upgrade_makes_pending_members_rejoin() -> None:
     rig = GroupRig(consumer=CONFIG)
-    old = await classic_group(rig)
+    classic_member = await classic_group(rig)
     other = ClassicConsumer(rig, "other")
     other.member_id = (await other.send_join()).member_id
     pending = other.send_join()
@@ -183,46 +194,46 @@ async def test_upgrade_makes_pending_members_rejoin() -> None:
     assert not pending.done()
     assert (await SimConsumer(rig, "new").step()).error_code == 0
     assert (await pending).error_code == ErrorCode.REBALANCE_IN_PROGRESS
-    assert await old.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
+    assert await classic_member.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
 
 
 async def test_classic_member_is_removed_after_join_timeout() -> None:
     rig = GroupRig(consumer=CONFIG)
-    old = await classic_group(rig)
-    new = SimConsumer(rig, "new")
-    await new.step()
-    assert await old.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
+    classic_member = await classic_group(rig)
+    consumer_member = SimConsumer(rig, "new")
+    await consumer_member.step()
+    assert await classic_member.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
     for _ in range(4):
         await rig.time.advance(5_000)
-        await new.step()
-        assert await old.heartbeat() in (ErrorCode.REBALANCE_IN_PROGRESS, ErrorCode.UNKNOWN_MEMBER_ID)
-    await new.step()
-    await new.step()
-    assert new.owned_partitions() == [0, 1, 2], "it did not join within its rebalance timeout of 20 s"
-    assert await old.heartbeat() == ErrorCode.UNKNOWN_MEMBER_ID
+        await consumer_member.step()
+        assert await classic_member.heartbeat() in (ErrorCode.REBALANCE_IN_PROGRESS, ErrorCode.UNKNOWN_MEMBER_ID)
+    await consumer_member.step()
+    await consumer_member.step()
+    assert consumer_member.owned_partitions() == [0, 1, 2], "the classic member must be removed after 20 s"
+    assert await classic_member.heartbeat() == ErrorCode.UNKNOWN_MEMBER_ID
 
 
 async def test_replacing_last_static_consumer_member_downgrades_group() -> None:
     rig = GroupRig(consumer=CONFIG)
-    new = SimConsumer(rig, "new", instance_id="a")
-    await new.step()
-    await new.step()
-    old = ClassicConsumer(rig, instance_id="a")
-    response = await old.join()
+    consumer_member = SimConsumer(rig, "new", instance_id="a")
+    await consumer_member.step()
+    await consumer_member.step()
+    classic_member = ClassicConsumer(rig, instance_id="a")
+    response = await classic_member.join()
     assert (response.error_code, response.protocol_name) == (0, "range")
     group = rig.coordinator.get_group("g")
-    assert isinstance(group, ClassicGroup) and list(group.members) == [old.member_id]
-    assert (await old.sync()).error_code == 0
-    assert old.owned == [0, 1, 2]
+    assert isinstance(group, ClassicGroup) and list(group.members) == [classic_member.member_id]
+    assert (await classic_member.sync()).error_code == 0
+    assert classic_member.owned == [0, 1, 2]
 
 
 async def test_empty_group_changes_type_and_keeps_offsets() -> None:
     rig = GroupRig(consumer=CONFIG)
     await rig.commit("g", 7)
-    new = SimConsumer(rig, "new")
-    await new.step()
+    consumer_member = SimConsumer(rig, "new")
+    await consumer_member.step()
     assert isinstance(rig.coordinator.get_group("g"), ConsumerGroup)
-    await new.leave()
+    await consumer_member.leave()
     await classic_group(rig)
     assert isinstance(rig.coordinator.get_group("g"), ClassicGroup)
     assert await rig.committed("g") == {("t", 0): 7}
@@ -239,39 +250,39 @@ async def test_empty_group_changes_type_and_keeps_offsets() -> None:
 )
 async def test_invalid_upgrade_is_rejected(config: ConsumerGroupConfig, protocol_type: str, reason: str) -> None:
     rig = GroupRig(consumer=config)
-    old = await classic_group(rig)
+    classic_member = await classic_group(rig)
     group = rig.coordinator.get_group("g")
     assert isinstance(group, ClassicGroup)
     group.protocol_type = protocol_type
     response = await SimConsumer(rig, "new").step()
     assert response.error_code == ErrorCode.GROUP_ID_NOT_FOUND
     assert response.error_message == f"Cannot upgrade classic group g to consumer group because {reason}."
-    assert await old.heartbeat() == 0
+    assert await classic_member.heartbeat() == 0
 
 
 async def test_classic_member_commits_with_generation_and_leaves() -> None:
     rig = GroupRig(consumer=CONFIG)
-    old = await classic_group(rig)
-    new = SimConsumer(rig, "new")
-    await new.step()
+    classic_member = await classic_group(rig)
+    consumer_member = SimConsumer(rig, "new")
+    await consumer_member.step()
     for _ in range(3):
-        await old.catch_up()
-        await new.step()
+        await classic_member.catch_up()
+        await consumer_member.step()
 
     async def commit(generation: int) -> int:
-        partition = OffsetCommitRequestPartition(partition_index=old.owned[0], committed_offset=3)
+        partition = OffsetCommitRequestPartition(partition_index=classic_member.owned[0], committed_offset=3)
         request = OffsetCommitRequest(
             group_id="g",
             generation_id_or_member_epoch=generation,
-            member_id=old.member_id,
+            member_id=classic_member.member_id,
             topics=[OffsetCommitRequestTopic(name="t", partitions=[partition])],
         )
         return int((await rig.call(request, 8)).topics[0].partitions[0].error_code)
 
-    assert await commit(old.generation) == 0
-    assert await commit(old.generation + 1) == ErrorCode.ILLEGAL_GENERATION
-    leaving = LeaveGroupRequest(group_id="g", members=[MemberIdentity(member_id=old.member_id)])
+    assert await commit(classic_member.generation) == 0
+    assert await commit(classic_member.generation + 1) == ErrorCode.ILLEGAL_GENERATION
+    leaving = LeaveGroupRequest(group_id="g", members=[MemberIdentity(member_id=classic_member.member_id)])
     assert (await rig.call(leaving, 5)).members[0].error_code == 0
-    await new.step()
-    await new.step()
-    assert new.owned_partitions() == [0, 1, 2]
+    await consumer_member.step()
+    await consumer_member.step()
+    assert consumer_member.owned_partitions() == [0, 1, 2]

@@ -39,8 +39,8 @@ class ManualExecutor:
 @pytest.fixture
 def rig(monkeypatch: pytest.MonkeyPatch) -> GroupRig:
     monkeypatch.setattr(target_assignment, "MAX_INLINE_COST", -1)
-    settings = PerGroupConfig(45_000, 5_000, 0)
-    return GroupRig(consumer=ConsumerGroupConfig(defaults=settings, minimums=PerGroupConfig(1, 1, 0)))
+    group_config = PerGroupConfig(45_000, 5_000, 0)
+    return GroupRig(consumer=ConsumerGroupConfig(defaults=group_config, minimums=PerGroupConfig(1, 1, 0)))
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ async def test_offloaded_assignment_arrives_with_later_heartbeat(rig: GroupRig, 
     assert get_group(rig).state.value == "Assigning"
     await settle()
     await member.step()
-    assert executor.count == 1, "one at a time"
+    assert executor.count == 1, "only one computation may run per group"
     await executor.release()
     await member.step()
     await member.step()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.monitoring.status.model import BackgroundJobRow, LogDirMoveRow
-from odradek.broker.monitoring.status.readers.activity import MAX_MOVES, read_jobs, read_moves
+from odradek.broker.monitoring.status.readers.activity import MAX_SHOWN_LOG_DIR_MOVES, read_jobs, read_log_dir_moves
 from tests.support.status import StatusHarness, fake_move
 
 
@@ -22,14 +22,15 @@ def jobs(harness: StatusHarness) -> dict[str, BackgroundJobRow]:
     return {job.name: job for job in read_jobs(harness.context)}
 
 
-def test_moves_are_oldest_first_and_limited(harness: StatusHarness) -> None:
+def test_log_dir_moves_are_oldest_first_and_limited(harness: StatusHarness) -> None:
     source, destination = (log_dir.path for log_dir in harness.host.logs.dirs)
     harness.moves += [
-        fake_move(harness.host, started_ns=age, last_error=str(age)) for age in range(MAX_MOVES + 5, 0, -1)
+        fake_move(harness.host, started_ns=age, last_error=str(age))
+        for age in range(MAX_SHOWN_LOG_DIR_MOVES + 5, 0, -1)
     ]
-    rows = read_moves(harness.context)
+    rows = read_log_dir_moves(harness.context)
     assert rows[0] == LogDirMoveRow("t-0", source, destination, 100, 300, 50.0, 6.0, "1")
-    assert len(rows) == MAX_MOVES
+    assert len(rows) == MAX_SHOWN_LOG_DIR_MOVES
 
 
 def test_idle_broker_has_idle_jobs(harness: StatusHarness) -> None:
@@ -47,8 +48,8 @@ def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytes
     progress: Any = SimpleNamespace(bytes_read=30, bytes_to_read=40)
     passes: Any = [SimpleNamespace(tp="t-0", progress=progress), SimpleNamespace(tp="t-1", progress=None)]
     monkeypatch.setattr(harness.cleaner, "active_passes", lambda: passes)
-    assert harness.context.disk_io.flusher.running_count == 0
-    harness.context.disk_io.flusher.latency_seconds.observe(0.004)
+    assert harness.context.durability.flusher.running_count == 0
+    harness.context.durability.flusher.latency_seconds.observe(0.004)
     rows = list(read_jobs(harness.context))
     assert BackgroundJobRow("Compaction", "running", "t-0", 0.75) in rows
     assert BackgroundJobRow("Compaction", "running", "t-1", 0.0) in rows

@@ -79,7 +79,7 @@ def test_lag_is_unknown_on_a_follower(harness: StatusHarness) -> None:
     assert compute_lag(partition, CommittedOffset(3, -1, "", 0)) is None
 
 
-def test_lag_excludes_pending_records(harness: StatusHarness) -> None:
+def test_lag_excludes_scheduled_records_that_are_not_yet_due(harness: StatusHarness) -> None:
     partition = harness.host.create("later", config=LogConfig(delivery_mode="scheduled"))
     for timestamp_ms in (NOW_MS - 1_000, NOW_MS + 5_000):
         partition.append(build_batch([(None, b"x")] * 4, timestamp=timestamp_ms))

@@ -71,7 +71,7 @@ def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusH
     ]
 
 
-def test_stalled_moves_are_listed_up_to_limit(harness: StatusHarness) -> None:
+def test_stalled_log_dir_moves_are_listed_up_to_limit(harness: StatusHarness) -> None:
     harness.moves += [
         fake_move(harness.host),
         *[fake_move(harness.host, last_error="no space left")] * (MAX_LISTED_ISSUES + 2),
@@ -97,7 +97,7 @@ async def test_slow_disk_loop_stalls_and_failed_requests_are_reported(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writeback: Any = SimpleNamespace(paused_count=2)
-    monkeypatch.setattr(harness.context.disk_io, "writeback", writeback)
+    monkeypatch.setattr(harness.context.durability, "writeback", writeback)
     harness.stats.for_api("fetch").failed = 1
     harness.stats.for_api("fetch").count_errors([27])
     harness.context.loop_monitor.lag.observe(0.4)
@@ -120,8 +120,8 @@ async def test_error_responses_are_not_health_issues(harness: StatusHarness) -> 
 
 
 def test_health_level_is_highest_severity() -> None:
-    warn, bad = HealthIssue(HealthLevel.WARNING, ""), HealthIssue(HealthLevel.ERROR, "")
-    assert [BrokerHealth("running", issues).level for issues in ((), (warn,), (warn, bad))] == [
+    warning, error = HealthIssue(HealthLevel.WARNING, ""), HealthIssue(HealthLevel.ERROR, "")
+    assert [BrokerHealth("running", issues).level for issues in ((), (warning,), (warning, error))] == [
         HealthLevel.OK,
         HealthLevel.WARNING,
         HealthLevel.ERROR,

@@ -18,7 +18,7 @@ from odradek.storage.env.posix import PosixFileSystem
 from tests.support import batches
 from tests.support.batches import Record
 
-TIME = 1_700_000_000_000
+TIMESTAMP_MS = 1_700_000_000_000
 
 
 def dump_text(*paths: Path, **options: Any) -> tuple[bool, list[str], list[str]]:
@@ -42,7 +42,10 @@ def write_file(directory: Path, content: bytes, name: str = f"{0:020}.log") -> P
 
 
 def test_json_includes_all_batch_and_record_fields(tmp_path: Path) -> None:
-    records = [Record(b"\xff", b"key", ((b"h", b"v"), (b"h", None)), TIME), Record(None, None, timestamp=TIME + 1)]
+    records = [
+        Record(b"\xff", b"key", ((b"h", b"v"), (b"h", None)), TIMESTAMP_MS),
+        Record(None, None, timestamp=TIMESTAMP_MS + 1),
+    ]
     options = {"producer_id": 5, "producer_epoch": 1, "base_sequence": 2147483647, "attributes": batches.TRANSACTIONAL}
     path = write_file(tmp_path, batches.build(records, codec=batches.LZ4, base_offset=7, **options))
     start, batch, first, second = dump_json(path, decoder=raw_decoder)
@@ -54,7 +57,7 @@ def test_json_includes_all_batch_and_record_fields(tmp_path: Path) -> None:
     assert fields == {
         "position": 0, "baseOffset": 7, "lastOffset": 8, "count": 2, "producerId": 5, "producerEpoch": 1,
         "baseSequence": 2147483647, "lastSequence": 0, "isTransactional": True, "isControl": False,
-        "deleteHorizonMs": None, "timestampType": "CreateTime", "maxTimestamp": TIME + 1, "magic": 2,
+        "deleteHorizonMs": None, "timestampType": "CreateTime", "maxTimestamp": TIMESTAMP_MS + 1, "magic": 2,
         "compression": "lz4", "isValid": True,
     }  # fmt: skip
     assert (first["offset"], first["sequence"], second["sequence"]) == (7, 2147483647, 0)

@@ -62,7 +62,7 @@ def test_fifo_lock_file_does_not_block(tmp_path: Path) -> None:
     assert not is_locked(str(tmp_path))
 
 
-NAMES = (
+METADATA_FILE_NAMES = (
     "meta.properties",
     "recovery-point-offset-checkpoint",
     "replication-offset-checkpoint",
@@ -71,7 +71,7 @@ NAMES = (
 )
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", METADATA_FILE_NAMES)
 def test_unreadable_metadata_file_is_a_fault(name: str, tmp_path: Path) -> None:
     (tmp_path / name).symlink_to(name)
     findings = FindingCollector()

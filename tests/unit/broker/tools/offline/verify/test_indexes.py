@@ -4,43 +4,51 @@ from __future__ import annotations
 
 import pytest
 
+from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.indexes import IndexSource, OffsetIndexChecker, TimeIndexChecker
+from odradek.broker.tools.offline.verify.indexes import IndexCheckInput, OffsetIndexChecker, TimeIndexChecker
 from odradek.protocol.records.batch import parse_header
-from odradek.storage.segment.indexes import OFFSET_ENTRY as OFFSET
-from odradek.storage.segment.indexes import TIME_ENTRY as TIME
 from tests.support import batches
 
-BASE = 100
+BASE_OFFSET = 100
 # (position, header): ten batches of two records each, from offset 100 on, at times 1000, 1010, …
 BATCHES = [
     (
         number * 200,
-        parse_header(batches.from_values("a", "b", base_offset=BASE + 2 * number, timestamp=1000 + 10 * number)),
+        parse_header(batches.from_values("a", "b", base_offset=BASE_OFFSET + 2 * number, timestamp=1000 + 10 * number)),
     )
     for number in range(10)
 ]
 
 
-def source(data: bytes, *, may_be_preallocated: bool = False) -> IndexSource:
-    return IndexSource("path", BASE, data, FindingCollector(), may_be_preallocated, False)
+def make_check_input(data: bytes, *, may_be_preallocated: bool = False) -> IndexCheckInput:
+    return IndexCheckInput("path", BASE_OFFSET, data, FindingCollector(), may_be_preallocated, False)
 
 
-def check_offset_index(*entries: tuple[int, int], tail: bytes = b"", may_be_preallocated: bool = False) -> list[str]:
-    index = source(b"".join(OFFSET.pack(*entry) for entry in entries) + tail, may_be_preallocated=may_be_preallocated)
-    check = OffsetIndexChecker(index)
+def check_offset_index(
+    *entries: tuple[int, int], trailing_bytes: bytes = b"", may_be_preallocated: bool = False
+) -> list[str]:
+    index = make_check_input(
+        b"".join(OFFSET_ENTRY.pack(*entry) for entry in entries) + trailing_bytes,
+        may_be_preallocated=may_be_preallocated,
+    )
+    checker = OffsetIndexChecker(index)
     for position, header in BATCHES:
-        check.check_batch(position, header)
-    check.finish(2000)
+        checker.check_batch(position, header)
+    checker.finish(2000)
     return [finding.kind for finding in index.findings.to_list()]
 
 
-def check_time_index(*entries: tuple[int, int], tail: bytes = b"", may_be_preallocated: bool = False) -> list[str]:
-    index = source(b"".join(TIME.pack(*entry) for entry in entries) + tail, may_be_preallocated=may_be_preallocated)
-    check = TimeIndexChecker(index)
+def check_time_index(
+    *entries: tuple[int, int], trailing_bytes: bytes = b"", may_be_preallocated: bool = False
+) -> list[str]:
+    index = make_check_input(
+        b"".join(TIME_ENTRY.pack(*entry) for entry in entries) + trailing_bytes, may_be_preallocated=may_be_preallocated
+    )
+    checker = TimeIndexChecker(index)
     for _, header in BATCHES:
-        check.check_batch(header)
-    check.finish()
+        checker.check_batch(header)
+    checker.finish()
     return [finding.kind for finding in index.findings.to_list()]
 
 
@@ -70,16 +78,16 @@ def test_invalid_offset_entries_are_reported(entries: list[tuple[int, int]], kin
 
 
 def test_trailing_zeros_are_accepted_only_if_preallocated() -> None:
-    assert check_offset_index((3, 200), tail=bytes(80), may_be_preallocated=True) == []
-    assert check_offset_index((3, 200), tail=bytes(80)) == ["index-size"]
-    assert check_offset_index((3, 200), tail=b"\1\2\3") == ["index-size"]
-    assert check_offset_index(tail=bytes(8)) == ["index-size"]
-    assert check_time_index((1090, 19), tail=bytes(120), may_be_preallocated=True) == []
+    assert check_offset_index((3, 200), trailing_bytes=bytes(80), may_be_preallocated=True) == []
+    assert check_offset_index((3, 200), trailing_bytes=bytes(80)) == ["index-size"]
+    assert check_offset_index((3, 200), trailing_bytes=b"\1\2\3") == ["index-size"]
+    assert check_offset_index(trailing_bytes=bytes(8)) == ["index-size"]
+    assert check_time_index((1090, 19), trailing_bytes=bytes(120), may_be_preallocated=True) == []
 
 
 def test_valid_time_entries_are_accepted() -> None:
     assert check_time_index((1000, 1), (1050, 11), (1090, 19)) == []
-    # Older versions indexed the record's offset instead of the batch's last offset.
+    # Older Kafka versions indexed the record's offset instead of the batch's last offset.
     assert check_time_index((1000, 0), (1050, 10), (1090, 18)) == []
 
 

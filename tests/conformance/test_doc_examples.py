@@ -13,30 +13,32 @@ from tests.support.broker import ROOT
 from tests.support.pytest_subprocess import run_pytest
 
 PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("tutorial/quickstart.md", "how-to/testing.md"))
-HELLO, FIXTURE, CONFTEST, OBJECT = re.findall(r"```python\n(.*?)```", PAGES, re.DOTALL)
+QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, EMBEDDED_BROKER_EXAMPLE = re.findall(
+    r"```python\n(.*?)```", PAGES, re.DOTALL
+)
 TIMEOUT_S = 60
 
 
 def test_quickstart_example(bootstrap: str, unique: str):
-    assert len(HELLO.splitlines()) == 5
-    code = HELLO.replace("127.0.0.1:9092", bootstrap).replace("greetings", unique)
+    assert len(QUICKSTART_EXAMPLE.splitlines()) == 5
+    code = QUICKSTART_EXAMPLE.replace("127.0.0.1:9092", bootstrap).replace("greetings", unique)
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
     assert (result.returncode, result.stdout) == (0, "b'hello'\n"), result.stderr
 
 
-@pytest.mark.parametrize("conftest", ["", CONFTEST], ids=["default", "configured"])
+@pytest.mark.parametrize("conftest", ["", CONFTEST_EXAMPLE], ids=["default", "configured"])
 def test_pytest_fixture_example(tmp_path: Path, conftest: str):
     (tmp_path / "conftest.py").write_text(conftest)
-    (tmp_path / "test_pasted.py").write_text(FIXTURE)
+    (tmp_path / "test_pasted.py").write_text(FIXTURE_EXAMPLE)
     result = run_pytest(tmp_path)
     assert result.returncode == 0, result.stdout
     assert "1 passed" in result.stdout
 
 
 def test_embedded_broker_example(tmp_path: Path):
-    (tmp_path / "pasted.py").write_text(OBJECT)
+    (tmp_path / "pasted.py").write_text(EMBEDDED_BROKER_EXAMPLE)
     result = subprocess.run(
         [sys.executable, "pasted.py"],
         cwd=tmp_path,

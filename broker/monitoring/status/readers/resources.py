@@ -1,4 +1,9 @@
-"""Reads topics, partitions, log directories and scheduled delivery totals for the status page."""
+"""Reads topics, partitions, log directories and scheduled delivery totals for the status page.
+
+Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hides a record from consumers until the time
+in its timestamp. A record is pending while it is hidden and released once it is visible. Lateness is the time from when
+a batch was due until it was released.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from collections import Counter
 
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.status.model import DeliverySummary, Inventory, LogDirRow, PartitionRow, TopicRow
+from odradek.broker.monitoring.status.model import DeliverySummary, LogDirRow, PartitionRow, ResourceSummary, TopicRow
 from odradek.broker.monitoring.status.readers.groups import read_groups
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import DeliveryStats
@@ -22,11 +27,11 @@ class DeliverySummaryBuilder:
         self._next_due_ms: int | None = None
 
     def add(self, partition: Partition) -> int | None:
-        """Add a partition and return its pending offset count, or None without scheduled delivery."""
+        """Add a partition to the totals and return its pending offset count, or None if it is not scheduled."""
         delivery = partition.delivery
         if delivery is None:
             return None
-        pending, due_ms = delivery.pending_count, delivery.due_ms
+        pending, due_ms = delivery.unreleased_count, delivery.due_ms
         self._partition_count += 1
         self._pending_partition_count += pending > 0
         self._pending_count += pending
@@ -50,31 +55,31 @@ class DeliverySummaryBuilder:
         )
 
 
-async def read_inventory(context: MonitoredComponents) -> Inventory:
+async def read_resource_summary(components: MonitoredComponents) -> ResourceSummary:
     """List all topics, groups and log directories. During startup, only log directories are listed."""
-    coordinators = context.coordinators()
+    coordinators = components.coordinators()
     if coordinators is None:
-        return Inventory(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(context, None, None))
+        return ResourceSummary(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(components, None, None))
     log_counts: Counter[str] = Counter()
     log_bytes: Counter[str] = Counter()
     delivery_summary = DeliverySummaryBuilder()
-    topics = await _read_topics(context, coordinators.image, log_counts, log_bytes, delivery_summary)
-    for move in context.log_dir_moves.active_moves():  # count future logs in their destination
+    topics = await _read_topics(components, coordinators.image, log_counts, log_bytes, delivery_summary)
+    for move in components.log_dir_moves.active_moves():  # a future log uses space in its target directory
         log_counts[move.destination.path] += 1
         log_bytes[move.destination.path] += move.completed_bytes
-    groups, reason = await read_groups(context)
-    dirs = _read_log_dirs(context, log_counts, log_bytes)
-    return Inventory(
+    groups, reason = await read_groups(components)
+    dirs = _read_log_dirs(components, log_counts, log_bytes)
+    return ResourceSummary(
         topics=tuple(topics),
         groups=tuple(groups),
         groups_error=reason,
         log_dirs=dirs,
-        scheduled_delivery=delivery_summary.build(context.stats.deliveries),
+        scheduled_delivery=delivery_summary.build(components.stats.deliveries),
     )
 
 
 async def _read_topics(
-    context: MonitoredComponents,
+    components: MonitoredComponents,
     image: MetadataImage,
     log_counts: Counter[str],
     log_bytes: Counter[str],
@@ -82,13 +87,13 @@ async def _read_topics(
 ) -> list[TopicRow]:
     """Build the topic rows, accumulating per-directory and scheduled delivery totals along the way."""
     rows = []
-    time_slice = TimeSlice(context.clock.monotonic_ns)
+    time_slice = TimeSlice(components.clock.monotonic_ns)
     for topic in tuple(image.topics_by_name.values()):
         offline = segments = size = records = 0
         pending: int | None = None
         for index in range(len(topic.partitions)):
             await time_slice.tick()
-            partition = context.partitions.find((topic.name, index))
+            partition = components.partitions.find((topic.name, index))
             if partition is None:
                 offline += 1
                 continue
@@ -102,7 +107,7 @@ async def _read_topics(
             records += log.high_watermark - log.log_start_offset
             if (partition_pending := delivery_summary.add(partition)) is not None:
                 pending = (pending or 0) + partition_pending
-        rates = context.sampler.topic_rates(topic.name)
+        rates = components.sampler.topic_rates(topic.name)
         rows.append(
             TopicRow(
                 name=topic.name,
@@ -121,51 +126,51 @@ async def _read_topics(
 
 
 def _read_log_dirs(
-    context: MonitoredComponents, log_counts: Counter[str] | None, log_bytes: Counter[str] | None
+    components: MonitoredComponents, log_counts: Counter[str] | None, log_bytes: Counter[str] | None
 ) -> tuple[LogDirRow, ...]:
-    logs, spaces = context.log_manager, context.log_dir_monitor.disk_space
+    log_manager, disk_space_by_dir = components.log_manager, components.log_dir_monitor.disk_space
     return tuple(
         LogDirRow(
             path=log_dir.path,
             is_online=log_dir.is_online,
-            is_cordoned=log_dir.path in logs.cordoned,
+            is_cordoned=log_dir.path in log_manager.cordoned,
             offline_reason=str(log_dir.failure or ""),
             log_count=log_counts[log_dir.path] if log_counts is not None and log_dir.is_online else None,
             size_bytes=log_bytes[log_dir.path] if log_bytes is not None and log_dir.is_online else None,
-            total_bytes=space.total_bytes if (space := spaces.get(log_dir)) is not None else None,
+            total_bytes=space.total_bytes if (space := disk_space_by_dir.get(log_dir)) is not None else None,
             usable_bytes=space.usable_bytes if space is not None else None,
         )
-        for log_dir in logs.dirs
+        for log_dir in log_manager.dirs
     )
 
 
-async def read_topic(context: MonitoredComponents, name: str) -> tuple[PartitionRow, ...] | None:
+async def read_topic(components: MonitoredComponents, name: str) -> tuple[PartitionRow, ...] | None:
     """List a topic's partitions.
 
     Args:
-        context: The broker components to read.
+        components: The broker components to read.
         name: The topic name.
 
     Returns:
         One row per partition, or None if the topic does not exist or the broker is still starting.
     """
-    coordinators = context.coordinators()
+    coordinators = components.coordinators()
     topic = coordinators.image.topics_by_name.get(name) if coordinators is not None else None
     if topic is None:
         return None
-    time_slice = TimeSlice(context.clock.monotonic_ns)
+    time_slice = TimeSlice(components.clock.monotonic_ns)
     rows = []
     for index, partition_image in enumerate(topic.partitions):
         await time_slice.tick()
-        rows.append(_build_partition_row(context, name, index, partition_image))
+        rows.append(_build_partition_row(components, name, index, partition_image))
     return tuple(rows)
 
 
 def _build_partition_row(
-    context: MonitoredComponents, topic: str, index: int, partition_image: PartitionImage
+    components: MonitoredComponents, topic: str, index: int, partition_image: PartitionImage
 ) -> PartitionRow:
     leader = None if partition_image.leader == NO_LEADER else partition_image.leader
-    partition = context.partitions.find((topic, index))
+    partition = components.partitions.find((topic, index))
     if partition is None:
         return PartitionRow(partition=index, leader=leader, log_dir="")
     log, delivery = partition.log, partition.delivery
@@ -178,6 +183,6 @@ def _build_partition_row(
         log_end_offset=log.log_end_offset,
         segment_count=log.segment_count,
         size_bytes=log.size_bytes,
-        pending_count=None if delivery is None else delivery.pending_count,
+        pending_count=None if delivery is None else delivery.unreleased_count,
         next_due_ms=None if delivery is None else delivery.due_ms,
     )
