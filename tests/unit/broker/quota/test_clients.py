@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.quota import manager as manager_module
 from odradek.broker.quota import clients as clients_module
+from odradek.broker.quota import manager as manager_module
 from odradek.broker.quota.clients import ClientQuotas, RequestMeter
 from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, QuotaKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from odradek.broker.monitoring.lag import collector as collector_module
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.monitoring.lag import collector as collector_module
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.monitoring.lag import timestamps as timestamps_module, monitor as monitor_module
+from odradek.broker.monitoring.lag import monitor as monitor_module
+from odradek.broker.monitoring.lag import timestamps as timestamps_module
 from odradek.broker.monitoring.lag.timestamps import TIMESTAMP_UNAVAILABLE, PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.errors import StorageFailure

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.indexes import IndexCheckInput, OffsetIndexChecker, TimeIndexChecker
 from odradek.protocol.records.batch import parse_header
+from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from tests.support import batches
 
 BASE_OFFSET = 100
