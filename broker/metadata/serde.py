@@ -8,8 +8,8 @@ Source: MetadataRecordSerde, ControlRecordUtils, ControlRecordType.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator, Sequence
-from struct import Struct
 
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import record_version
@@ -30,7 +30,7 @@ from odradek.protocol.stored.raft import (
 
 ControlMessage = LeaderChangeMessage | SnapshotHeaderRecord | SnapshotFooterRecord | KRaftVersionRecord | VotersRecord
 
-_CONTROL_KEY = Struct(">hh")
+_CONTROL_KEY = struct.Struct(">hh")
 _CONTROL_TYPES: dict[type, int] = {
     LeaderChangeMessage: 2,
     SnapshotHeaderRecord: 3,
@@ -93,5 +93,5 @@ def _decode_messages(data: bytes | memoryview, position: int, header: BatchHeade
                     yield record.offset, decode(message_type, _CONTROL_VERSION, record.value or b"")
             else:
                 yield record.offset, decode_metadata_record(record.value or b"")[0]
-        except (ProtocolError, KeyError, ValueError) as error:
+        except (ProtocolError, KeyError, ValueError, struct.error) as error:
             raise CorruptMetadata(f"the record at offset {record.offset} cannot be read: {error}") from error

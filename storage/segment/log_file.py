@@ -381,7 +381,7 @@ class LogFile:
             position: Byte position of the first batch.
 
         Raises:
-            CorruptBatch: A header is invalid.
+            CorruptBatch: A header is invalid, or the file is shorter than its logical size.
         """
         end = self.size
         while position < end:
@@ -396,6 +396,8 @@ class LogFile:
                     return
                 yield position + window_pos, header
                 window_pos += header.batch_length + LOG_OVERHEAD
+            if not window_pos:
+                raise CorruptBatch(f"{self.path} is shorter than its expected size of {end} bytes")
             position += window_pos
 
     def batches(self, position: int = 0, *, window_bytes: int = BATCH_WINDOW_BYTES) -> Iterator[ScannedBatch]:
@@ -408,12 +410,13 @@ class LogFile:
             window_bytes: Read size; exceeded for a larger batch.
 
         Raises:
-            CorruptBatch: A batch header is invalid.
+            CorruptBatch: A batch header is invalid, or the file is shorter than its logical size.
         """
         end = self.size
         needed_bytes = window_bytes
         while position < end:
-            window = memoryview(self.read(position, max(needed_bytes, window_bytes)))
+            read_bytes = min(max(needed_bytes, window_bytes), end - position)
+            window = memoryview(self.read(position, read_bytes))
             needed_bytes = window_bytes
             window_pos, limit = 0, len(window)
             while window_pos < limit:
@@ -428,6 +431,8 @@ class LogFile:
                     break
                 yield position + window_pos, header, window[window_pos:batch_end]
                 window_pos = batch_end
+            if window_pos == 0 and limit < read_bytes:
+                raise CorruptBatch(f"{self.path} is shorter than its expected size of {end} bytes")
             if window_pos == 0 and needed_bytes <= limit:
                 return
             position += window_pos

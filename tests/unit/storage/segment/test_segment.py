@@ -5,6 +5,7 @@ import pytest
 
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.segment import recovery
 from odradek.storage.segment.recovery import recover_segment
 from odradek.storage.segment.segment import MAX_OPEN_SEALED, LogSegment, LogSegments
@@ -204,3 +205,14 @@ def test_open_sealed_segments_are_limited(fs, tmp_path):
     assert segments.floor(35).base_offset == 30
     assert segments.floor(-1) is None
     assert [s.base_offset for s in segments.overlapping(35, 60)] == [30, 40, 50]
+
+
+@pytest.mark.parametrize("remainder", [0, 10, 70], ids=["between batches", "in header", "in records"])
+@pytest.mark.parametrize("method", ["headers", "batches"])
+def test_iterating_over_externally_truncated_file_reports_corruption(fs, tmp_path, method, remainder):
+    log = build_segment(fs, tmp_path, 10).log
+    os.truncate(log.path, 3 * len(batch_at(0)) + remainder)
+    offsets = []
+    with pytest.raises(CorruptBatch):
+        offsets.extend(entry[1].base_offset for entry in getattr(log, method)())
+    assert offsets[:3] == [0, 1, 2]
