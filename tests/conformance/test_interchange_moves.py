@@ -65,7 +65,7 @@ def assert_move_completed(broker: BrokerProcess, data: bytes, producer: Idempote
         assert client.fetch_all("t") == data
         last = (SIZE_MIB - 1) * 3
         code, offset = producer.send(client, last, 3)
-        assert (code, offset) == (0, offset), "a duplicate batch must be acknowledged without an error"
+        assert (code, offset) == (0, SIZE_MIB * (1024 + 3) - 3), "a duplicate must return its original offset"
         assert client.fetch_all("t") == data
         assert list(replica_locations(client, "t")) == [str(dir_b)]
     eventually(lambda: not partition_dir_names(dir_a, "t"), what="the source is deleted")

@@ -50,6 +50,7 @@ def old_broker(broker_factory: BrokerFactory) -> BrokerProcess:
     return broker
 
 
+@pytest.mark.slow
 def test_librdkafka_reads_and_searches_legacy_segments(old_broker: BrokerProcess) -> None:
     consumer = Consumer({"bootstrap.servers": old_broker.bootstrap, "group.id": "g", "check.crcs": True})
     try:

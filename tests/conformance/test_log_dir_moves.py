@@ -72,6 +72,7 @@ def committed_offset(broker: BrokerProcess) -> int:
 
 
 @pytest.mark.parametrize("end", [BrokerProcess.kill, BrokerProcess.stop])
+@pytest.mark.slow
 def test_interrupted_move_resumes_after_restart(
     broker: BrokerProcess, directories: list[Path], end: Callable[[BrokerProcess], None]
 ) -> None:

@@ -86,6 +86,7 @@ def _with_aiokafka(bootstrap: str, topic: str, client_id: str) -> int:
 
 
 @pytest.mark.parametrize("run", [_with_confluent, _with_kafka_python, _with_aiokafka])
+@pytest.mark.slow
 def test_throttled_client_transfers_all_records_at_quota_rate(
     broker_factory: BrokerFactory, unique: str, run: Callable[[str, str, str], int]
 ) -> None:

@@ -29,7 +29,14 @@ GROUP = "survivors"
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("preallocate", "rounds"), [("false", ROUNDS), ("true", -(-ROUNDS // 5))])
+@pytest.mark.parametrize(
+    ("preallocate", "rounds"),
+    [
+        ("false", 3),
+        pytest.param("false", ROUNDS, marks=pytest.mark.slow),
+        pytest.param("true", -(-ROUNDS // 5), marks=pytest.mark.slow),
+    ],
+)
 def test_acknowledged_records_are_not_lost_or_duplicated_across_kills(
     broker_factory: BrokerFactory, rng: random.Random, preallocate: str, rounds: int
 ) -> None:

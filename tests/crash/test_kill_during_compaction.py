@@ -75,6 +75,7 @@ def temporary_cleaner_files(broker: BrokerProcess) -> list[str]:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_latest_record_per_key_survives_kills_during_compaction(
     broker_factory: BrokerFactory, rng: random.Random
 ) -> None:

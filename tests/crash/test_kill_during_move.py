@@ -129,6 +129,7 @@ class ThrottledProducer(IdempotentProducer):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_kill_at_any_move_operation_leaves_one_complete_log(tmp_path: Path, rng: random.Random) -> None:
     driver = MoveDriver(tmp_path)
     broker, ledgers = driver.broker, driver.ledgers

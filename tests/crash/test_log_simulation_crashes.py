@@ -94,6 +94,7 @@ def start_simulation(root: Path, seed: int, *, is_direct: bool, is_deferring: bo
 
 
 @pytest.mark.parametrize(("is_direct", "is_deferring"), [(False, False), (True, False), (True, True)])
+@pytest.mark.slow
 def test_log_matches_model_after_crash_at_any_call(tmp_path, seed, is_direct, is_deferring):
     options = {"is_direct": is_direct, "is_deferring": is_deferring}
     simulation = start_simulation(tmp_path / "run", seed, **options)

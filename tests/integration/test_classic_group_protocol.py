@@ -98,6 +98,7 @@ def test_join_without_common_protocol_is_rejected(client: RawClient, connect: Co
     assert member.heartbeat() == 0
 
 
+@pytest.mark.slow
 def test_heartbeat_during_rebalance_extends_session(connect: Connect, group: str) -> None:
     member = RawClassicMember(connect(), group, session_timeout_ms=6000)
     member.become_stable()

@@ -255,6 +255,7 @@ def test_combined_mode_binds_controller_listener(make_entrypoint: EntrypointFact
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="the check is a bash script")
+@pytest.mark.slow
 def test_health_check_reflects_readiness(make_entrypoint: EntrypointFactory) -> None:
     container = make_entrypoint()
     environment = {env_var_name("odradek.http.listener"): container.properties["odradek.http.listener"]}

@@ -64,6 +64,7 @@ def test_join_group_validation(client: RawClient, connect: Callable[..., RawClie
     assert [first.leave(), second.leave()] == [0, 0]
 
 
+@pytest.mark.slow
 def test_initial_delay_applies_to_group_that_became_empty(broker_factory) -> None:
     broker = broker_factory({"group.initial.rebalance.delay.ms": "2000", "offsets.topic.num.partitions": "1"})
     group = "again"

@@ -59,6 +59,7 @@ def start_broker(broker_factory: BrokerFactory, *directories: Path) -> BrokerPro
     ],
     ids=["preallocated", "flushed on every append", "many segments", "recompressed"],
 )
+@pytest.mark.slow
 def test_repeated_moves_under_load(broker_factory: BrokerFactory, tmp_path: Path, configs: dict[str, str]) -> None:
     a, b = new_directories(tmp_path, 2)
     broker = start_broker(broker_factory, a, b)

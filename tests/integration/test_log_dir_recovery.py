@@ -39,6 +39,7 @@ def _read_checkpoint(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("damage", CHECKPOINT_CORRUPTIONS)
+@pytest.mark.slow
 def test_corrupt_checkpoints_are_rebuilt(broker: BrokerProcess, make_name, damage: str, is_reference: bool) -> None:
     """Apply the same corruption to every checkpoint file, then restart."""
     if is_reference and damage in ("garbage", "version 9", "count too large"):

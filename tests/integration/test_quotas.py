@@ -91,6 +91,7 @@ def test_acks_0_producer_is_throttled(broker_factory: BrokerFactory) -> None:
         assert 1.0 < time.monotonic() - started < 10
 
 
+@pytest.mark.slow
 def test_throttled_fetch_is_empty(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with (
@@ -208,6 +209,7 @@ def connect(broker: BrokerProcess, times: int) -> tuple[int, int, float]:
 @pytest.mark.parametrize(
     "key", ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
 )
+@pytest.mark.slow
 def test_connections_above_rate_are_delayed_not_dropped(broker_factory: BrokerFactory, key: str) -> None:
     broker = broker_factory({key: "10", "quota.window.num": "2"})
     served, closed, elapsed_s = connect(broker, 40)

@@ -78,6 +78,7 @@ def test_truncated_message_is_malformed(message_type: Any, messages: Strategy) -
 
 
 @pytest.mark.parametrize("message_type", MESSAGE_TYPES, ids=_name)
+@pytest.mark.slow
 def test_codecs_agree_on_corrupt_input(message_type: Any, messages: Strategy) -> None:
     @given(st.data())
     @settings(max_examples=8)

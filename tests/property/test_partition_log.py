@@ -41,6 +41,7 @@ def test_log_matches_model(seed, tmp_path):
 
 
 @pytest.mark.parametrize("seed", seeds(30))
+@pytest.mark.slow
 def test_log_is_durable_across_crashes(seed, tmp_path):
     simulate_log(str(tmp_path), seed, STEPS, crashes=True)
 
@@ -51,6 +52,7 @@ def test_log_matches_model_during_log_dir_moves(seed, tmp_path):
 
 
 @pytest.mark.parametrize("seed", seeds(25))
+@pytest.mark.slow
 def test_log_dir_moves_are_durable_across_crashes(seed, tmp_path):
     simulate_moving_log(str(tmp_path), seed, STEPS, crashes=True)
 
@@ -62,6 +64,7 @@ def test_scheduled_log_matches_model(seed, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", seeds(20))
+@pytest.mark.slow
 def test_scheduled_log_is_durable_across_crashes(seed, tmp_path, monkeypatch):
     reduce_scan_limits(monkeypatch, seed)
     simulate_scheduled_log(str(tmp_path), seed, STEPS, crashes=True)

@@ -64,6 +64,7 @@ def random_properties(rng: random.Random) -> dict[str, str]:
 
 @pytest.mark.timeout(400 + 10 * FAULT_COUNT)
 @pytest.mark.parametrize("consumer_set", CONSUMER_SETS)
+@pytest.mark.slow
 def test_random_workload_with_faults_has_no_anomalies(
     broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, consumer_set: str
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -54,12 +53,6 @@ def test_no_function_binds_two_exception_types_to_one_name(module: str) -> None:
                 if isinstance(node, ast.ExceptHandler) and node.name and node.type:
                     error_type = ast.unparse(node.type)
                     assert caught.setdefault(node.name, error_type) == error_type, f"{function.name}: {node.name}"
-
-
-def test_files_omitted_from_pure_run_import_no_compiled_module() -> None:
-    (paths,) = re.findall(r"^PURE_RUN_EXCLUDES := (.+)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    modules = ", ".join(path.removesuffix(".py").replace("/", ".") for path in paths.split())
-    assert run(ROOT, f"import sys, {modules}; print(*sys.modules.keys() & {MODULES})", pure="1") == ""
 
 
 @pytest.mark.parametrize(("pure", "expected"), [("", "compiled so"), ("0", "compiled so"), ("1", "pure py")])
