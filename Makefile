@@ -123,11 +123,8 @@ test-all: test test-pure test-extended
 test-one: dev
 	ODRADEK_PURE=$${ODRADEK_PURE-1} $(PYTEST) $(T)
 
-# These slow test files import no compiled module, so there is no need to run them twice.
-PURE_RUN_EXCLUDES := tests/property/test_messages.py tests/property/test_messages_interop.py
 test-pure: dev
-	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) $(PURE_RUN_EXCLUDES:%=--ignore=%) \
-		tests/unit tests/property tests/crash/test_swap_crashes.py
+	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) tests/unit tests/property tests/crash/test_swap_crashes.py
 
 soak: setup dev
 	@for round in $$(seq $(ROUNDS)); do \

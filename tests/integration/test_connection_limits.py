@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
+import pytest
+
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.broker import BrokerFactory, BrokerProcess

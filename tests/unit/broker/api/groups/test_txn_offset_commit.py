@@ -36,7 +36,8 @@ VERSIONS = range(6)
 
 
 async def commit(
-    harness: GroupRig, offset: int, *, partition: int = 0, topic: str = "t", version: int = 3, metadata: str | None = "m",
+    harness: GroupRig,
+    offset: int, *, partition: int = 0, topic: str = "t", version: int = 3, metadata: str | None = "m",
     group: str = "g", **fields: Any,
 ) -> int:  # fmt: skip
     """Commit one offset in a transaction and return the partition's error code."""
