@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import logging
 import os.path
+from contextlib import suppress
 
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.compaction.task import CleanedGroup
@@ -161,9 +162,15 @@ class SegmentSwap:
             StorageFailure: A file could not be removed.
         """
         try:
-            for segment in self._group.segments:
-                for extension in SEGMENT_SUFFIXES:
-                    for suffix in (CLEANED_SUFFIX, SWAP_SUFFIX):
+            # Mark the group as incomplete first, and remove that mark last. Otherwise, after a crash in between,
+            # recovery would install the remaining `.swap` files as if they were the whole group.
+            for segment in self._group.segments[:1]:
+                staged = self._path(segment.base_offset, LOG_SUFFIX, SWAP_SUFFIX)
+                with suppress(FileNotFoundError):  # not staged yet
+                    self._state.fs.rename(staged, self._path(segment.base_offset, LOG_SUFFIX, CLEANED_SUFFIX))
+            for suffix in (SWAP_SUFFIX, CLEANED_SUFFIX):
+                for segment in self._group.segments:
+                    for extension in SEGMENT_SUFFIXES:
                         self._state.fs.unlink(self._path(segment.base_offset, extension, suffix))
         except OSError as error:
             raise StorageFailure(f"cannot remove cleaned segments: {error}", self._directory) from error
@@ -198,7 +205,8 @@ def remove_temp_files(fs: FileSystem, directory: str) -> None:
     deleted_count = sum(name.endswith(DELETED_SUFFIX) for name in leftovers)
     if deleted_count:
         logger.info("removing files of pending deletions path=%s count=%d", directory, deleted_count)
-    for name in leftovers:
+    # Remove `.cleaned` files last: they mark the `.swap` files as incomplete, in case the broker crashes again.
+    for name in sorted(leftovers, key=lambda name: name.endswith(CLEANED_SUFFIX)):
         level = logging.DEBUG if name.endswith(DELETED_SUFFIX) else logging.INFO
         logger.log(level, "removing a left-over file path=%s", os.path.join(directory, name))
         fs.unlink(os.path.join(directory, name))

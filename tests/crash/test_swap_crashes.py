@@ -5,6 +5,9 @@ batches, and no temporary files. Remaining aborted data must still be indexed as
 the same result as an uninterrupted run.
 """
 
+import contextlib
+import glob
+import itertools
 import os
 
 import pytest
@@ -16,6 +19,7 @@ from odradek.storage.compaction.task import CleaningResult
 from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.swap import remove_temp_files
 from tests.crash.test_log_crashes import FixedClock
 from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_batches, stored_records
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
@@ -234,3 +238,42 @@ def test_multi_segment_group_is_installed_atomically(tmp_path, monkeypatch):
             after = str(tmp_path / "after")
             crashing.write_crash_image(after, seed)
             check_content(after, expected, f"crash_at={crash_at} seed={seed}")
+
+
+@pytest.mark.pure  # the patched constant is inlined in compiled builds
+@pytest.mark.parametrize("remover", ["recovery", "abort"])
+def test_crash_while_discarding_staged_group_keeps_old_segments(tmp_path, monkeypatch, remover):
+    """Recovery must not mistake the remaining `.swap` files of a partly removed group for a complete swap."""
+    monkeypatch.setattr("odradek.storage.compaction.output.MAX_LOG_BYTES", 400)
+    list_dir = CrashFS.list_dir
+    monkeypatch.setattr(CrashFS, "list_dir", lambda fs, path: sorted(list_dir(fs, path), key=lambda entry: entry.name))
+    root, attempt, after = (str(tmp_path / name) for name in ("root", "attempt", "after"))
+    os.makedirs(os.path.join(root, "t-0"))
+    fill(root)
+    saved = CrashFS(root)
+
+    for completed_calls in itertools.count():
+        saved.write_crash_image(attempt, 1)
+        fs = CrashFS(attempt)
+        log = open_log(fs, attempt, clean=True)
+        expected = latest_values(log)
+        result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, FixedClock())
+        assert len(result.groups[0].segments) > 1
+        swap, *later_swaps = (log.cleaning.begin_swap(group, result.truncation_count) for group in result.groups)
+        for later in later_swaps:
+            later.abort()
+        swap.stage()
+        if remover == "recovery":  # staging was interrupted before the first segment
+            for path in glob.glob(os.path.join(log.path, f"{0:020d}.*.swap")):
+                fs.rename(path, path.removesuffix(".swap") + ".cleaned")
+        log.close_without_flush()
+        fs.sync_dir(log.path)
+
+        fs.crash_at = fs.calls + completed_calls
+        with contextlib.suppress(SimulatedCrash):
+            swap.abort() if remover == "abort" else remove_temp_files(fs, log.path)
+            break
+        for seed in range(6):
+            fs.write_crash_image(after, seed)
+            check_content(after, expected, f"{completed_calls=} {seed=}").close_without_flush()
+    assert completed_calls > 5
