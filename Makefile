@@ -89,8 +89,12 @@ $(COMPILE_STAMP): $(PROJECT_STAMP) setup.py $(shell find $(PACKAGES) -name '*.py
 	@ODRADEK_PURE=0 $(BIN)/python setup.py --quiet build_ext --build-lib src
 	@touch $@
 
+# Without a compiler, `setup` tries again only after a source change, whereas `compile` always does.
 setup: $(if $(PURE),$(PROJECT_STAMP),$(COMPILE_STAMP))
 
+ifeq ($(MAKECMDGOALS)$(wildcard src/odradek/_native/stamp),compile)
+.PHONY: $(COMPILE_STAMP)
+endif
 compile: $(COMPILE_STAMP)
 
 dev: $(DEV_STAMP)
@@ -112,7 +116,8 @@ lint: dev
 	$(BIN)/lint-imports
 
 test: setup dev
-	$(PYTEST) $(PARALLEL) -m "not ($(EXTENDED))" tests
+	ODRADEK_PURE=1 $(PYTEST) -q -m pure $$(grep -rl --include="test_*.py" mark.pure tests)
+	$(PYTEST) $(PARALLEL) -m "not (pure or $(EXTENDED))" tests
 
 test-extended: setup dev jvm
 	$(PYTEST) $(PARALLEL) -m "$(EXTENDED)" tests

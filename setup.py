@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -30,11 +31,12 @@ def can_compile() -> bool:
     if loader.is_disabled():
         return False
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
-    command = [*compiler, f"-I{sysconfig.get_path('include')}", "-fsyntax-only", "-x", "c", "-"]
+    command = [*compiler, f"-I{sysconfig.get_path('include')}", "-shared", "-x", "c", "-"]
     try:
-        subprocess.run(command, input=b"#include <Python.h>\n", capture_output=True, check=True)
+        with tempfile.TemporaryDirectory() as directory:
+            subprocess.run(command, cwd=directory, input=b"#include <Python.h>\n", capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
-        print(f"odradek: using pure Python: C compiler ({compiler[0]}) or Python.h not found", file=sys.stderr)
+        print(f"odradek: using pure Python: no working C compiler ({compiler[0]}) or no Python.h", file=sys.stderr)
         return False
     return True
 

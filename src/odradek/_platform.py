@@ -75,7 +75,7 @@ def fdatasync(fd: int) -> None:
     Raises:
         OSError: The flush failed and must not be retried.
     """
-    if sys.platform == "linux":
+    if sys.platform == "linux" and hasattr(os, "fdatasync"):
         os.fdatasync(fd)
     else:
         fsync(fd)
@@ -312,7 +312,7 @@ _MACOS_OPEN_MAX = 10240
 
 def usable_cpu_count() -> int:
     """Return the number of CPUs on which this process may run."""
-    if sys.platform == "linux":
+    if sys.platform == "linux" and hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 

@@ -69,7 +69,7 @@ def test_signal_triggers_clean_shutdown(make_entrypoint: EntrypointFactory, numb
     assert clean_shutdown_marker(container).exists()
 
     container.start(timeout_s=START_LIMIT_S)
-    assert "torn" not in container.log_text() and "unclean" not in container.log_text()
+    assert "clean=True" in container.log_text() and "clean=False" not in container.log_text()
     assert not clean_shutdown_marker(container).exists(), "the marker must be removed at startup"
     with RawClient((container.host, container.port)) as client:
         assert client.end_offset("t") == 1

@@ -63,7 +63,7 @@ class TelemetryApi:
         self._store = store
         self._executors = executors
         self._now_ms = now_ms
-        self._max_bytes = max_bytes
+        self._max_bytes = min(max_bytes, MAX_PAYLOAD_BYTES)
         # A new image reuses the configs mapping if no config changed, so an `is` comparison detects changes.
         self._last_configs: object = None
         self._subscription_configs: dict[str, Mapping[str, str]] = {}
