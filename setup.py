@@ -56,25 +56,31 @@ class MypycBuild(build_ext):
 
     def run(self) -> None:
         """Translate the sources in the build directory to C, compile them and record their hashes."""
-        root, work = Path(self.build_lib).absolute(), Path(self.build_temp).absolute()
-        output = root / "odradek" / "_native"
-        shutil.rmtree(output, ignore_errors=True)
+        root, temp_dir = Path(self.build_lib).absolute(), Path(self.build_temp).absolute()
+        native_dir = root / "odradek" / "_native"
+        shutil.rmtree(native_dir, ignore_errors=True)
         if self.editable_mode or not self.extensions:
             self.extensions = []
             return
         from mypyc.build import mypycify
 
-        # Hash first, so that a source edited during the build invalidates it.
+        # Hash the sources before compiling. If one is edited during the build, its hash will not match and the
+        # extensions will not be used.
         stamp = loader.compute_stamp(str(root))
-        options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={work}/mypy"]
+        options = [
+            "--config-file=",
+            "--ignore-missing-imports",
+            "--follow-imports=silent",
+            f"--cache-dir={temp_dir}/mypy",
+        ]
         with contextlib.chdir(root):
             self.extensions = mypycify(
                 [*options, *(loader.source_path(module, "") for module in loader.MODULES)],
                 group_name="odradek",
                 multi_file=True,
-                opt_level="1",  # -O2 doubles the build time and saves 2 % of the instructions
+                opt_level="1",  # -O2 doubles the build time and executes only 2% fewer instructions
                 debug_level="0",
-                target_dir=str(work),
+                target_dir=str(temp_dir),
             )
         for extension in self.extensions:
             extension.name = f"odradek._native.{extension.name}"
@@ -84,7 +90,7 @@ class MypycBuild(build_ext):
         self.parallel = True
         super().run()
         # Write the source hashes last. Without this file the extensions are not used, so an interrupted build is safe.
-        (output / "stamp").write_text(stamp)
+        (native_dir / "stamp").write_text(stamp)
 
     def build_extensions(self) -> None:
         """Compile the C files of each extension in parallel; setuptools only parallelises across extensions."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import GROUP_KEYS
-from odradek.config.listeners import inter_broker_listener, parse_listeners, resolvable_host_name
+from odradek.config.listeners import parse_listeners, resolvable_host_name, resolve_inter_broker_listener_name
 from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
 from odradek.config.views import (
@@ -51,7 +51,7 @@ def build_network_config(
     return NetworkConfig(
         listeners=listeners.broker,
         controller_listeners=listeners.controller,
-        inter_broker_listener_name=inter_broker_listener(resolver, listeners.broker),
+        inter_broker_listener_name=resolve_inter_broker_listener_name(resolver, listeners.broker),
         socket_request_max_bytes=get("socket.request.max.bytes"),
         socket_send_buffer_bytes=get("socket.send.buffer.bytes"),
         socket_receive_buffer_bytes=get("socket.receive.buffer.bytes"),
@@ -82,11 +82,11 @@ def build_connection_limits(resolver: ConfigResolver) -> ConnectionLimits:
 
 def _build_listener_limits(resolver: ConfigResolver) -> tuple[tuple[str, ListenerLimits], ...]:
     keys = ("max.connections", "max.connection.creation.rate")
-    inherited = ListenerLimits(*(resolver.get(key) for key in keys))
+    broker_wide_limits = ListenerLimits(*(resolver.get(key) for key in keys))
     by_listener: dict[str, ListenerLimits] = {}
     for field, key in zip(ListenerLimits._fields, keys, strict=True):
         for listener, limit in resolver.get_listener_overrides(key).items():
-            by_listener[listener] = by_listener.get(listener, inherited)._replace(**{field: limit})
+            by_listener[listener] = by_listener.get(listener, broker_wide_limits)._replace(**{field: limit})
     return tuple(sorted(by_listener.items()))
 
 
@@ -226,12 +226,12 @@ def build_alter_log_dirs_config(resolver: ConfigResolver) -> AlterLogDirsConfig:
         resolver: Source of the effective broker config values.
 
     Returns:
-        The config. By default there is one thread per log directory and the rate is LONG_MAX (unlimited).
+        The config. By default there is one thread per log directory and the copy rate limit is LONG_MAX (unlimited).
     """
     get = resolver.get
     threads, rate = get("num.replica.alter.log.dirs.threads"), get("replica.alter.log.dirs.io.max.bytes.per.second")
     return AlterLogDirsConfig(
-        threads=max(1, len(_log_dir_entries(resolver)) if threads is None else threads),
+        threads=max(1, len(_configured_log_dirs(resolver)) if threads is None else threads),
         max_bytes_per_second=LONG_MAX if rate is None else rate,
         backoff_ms=get("replica.fetch.backoff.ms"),
         chunk_bytes=get("replica.fetch.max.bytes"),
@@ -279,9 +279,9 @@ def build_transaction_config(resolver: ConfigResolver) -> TransactionConfig:
     get = resolver.get
     return TransactionConfig(
         max_timeout_ms=get("transaction.max.timeout.ms"),
-        id_expiration_ms=get("transactional.id.expiration.ms"),
-        abort_interval_ms=get("transaction.abort.timed.out.transaction.cleanup.interval.ms"),
-        expire_interval_ms=get("transaction.remove.expired.transaction.cleanup.interval.ms"),
+        transactional_id_expiration_ms=get("transactional.id.expiration.ms"),
+        timeout_check_interval_ms=get("transaction.abort.timed.out.transaction.cleanup.interval.ms"),
+        expiration_check_interval_ms=get("transaction.remove.expired.transaction.cleanup.interval.ms"),
         topic_num_partitions=get("transaction.state.log.num.partitions"),
         topic_segment_bytes=get("transaction.state.log.segment.bytes"),
     )
@@ -305,7 +305,7 @@ def build_verification_config(resolver: ConfigResolver) -> VerificationConfig:
 
 
 def build_consumer_group_config(resolver: ConfigResolver) -> ConsumerGroupConfig:
-    """Build the KIP-848 consumer group config, in which only the assignment interval is dynamic.
+    """Build the KIP-848 consumer group config. Only the assignment interval can change without a restart.
 
     Args:
         resolver: Source of the effective broker config values.
@@ -353,7 +353,7 @@ def build_per_group_config(config: ConsumerGroupConfig, overrides: Mapping[str, 
         return config.defaults
     return PerGroupConfig(
         *(
-            min(max(_group_value(name, overrides, default), minimum), maximum)
+            min(max(_parse_group_override(name, overrides, default), minimum), maximum)
             for name, default, minimum, maximum in zip(
                 PER_GROUP_CONFIG_KEYS, config.defaults, config.minimums, config.maximums, strict=True
             )
@@ -369,7 +369,7 @@ PER_GROUP_CONFIG_KEYS = (
 """Key names in the field order of PerGroupConfig."""
 
 
-def _group_value(name: str, overrides: Mapping[str, str], default: int) -> int:
+def _parse_group_override(name: str, overrides: Mapping[str, str], default: int) -> int:
     if name not in overrides:
         return default
     try:
@@ -387,13 +387,13 @@ def _resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
             opened twice.
     """
     key = log_dirs_key(resolver)
-    paths: dict[str, str] = {}
+    paths_by_real_path: dict[str, str] = {}
     for entry in resolver.get(key):
         path = os.path.abspath(entry)
-        if (real_path := os.path.realpath(path)) in paths:
+        if (real_path := os.path.realpath(path)) in paths_by_real_path:
             raise invalid_value(key, ",".join(resolver.get(key)), f"the directory {path} is listed twice")
-        paths[real_path] = path
-    return tuple(paths.values())
+        paths_by_real_path[real_path] = path
+    return tuple(paths_by_real_path.values())
 
 
 def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:
@@ -403,10 +403,10 @@ def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:
         resolver: Source of the effective broker config values.
     """
     entries = resolver.get("cordoned.log.dirs")
-    return frozenset(map(os.path.abspath, _log_dir_entries(resolver) if ALL_LOG_DIRS in entries else entries))
+    return frozenset(map(os.path.abspath, _configured_log_dirs(resolver) if ALL_LOG_DIRS in entries else entries))
 
 
-def _log_dir_entries(resolver: ConfigResolver) -> tuple[str, ...]:
+def _configured_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
     entries: tuple[str, ...] = resolver.get(log_dirs_key(resolver))
     return entries
 

@@ -52,14 +52,14 @@ class Synonym(NamedTuple):
     """A broker key that supplies the value of another key, with its unit conversion."""
 
     name: str
-    factor: int = 1
+    unit_multiplier: int = 1
     floor: int | None = None
-    """Lower bound for the converted value, if any. For example, -1 maps every negative retention to unlimited."""
+    """Lower bound for the converted value, if any. Retention uses -1, so any negative value becomes -1 (unlimited)."""
 
     def convert(self, value: Any) -> Any:
         """Convert the broker key's value to the unit of the key that inherits it, such as hours to milliseconds."""
-        if self.factor != 1:
-            value = value * self.factor
+        if self.unit_multiplier != 1:
+            value = value * self.unit_multiplier
         if self.floor is not None and value < self.floor:
             return self.floor
         return value
@@ -138,7 +138,7 @@ _TYPE_DESCRIPTIONS = {
     ConfigType.PASSWORD: "a secret",
 }
 
-_BITS = {ConfigType.SHORT: 16, ConfigType.INT: 32, ConfigType.LONG: 64}
+_INTEGER_BITS = {ConfigType.SHORT: 16, ConfigType.INT: 32, ConfigType.LONG: 64}
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
 _DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?", re.ASCII)
 _COMMA = re.compile(r"\s*,\s*")
@@ -159,8 +159,8 @@ def parse_value(name: str, config_type: ConfigType, text: str) -> Any:
         InvalidConfig: The text is not a value of that type.
     """
     text = text.strip()
-    if config_type in _BITS:
-        limit = 1 << (_BITS[config_type] - 1)
+    if config_type in _INTEGER_BITS:
+        limit = 1 << (_INTEGER_BITS[config_type] - 1)
         if _INTEGER.fullmatch(text) and -limit <= (number := int(text)) < limit:
             return number
         raise invalid_value(name, text, f"Not a number of type {config_type.name}")
@@ -178,7 +178,7 @@ def parse_value(name: str, config_type: ConfigType, text: str) -> Any:
 
 
 def format_value(value: Any) -> str | None:
-    """Format a parsed value as Kafka does, passing None through."""
+    """Format a parsed value as Kafka does. Return None if the value is None."""
     if value is None:
         return None
     if isinstance(value, bool):

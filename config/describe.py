@@ -42,7 +42,7 @@ def describe_topic(
     Returns:
         One entry per key. Internal keys appear only if overridden.
     """
-    return _describe_overridable(resolver, TOPIC_KEYS, overrides, ConfigSource.DYNAMIC_TOPIC, names)
+    return _describe_resource(resolver, TOPIC_KEYS, overrides, ConfigSource.DYNAMIC_TOPIC, names)
 
 
 def describe_group(
@@ -56,13 +56,13 @@ def describe_group(
         names: Keys to describe; None or empty means all.
 
     Returns:
-        One entry per key. A key with no broker equivalent lists its own default as its last synonym.
+        One entry per key. A key with no broker equivalent has its built-in default as the last item of `synonyms`.
     """
     return [
         entry
         if GROUP_KEYS[entry.name].synonyms
         else entry._replace(synonyms=(*entry.synonyms, _default_synonym(GROUP_KEYS[entry.name])))
-        for entry in _describe_overridable(resolver, GROUP_KEYS, overrides, ConfigSource.GROUP, names)
+        for entry in _describe_resource(resolver, GROUP_KEYS, overrides, ConfigSource.GROUP, names)
     ]
 
 
@@ -83,7 +83,7 @@ def describe_client_metrics(
     Returns:
         One entry per key, with defaults for unset keys.
     """
-    return _describe_overridable(resolver, CLIENT_METRICS_KEYS, overrides, ConfigSource.CLIENT_METRICS, names)
+    return _describe_resource(resolver, CLIENT_METRICS_KEYS, overrides, ConfigSource.CLIENT_METRICS, names)
 
 
 def describe_broker(resolver: ConfigResolver, names: Collection[str] | None = None) -> list[ConfigEntry]:
@@ -118,21 +118,26 @@ def describe_broker_defaults(resolver: ConfigResolver, names: Collection[str] | 
     source = ConfigSource.DYNAMIC_DEFAULT_BROKER
     entries = []
     for name in _filter_names(resolver.keys_in_layer(source), names):
-        chain = tuple(synonym for synonym in resolver.resolve(name).synonyms if synonym.source is source)
-        text = next((synonym.text for synonym in chain if synonym.name == name), None)
+        cluster_wide_synonyms = tuple(
+            synonym for synonym in resolver.resolve(name).synonyms if synonym.source is source
+        )
+        text = next((synonym.text for synonym in cluster_wide_synonyms if synonym.name == name), None)
         entries.append(
-            _build_entry(EffectiveValue(name, text, text, source, chain), find_broker_key(name), is_broker=True)
+            _build_entry(
+                EffectiveValue(name, text, text, source, cluster_wide_synonyms), find_broker_key(name), is_broker=True
+            )
         )
     return entries
 
 
-def _describe_overridable(
+def _describe_resource(
     resolver: ConfigResolver,
     keys: Mapping[str, ConfigKey],
     overrides: Mapping[str, str],
     source: ConfigSource,
     names: Collection[str] | None,
 ) -> list[ConfigEntry]:
+    """Describe the config of a topic, a group or a client metrics subscription."""
     candidates = [name for name, config_key in keys.items() if not config_key.internal or name in overrides]
     return [
         _build_entry(resolver.resolve_with_overrides(keys[name], overrides, source), keys[name], is_broker=False)

@@ -79,7 +79,7 @@ UNIMPLEMENTED_KEYS = {
         }
     ),
 }
-"""Keys that a config view reads but that have no effect in this version. Their synonyms have none either."""
+"""Keys that a config view reads but that have no effect. The broker keys that they inherit from have none either."""
 
 
 class _RecordingResolver(ConfigResolver):
@@ -120,7 +120,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
     ):
         build(recorder)
     cordoned_log_dirs(recorder)
-    # These keys are read by the loader or as alternatives to another key.
+    # The builders above do not read these keys under the default config, but the keys do have an effect.
     recorder.accessed_keys |= {("broker", name) for name in ("broker.id", "log.dirs", "process.roles")}
     recorder.accessed_keys |= {(config_key.scope, name) for name, config_key in CLIENT_METRICS_KEYS.items()}
     unimplemented = {(scope, name) for scope, names in UNIMPLEMENTED_KEYS.items() for name in names}

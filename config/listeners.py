@@ -26,7 +26,10 @@ from odradek.config.views import ListenerConfig
 
 SUPPORTED_PROTOCOLS = ("PLAINTEXT",)
 LOOPBACK_NAME = "localhost"
-"""Advertised host of a controller listener if the host name does not resolve. No other node connects to it."""
+"""Host that a wildcard controller listener advertises if the local host name does not resolve.
+
+This is safe because no other node connects to the controller.
+"""
 WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 
 _ENDPOINT = re.compile(r"([^:/]+)://(?:\[([0-9a-zA-Z%._:\-]*)\]|([0-9a-zA-Z%._:\-]*)):([0-9]{1,5})")
@@ -64,7 +67,7 @@ def parse_listeners(
     """Parse the configured listeners, raising InvalidConfig if they are invalid."""
     endpoints = _parse_endpoints("listeners", resolver.get("listeners"))
     _check_unique_ports(endpoints)
-    controllers = {name.upper() for name in resolver.get("controller.listener.names") or ()}
+    controller_listener_names = {name.upper() for name in resolver.get("controller.listener.names") or ()}
     advertised_entries = resolver.get("advertised.listeners")
     advertised = (
         {}
@@ -72,7 +75,7 @@ def parse_listeners(
         else {e.name: e for e in _parse_endpoints("advertised.listeners", advertised_entries)}
     )
     for name in advertised:
-        if name not in {endpoint.name for endpoint in endpoints} and name not in controllers:
+        if name not in {endpoint.name for endpoint in endpoints} and name not in controller_listener_names:
             raise invalid_value(
                 "advertised.listeners",
                 ",".join(advertised_entries or ()),
@@ -80,10 +83,10 @@ def parse_listeners(
             )
     protocols = _parse_protocol_map(resolver.get("listener.security.protocol.map"))
     if not resolver.is_set("listener.security.protocol.map"):
-        protocols = {**dict.fromkeys(controllers, "PLAINTEXT"), **protocols}
+        protocols = {**dict.fromkeys(controller_listener_names, "PLAINTEXT"), **protocols}
     by_is_controller: dict[bool, list[ListenerConfig]] = {False: [], True: []}
     for endpoint in endpoints:
-        is_controller = endpoint.name in controllers
+        is_controller = endpoint.name in controller_listener_names
         get_default_host = (lambda: get_host_name() or LOOPBACK_NAME) if is_controller else get_host_name
         host, port = _resolve_advertised_address(endpoint, advertised, get_default_host)
         protocol = _resolve_security_protocol(endpoint.name, protocols)
@@ -97,7 +100,7 @@ def parse_listeners(
     return ConfiguredListeners(tuple(by_is_controller[False]), tuple(by_is_controller[True]))
 
 
-def inter_broker_listener(resolver: ConfigResolver, listeners: tuple[ListenerConfig, ...]) -> str:
+def resolve_inter_broker_listener_name(resolver: ConfigResolver, listeners: tuple[ListenerConfig, ...]) -> str:
     """Return the name of the inter-broker listener.
 
     This is inter.broker.listener.name if it is set, otherwise the listener named after security.inter.broker.protocol,
@@ -154,7 +157,7 @@ def _ip_version(host: str) -> int | None:
 def _resolve_advertised_address(
     endpoint: ListenerEndpoint, advertised: dict[str, ListenerEndpoint], get_host_name: Callable[[], str | None]
 ) -> tuple[str, int]:
-    """Return the advertised host and port. Port 0 is replaced with the actual port after binding."""
+    """Return the advertised host and port. Port 0 is returned as is; the server replaces it after binding."""
     configured = advertised.get(endpoint.name)
     if configured is not None:
         if configured.host in WILDCARD_HOSTS:
@@ -166,14 +169,14 @@ def _resolve_advertised_address(
         return configured.host, configured.port
     if endpoint.host not in WILDCARD_HOSTS:
         return endpoint.host, endpoint.port
-    name = get_host_name()
-    if name is None:
+    host_name = get_host_name()
+    if host_name is None:
         raise invalid_value(
             "listeners",
             f"{endpoint.name}://{endpoint.host}:{endpoint.port}",
             "this machine's host name does not resolve; set advertised.listeners to an address clients can reach",
         )
-    return name, endpoint.port
+    return host_name, endpoint.port
 
 
 def _parse_protocol_map(text: str) -> dict[str, str]:
@@ -181,16 +184,16 @@ def _parse_protocol_map(text: str) -> dict[str, str]:
     return {name.strip().upper(): protocol.strip().upper() for name, _, protocol in pairs}
 
 
-def _resolve_security_protocol(name: str, protocols: dict[str, str]) -> str:
-    protocol = protocols.get(name)
+def _resolve_security_protocol(listener_name: str, protocols: dict[str, str]) -> str:
+    protocol = protocols.get(listener_name)
     if protocol is None:
         raise invalid_value(
-            "listeners", name, "no security protocol is defined for it in listener.security.protocol.map"
+            "listeners", listener_name, "no security protocol is defined for it in listener.security.protocol.map"
         )
     if protocol not in SUPPORTED_PROTOCOLS:
         raise invalid_value(
             "listeners",
-            name,
+            listener_name,
             f"security protocol {protocol} is not supported; supported protocols: {', '.join(SUPPORTED_PROTOCOLS)}",
         )
     return protocol

@@ -25,7 +25,7 @@ EMBEDDED_DEFAULTS: ConfigLayer = {
     "log.dirs": SourcedValue("./data", _EMBEDDED_ORIGIN),
 }
 _DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listeners", "node.id": "broker.id"}
-"""Maps a key to a related key. If the operator sets the related key, the first key's default is not applied."""
+"""Maps a key to the key that disables its default. For example, setting log.dir disables the default log.dirs."""
 
 _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 """Prefixes of plugin configs, which are not reported as unknown keys."""
@@ -72,10 +72,10 @@ def load_config(
     Raises:
         InvalidConfig: A file cannot be read or the config is invalid.
     """
-    file = {} if properties_path is None else read_properties(properties_path)
+    file_values = {} if properties_path is None else read_properties(properties_path)
     defaults = {} if defaults_path is None else read_properties(defaults_path)
     return validate_static_config(
-        {**file, **parse_environment(environ), **parse_overrides(overrides)}, {**EMBEDDED_DEFAULTS, **defaults}
+        {**file_values, **parse_environment(environ), **parse_overrides(overrides)}, {**EMBEDDED_DEFAULTS, **defaults}
     )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-MAX_MEMORY_BYTES = 1024 * 1024
+DEFAULT_MAX_MEMORY_BYTES = 1024 * 1024
 
 
 class InvalidRegularExpression(Exception):
@@ -26,7 +26,7 @@ def _options(max_memory_bytes: int) -> Any:
     return options
 
 
-def compile_pattern(expression: str, max_memory_bytes: int = MAX_MEMORY_BYTES) -> Any:
+def compile_pattern(expression: str, max_memory_bytes: int = DEFAULT_MAX_MEMORY_BYTES) -> Any:
     """Compile a regular expression.
 
     Args:

@@ -130,8 +130,8 @@ class ConfigResolver:
         by_listener: dict[str, Any] = {}
         for _, layer in reversed(self._layers):
             for full_name, text in layer.items():
-                listener, dot, base = full_name.removeprefix(LISTENER_PREFIX).partition(".")
-                if not (full_name.startswith(LISTENER_PREFIX) and dot and base == name):
+                listener, dot, unprefixed_name = full_name.removeprefix(LISTENER_PREFIX).partition(".")
+                if not (full_name.startswith(LISTENER_PREFIX) and dot and unprefixed_name == name):
                     continue
                 try:
                     by_listener[listener.lower()] = config_key.parse(text)
@@ -153,10 +153,10 @@ class ConfigResolver:
     def resolve_with_overrides(
         self, config_key: ConfigKey, overrides: Mapping[str, str], source: ConfigSource
     ) -> EffectiveValue:
-        """Resolve a topic or group key, reporting `source` as the origin of an overridden value."""
-        chain = tuple(self._iter_synonyms_from_primary(tuple(synonym.name for synonym in config_key.synonyms)))
+        """Resolve a topic, group or client metrics key. A value taken from `overrides` is attributed to `source`."""
+        synonym_chain = tuple(self._iter_synonyms_from_primary(tuple(synonym.name for synonym in config_key.synonyms)))
         value = self._inherited_value(config_key)
-        effective_source = chain[0].source if chain else ConfigSource.DEFAULT
+        effective_source = synonym_chain[0].source if synonym_chain else ConfigSource.DEFAULT
         if config_key.name in overrides:
             try:
                 value = config_key.parse(overrides[config_key.name])
@@ -164,28 +164,32 @@ class ConfigResolver:
                 _logger.warning("ignoring stored config error=%s", error)
             else:
                 effective_source = source
-                chain = (ConfigSynonym(config_key.name, overrides[config_key.name], source), *chain)
-        return EffectiveValue(config_key.name, value, format_value(value), effective_source, chain)
+                synonym_chain = (ConfigSynonym(config_key.name, overrides[config_key.name], source), *synonym_chain)
+        return EffectiveValue(config_key.name, value, format_value(value), effective_source, synonym_chain)
 
     def _resolve_broker_key(self, name: str) -> EffectiveValue:
         config_key = find_broker_key(name)
         if config_key is None:
             # An unknown key has no type to parse it with, so its text is reported as it was set.
-            chain = tuple(self._iter_synonyms((name,)))
-            return EffectiveValue(name, chain[0].text, chain[0].text, chain[0].source, chain)
+            synonym_chain = tuple(self._iter_synonyms((name,)))
+            return EffectiveValue(
+                name, synonym_chain[0].text, synonym_chain[0].text, synonym_chain[0].source, synonym_chain
+            )
         names = (name, config_key.name) if config_key.name != name else SYNONYM_GROUPS.get(name, (name,))
         synonyms = [*self._iter_synonyms(names)]
         if not config_key.synonyms:
-            # The list starts at the requested key: log.retention.hours does not list a preceding log.retention.ms.
+            # Drop the synonyms that precede the requested key. For example, the synonyms reported for
+            # log.retention.hours omit a log.retention.ms that overrides it.
             synonyms = [*dropwhile(lambda synonym: synonym.name != name, synonyms)]
         source = synonyms[0].source if synonyms else ConfigSource.DEFAULT
         value = self._broker_value(config_key) if name == config_key.name else config_key.parse(synonyms[0].text or "")
         return EffectiveValue(name, value, format_value(value), source, tuple(synonyms))
 
     def _iter_synonyms_from_primary(self, names: tuple[str, ...]) -> Iterator[ConfigSynonym]:
-        """Yield the synonyms, starting at the first value of the primary key, `names[0]`.
+        """Yield the values that `_iter_synonyms` yields, but skip any that precede the first value of `names[0]`.
 
-        As in Kafka, retention.ms therefore lists no synonyms if log.retention.hours is set but log.retention.ms is not.
+        Nothing is yielded if `names[0]` is unset and has no default. As in Kafka, retention.ms therefore lists no
+        synonyms if only log.retention.hours is set.
         """
         return dropwhile(lambda synonym: synonym.name != names[0], self._iter_synonyms(names))
 

@@ -150,7 +150,7 @@ def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
             first_line_number = line_number
         backslashes = len(line) - len(line.rstrip("\\"))
         if backslashes % 2:
-            # An odd number of backslashes at the end continues the line; an even one is escaped backslashes.
+            # An odd number of trailing backslashes continues the line. Each pair is one escaped backslash.
             pending += line[:-1]
             first_line_number = first_line_number or line_number
             continue
@@ -172,7 +172,7 @@ def _split_key_value(line: str) -> tuple[str, str]:
 
 
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
-_CONTROL = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+_CONTROL_CHARACTER_ESCAPES = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 
 
 def _unescape(text: str) -> str:
@@ -187,4 +187,4 @@ def _replace_escape(match: re.Match[str]) -> str:
         raise InvalidConfig(r"Malformed \uxxxx encoding")
     if len(escaped) == 5:
         return chr(int(escaped[1:], 16))
-    return _CONTROL.get(escaped, escaped)
+    return _CONTROL_CHARACTER_ESCAPES.get(escaped, escaped)

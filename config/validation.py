@@ -36,7 +36,7 @@ _DEDUPE_BUFFER_MIN_BYTES = 1024 * 1024
 """Minimum dedupe buffer per cleaner thread; a smaller one may not fit the keys of one batch."""
 
 ALL_LOG_DIRS = "*"
-"""Wildcard for cordoned.log.dirs. It must be the only entry."""
+"""Value of cordoned.log.dirs that cordons every log directory. It cannot be combined with other entries."""
 
 Overrides = Mapping[str, str]
 
@@ -144,12 +144,17 @@ def check_consistency(resolver: ConfigResolver) -> None:
     if min_ms > max_ms:
         reason = f"must not be greater than group.max.session.timeout.ms, {max_ms}"
         raise invalid_value("group.min.session.timeout.ms", min_ms, reason)
-    for kind in ("consumer", "share", "streams"):
-        _check_assignment_interval(resolver, f"group.{kind}.{{}}assignment.interval.ms".format)
+    for group_type in ("consumer", "share", "streams"):
+        _check_assignment_interval(resolver, f"group.{group_type}.{{}}assignment.interval.ms".format)
 
 
 def _check_assignment_interval(resolver: ConfigResolver, format_key: Callable[[str], str]) -> None:
-    """Check a group type's dynamic assignment interval against its static bounds."""
+    """Check that a group type's assignment interval is between the configured minimum and maximum.
+
+    Args:
+        resolver: Broker config to check.
+        format_key: Maps "", "min." and "max." to the names of the interval's key and of its two bounds.
+    """
     interval_ms = resolver.get(format_key(""))
     if interval_ms < resolver.get(format_key("min.")):
         raise InvalidConfig(f"{format_key('')} must be greater than or equal to {format_key('min.')}")
@@ -158,7 +163,10 @@ def _check_assignment_interval(resolver: ConfigResolver, format_key: Callable[[s
 
 
 def _check_topic_defaults(resolver: ConfigResolver) -> None:
-    """Apply topic validators to inherited values, because some broker keys have no validator."""
+    """Check the broker-level default of each topic key with that topic key's validator.
+
+    This is needed because some of the broker keys that supply these defaults have no validator of their own.
+    """
     for config_key in TOPIC_KEYS.values():
         if config_key.synonyms and config_key.validator is not None:
             config_key.validator.check(config_key.synonyms[0].name, resolver.get(config_key.name))
@@ -186,7 +194,8 @@ def is_scheduled(overrides: Overrides) -> bool:
     """Return whether a topic uses scheduled delivery, which hides records until their timestamp is reached.
 
     Args:
-        overrides: Stored topic configs. They are sufficient because delivery.mode has no broker-level default.
+        overrides: Stored topic configs. The broker config is not needed, because delivery.mode has no broker-level
+        default.
     """
     return overrides.get("delivery.mode", "").strip() == "scheduled"
 
@@ -206,7 +215,7 @@ def find_delivery_conflict(overrides: Overrides, resolver: ConfigResolver) -> st
         resolver: Broker config that the topic inherits from.
 
     Returns:
-        An error message, or None if there is no conflict or the topic is not scheduled.
+        An error message, or None if there is no conflict or the topic does not use scheduled delivery.
     """
     if not is_scheduled(overrides):
         return None
@@ -229,7 +238,7 @@ def check_scheduled_topics(
         proposed: Broker config after the update.
 
     Raises:
-        InvalidConfig: A topic would inherit a newly conflicting value.
+        InvalidConfig: The update would make such a topic inherit compaction or LogAppendTime.
     """
     for name, overrides in topics:
         conflict = find_delivery_conflict(overrides, proposed)
@@ -260,19 +269,19 @@ def validate_topic_configs(
         resolver.topic_value("min.compaction.lag.ms", values), resolver.topic_value("max.compaction.lag.ms", values)
     )
     _check_scheduled_delivery(values, resolver)
-    was_remote = (existing or {}).get("remote.storage.enable", "").lower() == "true"
+    had_remote_storage = (existing or {}).get("remote.storage.enable", "").lower() == "true"
     if resolver.topic_value("remote.storage.enable", values):
         _check_remote_storage(values, resolver)
-    elif was_remote and not resolver.topic_value("remote.log.delete.on.disable", values):
+    elif had_remote_storage and not resolver.topic_value("remote.log.delete.on.disable", values):
         raise InvalidConfig(_REMOTE_STORAGE_DISABLE_ERROR)
     return values
 
 
 def normalize_topic_configs(overrides: Mapping[str, str | None]) -> dict[str, str]:
     """Validate each override individually and return the normalized values."""
-    nulls = [name for name, text in overrides.items() if text is None]
-    if nulls:
-        raise InvalidConfig(f"Null value not supported for topic configs: {','.join(nulls)}")
+    null_valued_keys = [name for name, text in overrides.items() if text is None]
+    if null_valued_keys:
+        raise InvalidConfig(f"Null value not supported for topic configs: {','.join(null_valued_keys)}")
     for name in overrides:
         if name not in TOPIC_KEYS:
             raise InvalidConfig(f"Unknown topic config name: {name}")
@@ -351,7 +360,7 @@ class _GroupConfigBounds(NamedTuple):
     min_key: str | None
     max_key: str | None
     only_if_set: bool = False
-    """Whether to skip the check for an inherited value."""
+    """Whether the bounds are checked only if the group overrides the key."""
 
 
 def _make_bounds(group_type: str, suffix: str, *, only_if_set: bool = False) -> _GroupConfigBounds:
@@ -404,21 +413,21 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
         GROUP_KEYS[name].parse(text)
         result[name] = GROUP_KEYS[name].normalize(text)
 
-    def effective(name: str) -> int:
+    def effective_value(name: str) -> int:
         value: int = resolver.resolve_with_overrides(GROUP_KEYS[name], result, ConfigSource.GROUP).value
         return value
 
     for name, min_key, max_key, only_if_set in _GROUP_CONFIG_BOUNDS:
         if only_if_set and name not in result:
             continue
-        if min_key is not None and effective(name) < resolver.get(min_key):
+        if min_key is not None and effective_value(name) < resolver.get(min_key):
             raise InvalidConfig(f"{name} must be greater than or equal to {min_key}")
-        if max_key is not None and effective(name) > resolver.get(max_key):
+        if max_key is not None and effective_value(name) > resolver.get(max_key):
             raise InvalidConfig(f"{name} must be less than or equal to {max_key}")
     for group_type in ("consumer", "share", "streams"):
-        timeout, interval = f"{group_type}.session.timeout.ms", f"{group_type}.heartbeat.interval.ms"
-        if effective(timeout) <= effective(interval):
-            raise InvalidConfig(f"{timeout} must be greater than {interval}")
+        timeout_key, interval_key = f"{group_type}.session.timeout.ms", f"{group_type}.heartbeat.interval.ms"
+        if effective_value(timeout_key) <= effective_value(interval_key):
+            raise InvalidConfig(f"{timeout_key} must be greater than {interval_key}")
     return result
 
 
@@ -516,7 +525,9 @@ def validate_broker_configs(values: Mapping[str, str], current: ConfigResolver, 
 
 
 def filter_valid_configs(stored: Mapping[str, str], *, is_default: bool) -> dict[str, str]:
-    """Drop invalid entries from a stored dynamic broker config layer, logging a warning for each.
+    """Drop invalid entries from a stored dynamic broker config layer.
+
+    An invalid entry is logged as a warning and does not raise an exception.
 
     Args:
         stored: Values from the metadata log.
@@ -565,11 +576,11 @@ def _needs_broker_id(name: str) -> bool:
 
 
 def _validate_reconfiguration(current: ConfigResolver, proposed: ConfigResolver) -> None:
-    """Reject inconsistent values, changes to immutable keys and oversized thread pool changes."""
+    """Reject inconsistent values, changes to immutable keys, and thread counts that more than double or halve."""
     check_consistency(proposed)
     get = proposed.get
     if get("cordoned.log.dirs") != current.get("cordoned.log.dirs"):
-        check_cordoned_log_dirs(proposed)  # only on change: a stale stored entry must not block other updates
+        check_cordoned_log_dirs(proposed)  # only on change, so that a removed log dir cannot block other updates
     for unit in ("ms", "bytes"):
         _check_local_retention(
             f"log.local.retention.{unit}",

@@ -95,8 +95,8 @@ class LogConfig:
     def is_compact(self) -> bool:
         """Whether the log is compacted, which also makes record keys mandatory.
 
-        Always False with scheduled delivery. Validation rejects that combination, but hand-edited metadata may contain
-        it.
+        Always False with scheduled delivery. Validation rejects a compacted topic with scheduled delivery, but
+        hand-edited metadata may still define one.
         """
         return "compact" in self.cleanup_policy and not self.is_scheduled
 
@@ -112,7 +112,11 @@ class LogConfig:
 
     @property
     def max_segment_ms(self) -> int:
-        """The segment roll age, capped by max.compaction.lag.ms because the active segment is never compacted."""
+        """The age at which the active segment is rolled.
+
+        For a compacted log this is at most max.compaction.lag.ms, because records cannot be compacted while they are in
+        the active segment.
+        """
         if self.is_compact and self.max_compaction_lag_ms > 0:
             return min(self.segment_ms, self.max_compaction_lag_ms)
         return self.segment_ms
@@ -189,7 +193,7 @@ class ListenerLimits(NamedTuple):
 
 
 class ConnectionLimits(NamedTuple):
-    """Dynamic limits on open connections and on new connections per second."""
+    """Limits on open connections and on new connections per second. They can change without a restart."""
 
     max_connections: int = INT_MAX
     max_connections_per_ip: int = INT_MAX
@@ -274,7 +278,7 @@ class BrokerConfig(NamedTuple):
 
 
 class MetricsConfig(NamedTuple):
-    """Selects the series exposed by the metrics endpoint."""
+    """Config for the metrics endpoint: the naming schemes (`families`) and whether to add per-partition series."""
 
     families: tuple[str, ...] = ("odradek", "jmx", "kafka_exporter")
     per_partition: bool = True
@@ -328,17 +332,17 @@ class TransactionConfig(NamedTuple):
     """Config for the transaction coordinator and the transaction state topic."""
 
     max_timeout_ms: int = 900_000
-    id_expiration_ms: int = 604_800_000
-    abort_interval_ms: int = 10_000
+    transactional_id_expiration_ms: int = 604_800_000
+    timeout_check_interval_ms: int = 10_000
     """Interval between checks for timed-out transactions."""
-    expire_interval_ms: int = 3_600_000
+    expiration_check_interval_ms: int = 3_600_000
     """Interval between checks for expired transactional IDs."""
     topic_num_partitions: int = 50
     topic_segment_bytes: int = 104_857_600
 
 
 class VerificationConfig(NamedTuple):
-    """Config for verifying a transaction's first append with the transaction coordinator."""
+    """Config for checking that a partition was added to a transaction before the first append to it (KIP-890)."""
 
     partition_verification_enable: bool = True
     retry_backoff_ms: int = 20
@@ -358,47 +362,53 @@ _BROKER_ONLY_FIELDS = (
 )
 """LogConfig fields that topics cannot override. Their keys start with "odradek.log."."""
 
-_TOPIC_FIELDS = {f.name: f.name.replace("_", ".") for f in fields(LogConfig) if f.name not in _BROKER_ONLY_FIELDS}
+_TOPIC_KEYS_BY_FIELD = {
+    f.name: f.name.replace("_", ".") for f in fields(LogConfig) if f.name not in _BROKER_ONLY_FIELDS
+}
 """Maps the remaining LogConfig fields to topic config keys."""
 
-_FIELDS_BY_KEY = {key: name for name, key in _TOPIC_FIELDS.items()}
+_FIELDS_BY_TOPIC_KEY = {key: name for name, key in _TOPIC_KEYS_BY_FIELD.items()}
 
 
-def build_log_config(values: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
+def build_log_config(resolver: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
     """Build the effective config of a topic's logs.
 
     Args:
-        values: Broker config that the topic inherits from.
+        resolver: Broker config that the topic inherits from.
         overrides: Stored topic configs.
 
     Returns:
         The config, in which every key that the topic does not override has its inherited value.
     """
     inherited = LogConfig(
-        **{name: values.get("odradek.log." + name.replace("_", ".")) for name in _BROKER_ONLY_FIELDS},
-        **{name: _topic_field(values, key, {}) for name, key in _TOPIC_FIELDS.items()},
+        **{name: resolver.get("odradek.log." + name.replace("_", ".")) for name in _BROKER_ONLY_FIELDS},
+        **{name: _topic_field_value(resolver, key, {}) for name, key in _TOPIC_KEYS_BY_FIELD.items()},
     )
-    return apply_topic_overrides(inherited, values, overrides)
+    return apply_topic_overrides(inherited, resolver, overrides)
 
 
-def apply_topic_overrides(inherited: LogConfig, values: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
-    """Derive a topic's LogConfig from the default one, which is cheaper than build_log_config.
+def apply_topic_overrides(inherited: LogConfig, resolver: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
+    """Apply a topic's overrides to the broker's default LogConfig. This is faster than `build_log_config`.
 
     Args:
-        inherited: LogConfig built from `values` with no overrides.
-        values: Broker config.
+        inherited: LogConfig built from `resolver` with no overrides.
+        resolver: Broker config.
         overrides: Stored topic configs.
 
     Returns:
         A new LogConfig, or `inherited` itself if no field is overridden.
     """
-    changed = {_FIELDS_BY_KEY[key]: _topic_field(values, key, overrides) for key in overrides if key in _FIELDS_BY_KEY}
-    segment_bytes = values.topic_value("internal.segment.bytes", overrides)
+    changed = {
+        _FIELDS_BY_TOPIC_KEY[key]: _topic_field_value(resolver, key, overrides)
+        for key in overrides
+        if key in _FIELDS_BY_TOPIC_KEY
+    }
+    segment_bytes = resolver.topic_value("internal.segment.bytes", overrides)
     if segment_bytes is not None:
         changed["segment_bytes"] = segment_bytes
     return replace(inherited, **changed) if changed else inherited
 
 
-def _topic_field(values: ConfigLookup, key: str, overrides: Mapping[str, str]) -> Any:
-    value = values.topic_value(key, overrides)
+def _topic_field_value(resolver: ConfigLookup, key: str, overrides: Mapping[str, str]) -> Any:
+    value = resolver.topic_value(key, overrides)
     return frozenset(value) if isinstance(value, tuple) else value

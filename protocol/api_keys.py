@@ -101,7 +101,7 @@ class ApiKey(IntEnum):
     DELETE_SHARE_GROUP_OFFSETS = 92
 
 
-CONTROLLER_ONLY = frozenset(
+CONTROLLER_ONLY_APIS = frozenset(
     {
         ApiKey.VOTE,
         ApiKey.BEGIN_QUORUM_EPOCH,
@@ -129,7 +129,7 @@ class SchemaVersions(NamedTuple):
 
 
 NEVER_FLEXIBLE = 1 << 15
-"""`FLEXIBLE_SINCE` value for a schema with no flexible versions; greater than any int16."""
+"""First flexible version of a schema that has none. It is greater than any int16, so no version reaches it."""
 
 VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.PRODUCE: SchemaVersions(3, 13, 9),

@@ -42,14 +42,14 @@ def _generate_statements(message_type: type, variable: str, depth: int) -> list[
         if name in ERROR_FIELDS:
             lines += [f"{indent}if {attribute}:", f"{indent}    found.append({attribute})"]
             continue
-        inner = f"inner_{depth}"
+        loop_variable = f"inner_{depth}"
         if isinstance(spec.codec, ArrayType):
-            element, loop_header = spec.codec.element, f"{indent}for {inner} in {attribute} or ():"
+            element, loop_header = spec.codec.element, f"{indent}for {loop_variable} in {attribute} or ():"
         else:
             element, loop_header = (
                 spec.codec,
-                f"{indent}for {inner} in ({attribute},) if {attribute} is not None else ():",
+                f"{indent}for {loop_variable} in ({attribute},) if {attribute} is not None else ():",
             )
-        if isinstance(element, type) and (loop_body := _generate_statements(element, inner, depth + 1)):
+        if isinstance(element, type) and (loop_body := _generate_statements(element, loop_variable, depth + 1)):
             lines += [loop_header, *loop_body]
     return lines

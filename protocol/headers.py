@@ -4,7 +4,8 @@ Every request and response starts with an int32 size, so an oversized frame can 
 buffered.
 
 Flexible versions use request header v2 and response header v1; the others use v1 and v0. The client ID always has an
-int16 length. ApiVersions always uses response header v0, because the client reads it before it knows which versions the
+int16 length, even in v2. ApiVersions always uses response header v0, because the client reads it before it knows
+which versions the
 broker supports. For an unknown API version, parsing stops after the correlation ID, because the rest of the header may
 have an unknown layout.
 """
@@ -25,8 +26,8 @@ _SIZE: Final = Struct(">i")
 unpack_size: Final = _SIZE.unpack_from
 pack_size_into: Final = _SIZE.pack_into
 
-_FIXED_FIELDS: Final = Struct(">hhih")
-_COMMON_FIELDS: Final = Struct(">hhi")
+_THROUGH_CLIENT_ID_LENGTH: Final = Struct(">hhih")
+_THROUGH_CORRELATION_ID: Final = Struct(">hhi")
 _CORRELATION_ID: Final = Struct(">i")
 
 _FLEXIBLE_REQUEST_SINCE: dict[int, int] = {int(key): versions.flexible_since for key, versions in VERSIONS.items()}
@@ -66,7 +67,7 @@ class RequestHeader(NamedTuple):
     """Position of the request body in the frame."""
 
 
-_new_header: Final = tuple.__new__  # three times as fast as calling the class
+_new_header: Final = tuple.__new__  # three times as fast as calling RequestHeader(...)
 
 
 def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeader:
@@ -83,17 +84,17 @@ def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeade
         ProtocolError: The header is malformed.
     """
     try:
-        api_key, api_version, correlation_id = _COMMON_FIELDS.unpack_from(frame)
-        version_info = _KNOWN_VERSIONS.get((api_key, api_version))
-        if version_info is None:
+        api_key, api_version, correlation_id = _THROUGH_CORRELATION_ID.unpack_from(frame)
+        key_and_is_flexible = _KNOWN_VERSIONS.get((api_key, api_version))
+        if key_and_is_flexible is None:
             raise UnsupportedVersion(api_key, api_version, correlation_id)
-        length = _FIXED_FIELDS.unpack_from(frame)[3]
-        position = _FIXED_FIELDS.size
+        client_id_length = _THROUGH_CLIENT_ID_LENGTH.unpack_from(frame)[3]
+        position = _THROUGH_CLIENT_ID_LENGTH.size
         client_id = None
-        if length >= 0:
-            position += length
-            client_id = str(frame[_FIXED_FIELDS.size : position], "utf-8")
-        if version_info[1]:
+        if client_id_length >= 0:
+            position += client_id_length
+            client_id = str(frame[_THROUGH_CLIENT_ID_LENGTH.size : position], "utf-8")
+        if key_and_is_flexible[1]:
             if frame[position]:
                 position = read_tags(frame, position, len(frame))[1]
             else:
@@ -102,7 +103,7 @@ def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeade
         raise ProtocolError(f"malformed request header: {error}") from error
     if position > len(frame):
         raise ProtocolError("truncated request header")
-    return _new_header(RequestHeader, (version_info[0], api_version, correlation_id, client_id, position))
+    return _new_header(RequestHeader, (key_and_is_flexible[0], api_version, correlation_id, client_id, position))
 
 
 def encode_request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:
@@ -117,8 +118,10 @@ def encode_request_header(api_key: int, version: int, correlation_id: int, clien
     Returns:
         A v2 header with no tagged fields for a flexible version, otherwise a v1 header.
     """
-    name = client_id.encode()
-    header = _FIXED_FIELDS.pack(api_key, version, correlation_id, len(name)) + name
+    encoded_client_id = client_id.encode()
+    header = (
+        _THROUGH_CLIENT_ID_LENGTH.pack(api_key, version, correlation_id, len(encoded_client_id)) + encoded_client_id
+    )
     return header + b"\0" if version >= _FLEXIBLE_REQUEST_SINCE[api_key] else header
 
 
@@ -133,6 +136,6 @@ def encode_response_header(api_key: int, version: int, correlation_id: int) -> b
     Returns:
         A v1 header with no tagged fields for a flexible version, otherwise a v0 header. ApiVersions always uses v0.
     """
-    prefix = _CORRELATION_ID.pack(correlation_id)
+    header = _CORRELATION_ID.pack(correlation_id)
     flexible_since = _FLEXIBLE_RESPONSE_SINCE.get(api_key)
-    return prefix if flexible_since is None or version < flexible_since else prefix + b"\0"
+    return header if flexible_since is None or version < flexible_since else header + b"\0"

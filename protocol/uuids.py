@@ -58,5 +58,5 @@ def random_uuid(rng_bytes: Callable[[int], bytes]) -> bytes:
         raw = bytearray(rng_bytes(UUID_SIZE))
         raw[6] = raw[6] & 0x0F | 0x40
         raw[8] = raw[8] & 0x3F | 0x80
-        if raw[0] >> 2 != 62:  # 62 is '-' in this alphabet
+        if raw[0] >> 2 != 62:  # the first 6 bits are the first base64 character, and 62 encodes '-'
             return bytes(raw)

@@ -25,14 +25,14 @@ class OffsetOutOfRange(StorageError):
     """A fetch offset or new log start offset is outside [log_start_offset, log_end_offset].
 
     Args:
-        requested: The offset that is out of range.
+        requested_offset: The offset that is out of range.
         log_start_offset: Lowest valid offset.
         log_end_offset: Highest valid offset.
     """
 
-    def __init__(self, requested: int, log_start_offset: int, log_end_offset: int) -> None:
-        super().__init__(f"offset {requested} is outside [{log_start_offset}, {log_end_offset}]")
-        self.requested = requested
+    def __init__(self, requested_offset: int, log_start_offset: int, log_end_offset: int) -> None:
+        super().__init__(f"offset {requested_offset} is outside [{log_start_offset}, {log_end_offset}]")
+        self.requested_offset = requested_offset
         self.log_start_offset = log_start_offset
         self.log_end_offset = log_end_offset
 
@@ -215,7 +215,7 @@ class ProducerStateError(AppendRejected):
 
 
 class OutOfOrderSequence(ProducerStateError):
-    """The first sequence of a batch does not follow the last one (OUT_OF_ORDER_SEQUENCE_NUMBER)."""
+    """A batch's first sequence does not follow the producer's last sequence (OUT_OF_ORDER_SEQUENCE_NUMBER)."""
 
 
 class InvalidProducerEpoch(ProducerStateError):

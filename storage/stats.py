@@ -16,7 +16,7 @@ class StorageStats:
         "duplicate_batches",
         "flush_ns",
         "flushes",
-        "on_batch_released",
+        "observe_delivery_lateness",
         "recovered_segments",
         "rolled_segments",
         "scanned_bytes",
@@ -37,9 +37,9 @@ class StorageStats:
         self.deleted_bytes: dict[str, int] = {}
         self.flushes = 0
         self.flush_ns = 0
-        # Set by monitoring to measure the delay of scheduled delivery. When a batch that had to wait for its delivery
-        # time becomes visible to consumers, this is called with the milliseconds elapsed since that time.
-        self.on_batch_released: Callable[[int], None] = _ignore_delivery_delay
+        # Set by monitoring. A topic with scheduled delivery hides each batch from consumers until its timestamp has
+        # passed. When such a batch becomes visible, this is called with the number of milliseconds by which it is late.
+        self.observe_delivery_lateness: Callable[[int], None] = _ignore_delivery_lateness
 
     def record_load(self, progress: LoadProgress) -> None:
         """Add the counters of a log loading thread that has finished.
@@ -62,8 +62,8 @@ class StorageStats:
         self.deleted_bytes[reason] = self.deleted_bytes.get(reason, 0) + size_bytes
 
 
-def _ignore_delivery_delay(delay_ms: int) -> None:
-    """Do nothing. The default for `on_batch_released`."""
+def _ignore_delivery_lateness(lateness_ms: int) -> None:
+    """Do nothing. The default for `observe_delivery_lateness`."""
 
 
 class LoadProgress:

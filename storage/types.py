@@ -6,7 +6,10 @@ from typing import Final, NamedTuple
 NO_OFFSET: Final = -1
 
 BATCHES_TO_RETAIN: Final = 5
-"""Batches kept per producer. Matches an idempotent producer's maximum in-flight requests, so any retry is detected."""
+"""Number of recent batches whose metadata is kept per producer to detect duplicates.
+
+An idempotent producer has at most this many requests in flight, so every retry is detected.
+"""
 
 
 class TopicPartition(NamedTuple):

@@ -27,7 +27,7 @@ from odradek.protocol.messages.describe_cluster import (
     DescribeClusterResponse,
 )
 
-SHARED_WITH_BROKERS = frozenset(
+APIS_SHARED_WITH_BROKER_LISTENERS = frozenset(
     {
         ApiKey.ALTER_CLIENT_QUOTAS,
         ApiKey.ALTER_CONFIGS,
@@ -51,7 +51,7 @@ SHARED_WITH_BROKERS = frozenset(
 )
 
 
-class DescribeControllersApi:
+class ControllerDescribeClusterApi:
     """Handles DescribeCluster on a controller listener."""
 
     def __init__(self, image: Callable[[], MetadataImage], node_id: int) -> None:
@@ -84,19 +84,23 @@ class DescribeControllersApi:
         )
 
 
-def build_controller_table(
-    table: Mapping[ApiKey, Route], image: Callable[[], MetadataImage], node_id: int
+def build_controller_handler_table(
+    broker_routes: Mapping[ApiKey, Route], image: Callable[[], MetadataImage], node_id: int
 ) -> dict[ApiKey, Route]:
     """Build the handler table for controller listeners.
 
     Args:
-        table: Handler table of the broker listeners.
+        broker_routes: Handler table of the broker listeners.
         image: Returns the current metadata image.
         node_id: This node's id.
 
     Returns:
         Routes by API key, in ascending key order.
     """
-    routes: dict[ApiKey, Route] = {key: table[key] for key in SHARED_WITH_BROKERS & table.keys()}
-    routes.update(build_handler_table((DescribeControllersApi(image, node_id), ApiVersionsApi(lambda: routes, image))))
+    routes: dict[ApiKey, Route] = {
+        key: broker_routes[key] for key in APIS_SHARED_WITH_BROKER_LISTENERS & broker_routes.keys()
+    }
+    routes.update(
+        build_handler_table((ControllerDescribeClusterApi(image, node_id), ApiVersionsApi(lambda: routes, image)))
+    )
     return dict(sorted(routes.items()))

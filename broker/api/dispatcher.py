@@ -41,7 +41,7 @@ SIZE_PLACEHOLDER: Final = bytes(SIZE_PREFIX_BYTES)
 """Reserves space for the size prefix, which is filled in after encoding."""
 
 
-class RequestChannel(Protocol):
+class DispatcherConnection(Protocol):
     """The connection interface that the dispatcher uses while handling a request."""
 
     context: RequestContext
@@ -57,7 +57,7 @@ class RequestChannel(Protocol):
 
 
 class _RouteEntry:
-    """A route with its statistics and two cached values: the request class and the error code collector."""
+    """A route, its request statistics, and the decoding and error-counting helpers loaded on first use."""
 
     __slots__ = (
         "api_key",
@@ -77,7 +77,7 @@ class _RouteEntry:
         self.handler = route.handler
         self.is_quota_exempt = route.is_quota_exempt
         self.request_type: type[Any] | None = None  # loaded on the first request
-        self.collect_error_codes: ErrorCollector | None = None  # compiled on the first response
+        self.collect_error_codes: ErrorCollector | None = None  # lists a response's error codes; built on first use
         self.stats = stats
 
 
@@ -108,7 +108,7 @@ class RequestDispatcher:
         """Routes that have a fast path. Looked up by the low byte of the API key, before the header is decoded."""
 
     def execute(
-        self, frame: memoryview, connection: RequestChannel
+        self, frame: memoryview, connection: DispatcherConnection
     ) -> tuple[bool, list[Any] | Coroutine[Any, Any, list[Any]] | DelayedOperation]:
         """Handle one request.
 
@@ -150,7 +150,7 @@ class RequestDispatcher:
         try:
             request = decode(request_type, version, frame, body_position)
         except ProtocolError:
-            stats.malformed += 1
+            stats.malformed_count += 1
             raise
         coro = entry.handler(request, context)
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
@@ -158,17 +158,21 @@ class RequestDispatcher:
             if self._quotas.has_request_quota:
                 coro = meter.run_timed(coro)
         try:
-            done, outcome = start_inline(coro)
+            done, response_or_coro = start_inline(coro)
             if done:
-                buffers = self._encode_response(entry, connection, outcome)
+                buffers = self._encode_response(entry, connection, response_or_coro)
                 stats.latency.observe((self.monotonic_ns() - started_ns) / 1e9)
                 return True, buffers
         except Exception as failure:
             raise self._record_failure(entry, context, failure) from failure
-        return False, self._await_response(entry, connection, outcome, started_ns, self.monotonic_ns())
+        return False, self._await_response(entry, connection, response_or_coro, started_ns, self.monotonic_ns())
 
     def _try_fast_path(
-        self, fast_route: tuple[FastPath, _RouteEntry], frame: memoryview, connection: RequestChannel, started_ns: int
+        self,
+        fast_route: tuple[FastPath, _RouteEntry],
+        frame: memoryview,
+        connection: DispatcherConnection,
+        started_ns: int,
     ) -> list[Any] | DelayedOperation | None:
         """Handle a request on the fast path. Return None if it needs the general path."""
         fast_path, entry = fast_route
@@ -188,7 +192,7 @@ class RequestDispatcher:
                 buffers = response
             elif isinstance(response, DelayedOperation):
                 entry.stats.received_bytes += len(frame)
-                self._watch_delayed_operation(response, entry, connection, started_ns)
+                self._set_completion_callbacks(response, entry, connection, started_ns)
                 return response
             else:
                 buffers = [response] if type(response) is bytes else self._encode_response(entry, connection, response)
@@ -199,15 +203,15 @@ class RequestDispatcher:
         stats.latency.observe((self.monotonic_ns() - started_ns) / 1e9)
         return buffers
 
-    def _watch_delayed_operation(
-        self, operation: DelayedOperation, entry: _RouteEntry, connection: RequestChannel, started_ns: int
+    def _set_completion_callbacks(
+        self, operation: DelayedOperation, entry: _RouteEntry, connection: DispatcherConnection, started_ns: int
     ) -> None:
         """Register callbacks that deliver a delayed operation's result to the connection."""
         delayed_at_ns = self.monotonic_ns()
-        processing_s = (delayed_at_ns - started_ns) / 1e9
+        processing_seconds = (delayed_at_ns - started_ns) / 1e9
 
         def on_error(failure: Exception) -> None:
-            entry.stats.observe_delayed(processing_s, (self.monotonic_ns() - delayed_at_ns) / 1e9)
+            entry.stats.observe_delayed(processing_seconds, (self.monotonic_ns() - delayed_at_ns) / 1e9)
             connection.fail_delayed_request(self._record_failure(entry, connection.context, failure))
 
         def on_response(response: Any) -> None:
@@ -218,7 +222,7 @@ class RequestDispatcher:
             except Exception as failure:
                 on_error(failure)
                 return
-            entry.stats.observe_delayed(processing_s, (self.monotonic_ns() - delayed_at_ns) / 1e9)
+            entry.stats.observe_delayed(processing_seconds, (self.monotonic_ns() - delayed_at_ns) / 1e9)
             connection.complete_delayed_request(buffers)
 
         operation.set_callbacks(on_response, on_error)
@@ -226,7 +230,7 @@ class RequestDispatcher:
     async def _await_response(
         self,
         entry: _RouteEntry,
-        connection: RequestChannel,
+        connection: DispatcherConnection,
         coro: Coroutine[Any, Any, Any],
         started_ns: int,
         delayed_at_ns: int,
@@ -239,7 +243,7 @@ class RequestDispatcher:
         finally:
             entry.stats.observe_delayed((delayed_at_ns - started_ns) / 1e9, (self.monotonic_ns() - delayed_at_ns) / 1e9)
 
-    def _encode_response(self, entry: _RouteEntry, connection: RequestChannel, response: Any) -> list[Any]:
+    def _encode_response(self, entry: _RouteEntry, connection: DispatcherConnection, response: Any) -> list[Any]:
         """Encode a handler's result as size-prefixed response buffers."""
         context = connection.context
         if context.meter is not None:
@@ -255,7 +259,7 @@ class RequestDispatcher:
         return _write_size_prefix(encode(response, context.api_version, prefix))
 
     def _count_errors(self, entry: _RouteEntry, response: Any) -> None:
-        """Count a response's error codes in the API's statistics. Pre-encoded responses are not inspected."""
+        """Add a response's error codes to the API's statistics."""
         collect_error_codes = entry.collect_error_codes
         if collect_error_codes is None:
             collect_error_codes = entry.collect_error_codes = compile_error_collector(type(response))
@@ -265,7 +269,7 @@ class RequestDispatcher:
             entry.stats.count_errors(codes)
 
     def _encode_metered_response(
-        self, meter: RequestMeter, entry: _RouteEntry, connection: RequestChannel, response: Any
+        self, meter: RequestMeter, entry: _RouteEntry, connection: DispatcherConnection, response: Any
     ) -> list[Any]:
         """Record quota usage, mute the connection if it is throttled, and encode the response."""
         context = connection.context
@@ -275,7 +279,7 @@ class RequestDispatcher:
             connection.mute(throttle_ms)
             response = _set_throttle_time(response, throttle_ms)
         buffers = self._encode_response(entry, connection, response)
-        meter.finish()
+        meter.record_remaining_time()
         return buffers
 
     def _start_metering(
@@ -286,12 +290,15 @@ class RequestDispatcher:
             context.principal, context.client_id, request_bytes, started_ns
         )
         if entry.is_quota_exempt:
-            meter.exempt()
+            meter.exempt_from_request_quota()
         return meter
 
     def _record_failure(self, entry: _RouteEntry, context: RequestContext, failure: Exception) -> CloseConnection:
-        """Count a failed request, log it unless the close is intentional, and return the exception to raise."""
-        entry.stats.failed += 1
+        """Count a failed request and return the CloseConnection exception that the caller must raise.
+
+        The failure is logged, unless it is already a CloseConnection, which handlers raise on purpose.
+        """
+        entry.stats.failed_count += 1
         if isinstance(failure, CloseConnection):
             return failure
         logger.error(
@@ -301,6 +308,7 @@ class RequestDispatcher:
         return CloseConnection("request handler failed")
 
     def _handle_unsupported_version(self, unsupported: UnsupportedVersion) -> list[Any]:
+        """Return a v0 error response if the API is ApiVersions. For any other API, raise CloseConnection."""
         self._stats.rejected_frames += 1
         if unsupported.api_key != ApiKey.API_VERSIONS:
             raise CloseConnection(f"api key {unsupported.api_key} version {unsupported.api_version} is not supported")

@@ -28,7 +28,7 @@ from odradek.broker.api.transactions.admin import PartitionTransactionsApi, Tran
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
 from odradek.broker.api.versions import ApiHandler, ApiVersionsApi, build_handler_table
 from odradek.broker.network.route import Route
-from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
 
 HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
     ProduceApi,
@@ -61,7 +61,7 @@ HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
     GroupAdminApi,
     ApiVersionsApi,
 )
-"""The handlers that the broker instantiates. A test compares this list with a running broker's ApiVersions."""
+"""The handlers that the broker instantiates. A test checks their routes against a real ApiVersions response."""
 
 _INTRODUCTION = """\
 # APIs
@@ -91,8 +91,8 @@ def render_apis() -> str:
     """Render docs/reference/apis.md."""
     routes = documented_routes()
     rows = "".join(_render_row(route) for route in routes.values())
-    missing = [format_api_name(key) for key in ApiKey if key not in routes and key not in CONTROLLER_ONLY]
-    return _INTRODUCTION + rows + _UNSUPPORTED_SECTION.format(", ".join(missing))
+    unsupported_apis = [format_api_name(key) for key in ApiKey if key not in routes and key not in CONTROLLER_ONLY_APIS]
+    return _INTRODUCTION + rows + _UNSUPPORTED_SECTION.format(", ".join(unsupported_apis))
 
 
 def format_api_name(key: ApiKey) -> str:
@@ -102,8 +102,8 @@ def format_api_name(key: ApiKey) -> str:
 
 def _render_row(route: Route) -> str:
     versions = f"{route.min_version} to {route.max_version}"
-    if route.accepted_from_version > route.min_version:
-        versions += f"; below {route.accepted_from_version} advertised for old clients, rejected when used"
+    if route.reject_below_version > route.min_version:
+        versions += f"; below {route.reject_below_version} advertised for old clients, rejected when used"
     module = route.handler.__module__.replace(".", "/")
     return f"| {int(route.api_key)} | {format_api_name(route.api_key)} | {versions} | `{module}.py` |\n"
 

@@ -117,10 +117,10 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
 
 
 def lookup_error_code(failure: BaseException) -> ErrorCode:
-    """Map an exception to its Kafka error code without logging.
+    """Map an exception to its Kafka error code. Unlike `to_error_code`, this never logs.
 
     Args:
-        failure: The exception. One that carries an explicit code keeps that code.
+        failure: The exception. For a coordinator `ApiError`, its own `error_code` is used.
 
     Returns:
         The error code, or UNKNOWN_SERVER_ERROR if the exception is unmapped.
@@ -135,11 +135,11 @@ def lookup_error_code(failure: BaseException) -> ErrorCode:
 
 
 def to_error_code(failure: BaseException, context: RequestContext) -> ErrorCode:
-    """Map an exception to its Kafka error code, logging it if it is unexpected.
+    """Map an exception to its Kafka error code, and log the exception if the code is UNKNOWN_SERVER_ERROR.
 
     Args:
         failure: The exception raised while handling the request.
-        context: Identifies the request in the log.
+        context: Supplies the API key and version for the log message.
 
     Returns:
         The error code, or UNKNOWN_SERVER_ERROR if the exception is unmapped.

@@ -2,15 +2,16 @@
 
 Metadata (key 3), versions 0 to 13:
 
-- v1 adds null for all topics and the controller id, v2 the cluster id, v4 the auto-creation flag, v5 offline replicas,
-  v7 the leader epoch and v8 authorized operations (for the cluster, until v10). v9 is flexible. v10 adds topic ids, v12
-  lookup by id and v13 a top-level error.
-- An auto-created topic is fully described in the same response. Kafka first returns UNKNOWN_TOPIC_OR_PARTITION and
-  relies on the client to retry.
-- Topic entries are built once per topic image, and the all-topics response is encoded once per cluster image. Listing
-  thousands of partitions would otherwise block the event loop for many milliseconds.
+- v1 adds the controller id, and requests all topics with null instead of an empty list. v2 adds the cluster id, v4 the
+  auto-creation flag, v5 offline replicas, v7 the leader epoch and v8 authorized operations. v9 is flexible. v10 adds
+  topic ids. v11 removes the cluster's authorized operations. v12 adds lookup by topic id and v13 a top-level error.
+- If a request auto-creates a topic, the response already lists the topic's partitions. Kafka first returns
+  UNKNOWN_TOPIC_OR_PARTITION and relies on the client to retry.
+- A topic's response entry is cached until the topic or the brokers change. The encoded response for all topics is
+  cached until any metadata changes. Listing thousands of partitions would otherwise block the event loop for many
+  milliseconds.
 
-DescribeCluster (key 60), versions 0 to 2: v1 adds the endpoint type and v2 fenced brokers.
+DescribeCluster (key 60), versions 0 to 2: v1 adds the endpoint type and v2 adds fenced brokers.
 
 DescribeTopicPartitions (key 75), version 0: a paginated partition listing (KIP-966).
 
@@ -67,14 +68,17 @@ TOPIC_AUTHORIZED_OPERATIONS = 3576
 logger = logging.getLogger(__name__)
 
 NO_CONTROLLER = -1
-FIRST_VERSION_WITH_ID_LOOKUP = 12
+FIRST_VERSION_WITH_TOPIC_ID_LOOKUP = 12
 FIRST_VERSION_WITH_THROTTLE = 3
 """From this version on, throttle_time_ms is the first field of the response."""
 CLUSTER_AUTHORIZED_OPERATIONS = 8096
 """Bit mask of CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS and IDEMPOTENT_WRITE."""
 
 MAX_CACHED_RESPONSES = 8
-"""Limit on cached all-topics responses. Each can be megabytes, and a cluster's clients use few versions."""
+"""Limit on cached all-topics responses, each of which can take megabytes.
+
+One response is cached per combination of API version, listener and request flags. Few combinations occur in practice.
+"""
 
 BROKER_ENDPOINT_TYPE = 1
 CONTROLLER_ENDPOINT_TYPE = 2
@@ -89,33 +93,37 @@ class TopicMetadataCache:
     """
 
     def __init__(self) -> None:
-        # Topic name -> (source image, response entry). Valid only for the brokers in `_brokers`.
+        # Topic name -> (topic image, response entry built from it). The entries also depend on which brokers are live,
+        # so all are dropped when the brokers change.
         self._entries: dict[str, tuple[TopicImage, MetadataResponseTopic]] = {}
-        self._brokers: object = None
-        self._topics: object = None
+        self._last_seen_brokers: object = None
+        self._last_seen_topics: object = None
         self._replica_lists: dict[tuple[int, ...], list[int]] = {}
 
-    def get_all(self, image: MetadataImage, *, include_operations: bool) -> list[MetadataResponseTopic]:
+    def get_all(self, image: MetadataImage, *, include_authorized_operations: bool) -> list[MetadataResponseTopic]:
         """Return the response entries for all topics in `image`."""
         return [
-            self.get(image, topic, include_operations=include_operations) for topic in image.topics_by_name.values()
+            self.get(image, topic, include_authorized_operations=include_authorized_operations)
+            for topic in image.topics_by_name.values()
         ]
 
-    def get(self, image: MetadataImage, topic: TopicImage, *, include_operations: bool) -> MetadataResponseTopic:
+    def get(
+        self, image: MetadataImage, topic: TopicImage, *, include_authorized_operations: bool
+    ) -> MetadataResponseTopic:
         """Return the response entry for a topic, building it if it is not cached."""
-        if self._topics is not image.topics_by_name or self._brokers is not image.brokers:
+        if self._last_seen_topics is not image.topics_by_name or self._last_seen_brokers is not image.brokers:
             self._evict_stale(image)
         cached = self._entries.get(topic.name)
         if cached is None or cached[0] is not topic:
             cached = self._entries[topic.name] = topic, self._build(image, topic)
         entry = cached[1]
-        if include_operations:
+        if include_authorized_operations:
             return replace(entry, topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS)
         return entry
 
     def _evict_stale(self, image: MetadataImage) -> None:
         """Evict all entries if the brokers changed, otherwise only those of changed or deleted topics."""
-        if self._brokers is not image.brokers:
+        if self._last_seen_brokers is not image.brokers:
             self._entries.clear()
             self._replica_lists.clear()
         else:
@@ -123,25 +131,25 @@ class TopicMetadataCache:
             self._entries = {
                 name: cached for name, cached in self._entries.items() if current_topics.get(name) is cached[0]
             }
-        self._topics, self._brokers = image.topics_by_name, image.brokers
+        self._last_seen_topics, self._last_seen_brokers = image.topics_by_name, image.brokers
 
     def _build(self, image: MetadataImage, topic: TopicImage) -> MetadataResponseTopic:
-        live_brokers = {broker.broker_id for broker in image.active_brokers()}
+        live_broker_ids = {broker.broker_id for broker in image.unfenced_brokers()}
         return MetadataResponseTopic(
             error_code=ErrorCode.NONE,
             name=topic.name,
             topic_id=topic.topic_id,
             is_internal=topic.name in INTERNAL_TOPICS,
             partitions=[
-                self._build_partition(image, partition_index, partition, live_brokers)
+                self._build_partition(image, partition_index, partition, live_broker_ids)
                 for partition_index, partition in enumerate(topic.partitions)
             ],
         )
 
     def _build_partition(
-        self, image: MetadataImage, partition_index: int, partition: PartitionImage, live_brokers: set[int]
+        self, image: MetadataImage, partition_index: int, partition: PartitionImage, live_broker_ids: set[int]
     ) -> MetadataResponsePartition:
-        has_leader = partition.leader in live_brokers
+        has_leader = partition.leader in live_broker_ids
         return MetadataResponsePartition(
             error_code=ErrorCode.NONE if has_leader else ErrorCode.LEADER_NOT_AVAILABLE,
             partition_index=partition_index,
@@ -152,10 +160,10 @@ class TopicMetadataCache:
             offline_replicas=self._intern_replica_list(tuple(image.offline_replicas(partition))),
         )
 
-    def _intern_replica_list(self, ids: tuple[int, ...]) -> list[int]:
-        shared = self._replica_lists.get(ids)
+    def _intern_replica_list(self, broker_ids: tuple[int, ...]) -> list[int]:
+        shared = self._replica_lists.get(broker_ids)
         if shared is None:
-            shared = self._replica_lists[ids] = list(ids)
+            shared = self._replica_lists[broker_ids] = list(broker_ids)
         return shared
 
 
@@ -175,10 +183,10 @@ def describe_topic_partitions(
         if cursor.partition_index < 0 or not (is_all_topics or cursor.topic_name in names):
             return _build_invalid_cursor_response(names if not is_all_topics else [cursor.topic_name])
         names = [name for name in names if name >= cursor.topic_name]
-    remaining = max(1, min(request.response_partition_limit, max_partitions))
+    remaining_partitions = max(1, min(request.response_partition_limit, max_partitions))
     response = DescribeTopicPartitionsResponse()
     for name in names:
-        if remaining == 0:
+        if remaining_partitions == 0:
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=0)
             break
         topic = image.topics_by_name.get(name)
@@ -186,9 +194,9 @@ def describe_topic_partitions(
             response.topics.append(_describe_unknown_topic(name))
             continue
         first_partition = _get_first_partition(cursor, name)
-        partition_count = min(remaining, max(0, len(topic.partitions) - first_partition))
+        partition_count = min(remaining_partitions, max(0, len(topic.partitions) - first_partition))
         response.topics.append(_describe_topic(image, topic, first_partition, partition_count))
-        remaining -= partition_count
+        remaining_partitions -= partition_count
         if first_partition + partition_count < len(topic.partitions):
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=first_partition + partition_count)
             break
@@ -202,14 +210,14 @@ def _get_first_partition(cursor: RequestCursor | None, name: str) -> int:
 def _describe_topic(
     image: MetadataImage, topic: TopicImage, first_partition: int, count: int
 ) -> DescribeTopicPartitionsResponseTopic:
-    live_brokers = {broker.broker_id for broker in image.active_brokers()}
+    live_broker_ids = {broker.broker_id for broker in image.unfenced_brokers()}
     return DescribeTopicPartitionsResponseTopic(
         error_code=ErrorCode.NONE,
         name=topic.name,
         topic_id=topic.topic_id,
         is_internal=topic.name in INTERNAL_TOPICS,
         partitions=[
-            _describe_partition(image, partition_index, topic.partitions[partition_index], live_brokers)
+            _describe_partition(image, partition_index, topic.partitions[partition_index], live_broker_ids)
             for partition_index in range(first_partition, first_partition + count)
         ],
         topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS,
@@ -217,12 +225,12 @@ def _describe_topic(
 
 
 def _describe_partition(
-    image: MetadataImage, partition_index: int, partition: PartitionImage, live_brokers: set[int]
+    image: MetadataImage, partition_index: int, partition: PartitionImage, live_broker_ids: set[int]
 ) -> DescribeTopicPartitionsResponsePartition:
     return DescribeTopicPartitionsResponsePartition(
         error_code=ErrorCode.NONE,  # even without a leader, as in Kafka; leader_id signals that case
         partition_index=partition_index,
-        leader_id=partition.leader if partition.leader in live_brokers else NO_LEADER,
+        leader_id=partition.leader if partition.leader in live_broker_ids else NO_LEADER,
         leader_epoch=partition.leader_epoch,
         replica_nodes=list(partition.replicas),
         isr_nodes=list(partition.isr),
@@ -233,9 +241,10 @@ def _describe_partition(
 
 
 def _describe_unknown_topic(name: str) -> DescribeTopicPartitionsResponseTopic:
-    is_legal = is_valid_topic_name(name)
+    is_valid_name = is_valid_topic_name(name)
     return DescribeTopicPartitionsResponseTopic(
-        error_code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_legal else ErrorCode.INVALID_TOPIC_EXCEPTION, name=name
+        error_code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_valid_name else ErrorCode.INVALID_TOPIC_EXCEPTION,
+        name=name,
     )
 
 
@@ -258,7 +267,7 @@ class MetadataApi:
         self._controller = controller
         self._config = config
         self._topic_cache = TopicMetadataCache()
-        # Broker entries by listener name, valid while the image's brokers are `_broker_cache_source`.
+        # Listener name -> broker entries. Cleared when `image.brokers` is no longer the object they were built from.
         self._broker_cache: dict[str, list[MetadataResponseBroker]] = {}
         self._broker_cache_source: object = None
         # Encoded all-topics responses, valid only for `_response_cache_image`.
@@ -276,25 +285,26 @@ class MetadataApi:
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse | EncodedResponse:
         """Return the brokers and the requested topics, which may be all or none."""
         version = context.api_version
-        requested = request.topics
-        include_operations = request.include_topic_authorized_operations
-        if requested is None or (version == 0 and not requested):
+        requested_topics = request.topics
+        include_authorized_operations = request.include_topic_authorized_operations
+        if requested_topics is None or (version == 0 and not requested_topics):
             return self._get_all_topics_response(request, context)
-        if not requested:
+        if not requested_topics:
             topics = []
-        elif version < FIRST_VERSION_WITH_ID_LOOKUP and any(
-            t.name is None or t.topic_id != ZERO_UUID for t in requested
+        elif version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and any(
+            t.name is None or t.topic_id != ZERO_UUID for t in requested_topics
         ):
-            topics = [_build_invalid_topic_entry(topic) for topic in requested]
-        elif any(topic.topic_id != ZERO_UUID for topic in requested):
+            topics = [_build_invalid_request_entry(topic) for topic in requested_topics]
+        elif any(topic.topic_id != ZERO_UUID for topic in requested_topics):
             topics = self._describe_topics_by_id(
-                (t.topic_id for t in requested if t.topic_id != ZERO_UUID), include_operations=include_operations
+                (t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID),
+                include_authorized_operations=include_authorized_operations,
             )
         else:
-            names = list(dict.fromkeys(topic.name or "" for topic in requested))
+            names = list(dict.fromkeys(topic.name or "" for topic in requested_topics))
             if request.allow_auto_topic_creation and self._config.auto_create_topics_enable:
                 await self._auto_create_topics(names, context)
-            topics = self._describe_topics_by_name(names, include_operations=include_operations)
+            topics = self._describe_topics_by_name(names, include_authorized_operations=include_authorized_operations)
         return self._build_response(topics, request, context)
 
     async def describe_cluster(
@@ -341,11 +351,16 @@ class MetadataApi:
         if self._response_cache_image is not image or len(self._response_cache) >= MAX_CACHED_RESPONSES:
             self._response_cache_image = image
             self._response_cache = {}
-        include_operations = request.include_topic_authorized_operations
-        key = context.api_version, context.listener, include_operations, request.include_cluster_authorized_operations
+        include_authorized_operations = request.include_topic_authorized_operations
+        key = (
+            context.api_version,
+            context.listener,
+            include_authorized_operations,
+            request.include_cluster_authorized_operations,
+        )
         response = self._response_cache.get(key)
         if response is None:
-            topics = self._topic_cache.get_all(image, include_operations=include_operations)
+            topics = self._topic_cache.get_all(image, include_authorized_operations=include_authorized_operations)
             body = encode_bytes(self._build_response(topics, request, context), context.api_version)
             response = self._response_cache[key] = EncodedResponse(
                 body, 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None
@@ -367,7 +382,10 @@ class MetadataApi:
         )
 
     async def _auto_create_topics(self, names: Iterable[str], context: RequestContext) -> None:
-        """Create missing topics that have legal names. On failure a topic stays unknown."""
+        """Create the missing topics that have valid names.
+
+        Failures are only logged. The response then reports UNKNOWN_TOPIC_OR_PARTITION for the topic.
+        """
         existing = self._controller.image.topics_by_name
         missing = [n for n in names if n not in existing and n != CLUSTER_METADATA and is_valid_topic_name(n)]
         if not missing:
@@ -385,14 +403,16 @@ class MetadataApi:
                 logger.debug("auto-creation rejected topic=%s reason=%s", result.name, result.error)
 
     def _describe_topics_by_name(
-        self, names: Iterable[str], *, include_operations: bool
+        self, names: Iterable[str], *, include_authorized_operations: bool
     ) -> list[MetadataResponseTopic]:
         image = self._controller.image
         topics = []
         for name in names:
             topic = image.topics_by_name.get(name)
             if topic is not None:
-                topics.append(self._topic_cache.get(image, topic, include_operations=include_operations))
+                topics.append(
+                    self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
+                )
                 continue
             code = (
                 ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_valid_topic_name(name) else ErrorCode.INVALID_TOPIC_EXCEPTION
@@ -402,23 +422,27 @@ class MetadataApi:
                     error_code=code,
                     name=name,
                     topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS
-                    if include_operations
+                    if include_authorized_operations
                     else AUTHORIZED_OPERATIONS_OMITTED,
                 )
             )
         return topics
 
-    def _describe_topics_by_id(self, ids: Iterable[bytes], *, include_operations: bool) -> list[MetadataResponseTopic]:
+    def _describe_topics_by_id(
+        self, topic_ids: Iterable[bytes], *, include_authorized_operations: bool
+    ) -> list[MetadataResponseTopic]:
         image = self._controller.image
         topics = []
-        for topic_id in dict.fromkeys(ids):
+        for topic_id in dict.fromkeys(topic_ids):
             topic = image.topics_by_id.get(topic_id)
             if topic is None:
                 topics.append(
                     MetadataResponseTopic(error_code=ErrorCode.UNKNOWN_TOPIC_ID, name=None, topic_id=topic_id)
                 )
             else:
-                topics.append(self._topic_cache.get(image, topic, include_operations=include_operations))
+                topics.append(
+                    self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
+                )
         return topics
 
     def _describe_brokers(self, image: MetadataImage, context: RequestContext) -> list[MetadataResponseBroker]:
@@ -428,7 +452,7 @@ class MetadataApi:
         brokers = self._broker_cache.get(context.listener.name)
         if brokers is None:
             brokers = self._broker_cache[context.listener.name] = []
-            for broker in image.active_brokers():
+            for broker in image.unfenced_brokers():
                 address = self._get_advertised_address(image, broker.broker_id, context)
                 if address is not None:
                     host, port = address
@@ -451,16 +475,16 @@ class MetadataApi:
         return NO_CONTROLLER if broker is None or broker.fenced else broker.broker_id
 
 
-def _build_invalid_topic_entry(topic: MetadataRequestTopic) -> MetadataResponseTopic:
+def _build_invalid_request_entry(topic: MetadataRequestTopic) -> MetadataResponseTopic:
     return MetadataResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=topic.name or "", topic_id=topic.topic_id)
 
 
-def build_endpoint_type_error(requested_type: int, listener_type: int, version: int) -> DescribeClusterResponse:
+def build_endpoint_type_error(requested_type: int, actual_type: int, version: int) -> DescribeClusterResponse:
     """Build the DescribeCluster error for a mismatched or unknown endpoint type (INVALID_REQUEST in v0)."""
     if requested_type in _ENDPOINT_TYPE_NAMES:
         code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
         message = (
-            f"The request was sent to an endpoint of type {_ENDPOINT_TYPE_NAMES[listener_type]}, "
+            f"The request was sent to an endpoint of type {_ENDPOINT_TYPE_NAMES[actual_type]}, "
             f"but we wanted an endpoint of type {_ENDPOINT_TYPE_NAMES[requested_type]}"
         )
     else:

@@ -2,8 +2,8 @@
 
 - v1 adds the throttle time. v3 is flexible and adds the client software name and version and the feature fields. v4
   adds features whose minimum level is 0.
-- The response header is always v0, and an unsupported version gets a v0 response. The dispatcher implements both,
-  because they must work from the request header alone.
+- The response header is always v0, and an unsupported version gets a v0 response. The dispatcher applies these two
+  rules, because a request with an unsupported version cannot be decoded and never reaches the handler.
 - The response lists every API in the listener's handler table, in ascending key order.
 - Finalized feature levels come from the metadata image and are capped at the levels that this broker supports.
 
@@ -29,23 +29,26 @@ from odradek.protocol.messages.api_versions import (
     SupportedFeatureKey,
 )
 
-FIRST_VERSION_WITH_SOFTWARE_NAME = 3
+FIRST_VERSION_WITH_SOFTWARE_INFO = 3
 FIRST_VERSION_WITH_FEATURE_LEVEL_ZERO = 4
 """Older Java clients cannot read a supported feature whose lowest level is 0."""
 
-_SOFTWARE_NAME = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
+_SOFTWARE_INFO_PATTERN = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 
 
 class ApiVersionsApi:
     """Handles ApiVersions.
 
     Args:
-        table: Returns the handler table to report. It is a callable because the table contains this handler.
+        get_handler_table: Returns the handler table to report. The table itself cannot be passed, because it includes
+            this handler and is therefore built later.
         image: Returns the current metadata image.
     """
 
-    def __init__(self, table: Callable[[], Mapping[ApiKey, Route]], image: Callable[[], MetadataImage]) -> None:
-        self._table = table
+    def __init__(
+        self, get_handler_table: Callable[[], Mapping[ApiKey, Route]], image: Callable[[], MetadataImage]
+    ) -> None:
+        self._get_handler_table = get_handler_table
         self._image = image
 
     def routes(self) -> tuple[Route, ...]:
@@ -55,9 +58,9 @@ class ApiVersionsApi:
     async def api_versions(self, request: ApiVersionsRequest, context: RequestContext) -> ApiVersionsResponse:
         """List the supported APIs and features."""
         version = context.api_version
-        if version >= FIRST_VERSION_WITH_SOFTWARE_NAME and not _has_valid_software_info(request):
+        if version >= FIRST_VERSION_WITH_SOFTWARE_INFO and not _has_valid_software_info(request):
             return ApiVersionsResponse(error_code=ErrorCode.INVALID_REQUEST)
-        if version >= FIRST_VERSION_WITH_SOFTWARE_NAME:
+        if version >= FIRST_VERSION_WITH_SOFTWARE_INFO:
             context.software_name, context.software_version = (
                 request.client_software_name,
                 request.client_software_version,
@@ -66,7 +69,7 @@ class ApiVersionsApi:
         return ApiVersionsResponse(
             api_keys=[
                 ApiVersion(api_key=key, min_version=route.min_version, max_version=route.max_version)
-                for key, route in sorted(self._table().items())
+                for key, route in sorted(self._get_handler_table().items())
             ],
             supported_features=[
                 SupportedFeatureKey(name=feature.name, min_version=feature.min_level, max_version=feature.max_level)
@@ -83,8 +86,8 @@ class ApiVersionsApi:
 
 def _has_valid_software_info(request: ApiVersionsRequest) -> bool:
     return bool(
-        _SOFTWARE_NAME.fullmatch(request.client_software_name)
-        and _SOFTWARE_NAME.fullmatch(request.client_software_version)
+        _SOFTWARE_INFO_PATTERN.fullmatch(request.client_software_name)
+        and _SOFTWARE_INFO_PATTERN.fullmatch(request.client_software_version)
     )
 
 

@@ -1,4 +1,4 @@
-"""Periodic offset checkpoints, which shorten recovery and make record deletions permanent.
+"""Periodic checkpoints of recovery points, log start offsets and high watermarks.
 
 Data is always flushed before the recovery point that covers it is written. Otherwise recovery after a power failure
 would skip data that never reached the disk.
@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 
 CHECKPOINT_POOL = "checkpoints"
 
-PENDING_CHECKPOINT_INTERVAL_MS = 1_000
-"""Maximum delay of the checkpoint after a segment or future log is flushed, or a log changes its directory."""
+CHECKPOINT_REQUEST_POLL_INTERVAL_MS = 1_000
+"""Interval between checks whether a segment roll or a log directory move has requested an early checkpoint."""
 
 PURGE_INTERVAL_MS = 1_000
 """Interval between checks for deleted files whose file.delete.delay.ms has expired."""
@@ -78,10 +78,13 @@ class CheckpointScheduler:
         config = self._config
         initial_delay_ms = config.initial_task_delay_ms
         scheduler.schedule_periodic(
-            "recovery-points", config.flush_offset_checkpoint_interval_ms, self.flush, initial_delay_ms=initial_delay_ms
+            "recovery-points",
+            config.flush_offset_checkpoint_interval_ms,
+            self.flush_and_checkpoint,
+            initial_delay_ms=initial_delay_ms,
         )
         scheduler.schedule_periodic(
-            "recovery-points-after-rolls", PENDING_CHECKPOINT_INTERVAL_MS, self.checkpoint_if_requested
+            "recovery-points-after-rolls", CHECKPOINT_REQUEST_POLL_INTERVAL_MS, self.checkpoint_if_requested
         )
         if 0 < config.flush_scheduler_interval_ms < LONG_MAX:
             scheduler.schedule_periodic("flush.ms", config.flush_scheduler_interval_ms, self.flush_dirty_logs)
@@ -98,7 +101,7 @@ class CheckpointScheduler:
         scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
         scheduler.schedule_periodic("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
 
-    async def flush(self) -> None:
+    async def flush_and_checkpoint(self) -> None:
         """Flush every log, then checkpoint the recovery points."""
         for partition in tuple(self._partitions):
             if partition.log.durability.has_unflushed_data and not partition.log.is_closed:
@@ -128,10 +131,10 @@ class CheckpointScheduler:
         self._has_moved_logs = True
 
     async def _write_recovery_points(self) -> None:
-        await self._write(self._logs.checkpoint_recovery_points)
+        await self._try_io(self._logs.checkpoint_recovery_points)
 
     def flush_dirty_logs(self) -> None:
-        """Flush the logs whose flush.ms has elapsed."""
+        """Request a flush of each log whose flush.ms has elapsed."""
         self._flusher.flush_dirty_logs(tuple(self._partitions))
 
     async def checkpoint_all(self) -> None:
@@ -141,7 +144,7 @@ class CheckpointScheduler:
         await self.checkpoint_high_watermarks()
 
     async def _write_high_watermarks(self) -> None:
-        await self._write(self._logs.checkpoint_high_watermarks)
+        await self._try_io(self._logs.checkpoint_high_watermarks)
 
     async def _write_log_start_offsets(self) -> None:
         """Checkpoint the log start offsets that cannot be derived from segment file names.
@@ -149,7 +152,7 @@ class CheckpointScheduler:
         On return, every log start offset set before the call is durable or its directory is offline.
         """
         for _ in self._logs.dirs:
-            if await self._write(self._logs.checkpoint_log_start_offsets):
+            if await self._try_io(self._logs.checkpoint_log_start_offsets):
                 # A failed write takes one directory offline, and the next iteration retries for the remaining ones.
                 return
 
@@ -163,16 +166,16 @@ class CheckpointScheduler:
             await self.checkpoint_log_start_offsets()
 
     async def _purge(self) -> None:
-        """Make deletions durable, then unlink deleted logs and segments whose delay has expired.
+        """Fsync the renames of deleted logs, then unlink the deleted logs and segments whose delay has expired.
 
         Purges never run concurrently.
         """
         due_ms = self._logs.deleted_logs.next_purge_ms()
         now_ms = monotonic_ms(self._clock)
         if due_ms is not None and due_ms <= now_ms:
-            await self._write(lambda: self._logs.deleted_logs.purge(now_ms))
+            await self._try_io(lambda: self._logs.deleted_logs.purge(now_ms))
         for log_dir, unlink in self._logs.take_due_deletions(now_ms):
-            await self._write(unlink, pool=log_dir.path)
+            await self._try_io(unlink, pool=log_dir.path)
 
     def expire_producers(self) -> None:
         """Remove producers that have been idle for longer than producer.id.expiration.ms."""
@@ -180,14 +183,14 @@ class CheckpointScheduler:
         for partition in self._partitions:
             partition.log.expire_producers(now_ms)
 
-    async def _write(self, write: Callable[[], object], *, pool: str = CHECKPOINT_POOL) -> bool:
-        """Run a storage write in an executor and return whether it succeeded.
+    async def _try_io(self, operation: Callable[[], object], *, pool: str = CHECKPOINT_POOL) -> bool:
+        """Run a storage operation in an executor and return whether it succeeded.
 
         On failure the log directory is taken offline here, on the event loop thread, because no other thread may modify
         the logs.
         """
         try:
-            await self._executors.run_io(pool, write)
+            await self._executors.run_io(pool, operation)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
             return False

@@ -89,11 +89,13 @@ class LogDirReporter:
         assignments = self._partitions.new_directory_assignments(delta)
         if assignments:
             self._tasks.spawn("assignments", self._report_assignments(assignments))
-        may_have_changed = delta.features_changed or any(kind == BROKER_RESOURCE for kind, _ in delta.changed_configs)
-        if may_have_changed and supports_cordoned_dirs(image):
+        cordoned_may_have_changed = delta.features_changed or any(
+            kind == BROKER_RESOURCE for kind, _ in delta.changed_configs
+        )
+        if cordoned_may_have_changed and supports_cordoned_dirs(image):
             self._tasks.spawn("cordoned", self._report_cordoned())
 
-    def fail(self, log_dir: LogDir, failure: StorageFailure) -> None:
+    def fail_log_dir(self, log_dir: LogDir, failure: StorageFailure) -> None:
         """Take a log directory offline.
 
         Args:
@@ -127,9 +129,11 @@ class LogDirReporter:
             await self._controller.assign_directories(assignments)
 
     async def _report_cordoned(self) -> None:
-        cordoned = [log_dir.directory_id for log_dir in self._logs.online_dirs() if log_dir.path in self._logs.cordoned]
+        cordoned_dir_ids = [
+            log_dir.directory_id for log_dir in self._logs.online_dirs() if log_dir.path in self._logs.cordoned_paths
+        ]
         with suppress(ControllerClosed):  # shutting down; the next startup reports them
-            await self._controller.cordon_directories(cordoned)
+            await self._controller.cordon_directories(cordoned_dir_ids)
 
     async def _report_offline(self, path: str) -> None:
         controller = self._controller
@@ -154,8 +158,8 @@ class LogDirReporter:
 class LogDirMonitor:
     """Periodically verifies that each online log directory exists and measures its disk space.
 
-    Removing or unmounting a directory raises no error: writes to open files are silently lost, and an idle log never
-    notices. Each directory is checked in its own executor, so a hung disk does not delay the others.
+    Without this check, a removed or unmounted directory could go unnoticed: writes to open files still succeed,
+    although the data is lost. Each directory is checked in its own executor, so a hung disk does not delay the others.
 
     Args:
         logs: Log manager that owns the directories.
@@ -195,7 +199,7 @@ class LogDirMonitor:
         try:
             self._disk_space[log_dir] = await self._executors.run_io(log_dir.path, partial(_check_dir, log_dir))
         except StorageFailure as failure:
-            self._reporter.fail(log_dir, failure)
+            self._reporter.fail_log_dir(log_dir, failure)
 
 
 def _check_dir(log_dir: LogDir) -> DiskSpace:

@@ -3,7 +3,7 @@
 DurabilityManager is the entry point. It combines four operations:
 
 - A flush fsyncs a log's files and advances its recovery point.
-- A direct write writes the buffered appends of a preallocated log with O_DIRECT.
+- A direct write uses O_DIRECT to write the appends that a preallocated log still holds in memory.
 - A writeback syncs a `.log` file ahead of the next flush, so that dirty pages do not accumulate.
 - An eviction removes synced data from the page cache when the broker-wide limit (PageCacheBudget) is exceeded.
 
@@ -47,7 +47,7 @@ MAX_OUTSTANDING_WRITEBACKS = 2
 """Limit per partition: one writeback running and one queued. More would only mask a disk that cannot keep up."""
 
 MAX_SYNC_PATH_DEPTH = 3
-"""Synced paths have at most three levels: log directory, partition directory and file."""
+"""Number of path levels searched for the log directory of a synced file: `<log dir>/<partition dir>/<file>`."""
 
 
 class IoPlan(Protocol):
@@ -79,7 +79,7 @@ class IoPlanRunner:
         except StorageFailure as failure:
             is_closed_or_moved = log.is_closed or log.path != path
             if not (is_closed_or_moved and isinstance(failure.__cause__, FileNotFoundError)):
-                partition.fail(failure)
+                partition.fail_log_dir(failure)
             return False
         latency.observe(seconds)
         return True
@@ -91,23 +91,27 @@ class IoPlanRunner:
 
 
 class DirectWriteScheduler:
-    """Writes the buffered appends of preallocated logs in an executor, one write per log at a time.
+    """Writes the in-memory appends of preallocated logs in an executor, one write per log at a time.
 
-    Unlike a page cache write, an O_DIRECT write blocks on the disk. It is planned in the next event loop iteration, so
-    appends from the same iteration are batched, as are those that arrive during a write. A failed write takes the log
-    directory offline.
+    Unlike a page cache write, an O_DIRECT write blocks on the disk, so appends are batched. A write starts in the next
+    event loop iteration and includes all appends up to then. Appends that arrive during a write share the next one. A
+    failed write takes the log directory offline.
     """
 
     def __init__(self, runner: IoPlanRunner) -> None:
         self._runner = runner
         self._tasks = TaskOwner("direct writes")
-        self._writing: set[Partition] = set()
+        self._writing_partitions: set[Partition] = set()
         self.latency_seconds = Histogram()
 
     def start(self, partition: Partition) -> None:
-        """Write until the log has no buffered data, notifying the partition after each write."""
-        if partition not in self._writing:
-            self._writing.add(partition)
+        """Start writing a log's unwritten appends, unless a write is already running.
+
+        Args:
+            partition: Owner of the log. It is notified after each write.
+        """
+        if partition not in self._writing_partitions:
+            self._writing_partitions.add(partition)
             self._tasks.spawn(str(partition.tp), self._run(partition))
 
     async def _run(self, partition: Partition) -> None:
@@ -120,10 +124,10 @@ class DirectWriteScheduler:
                 log.direct_writes.on_write_completed(plan)
                 partition.durability.on_written()
         except Exception as failure:  # The write will never complete, so fail the requests that are waiting for it.
-            partition.stop(failure)
+            partition.fail_waiting_requests(failure)
             raise
         finally:
-            self._writing.discard(partition)
+            self._writing_partitions.discard(partition)
 
     async def drain(self, partition: Partition) -> bool:
         """Wait for the partition's in-flight writes and return whether there were any."""
@@ -154,11 +158,12 @@ class _FlushTimer(NamedTuple):
 class LogFlusher:
     """Flushes partition logs, one flush per log at a time, coalescing concurrent requests.
 
-    Flushes are triggered by appends, flush.ms, segment rolls and recovery point checkpoints. A flush is planned in the
-    next event loop iteration, so appends from the same iteration share it and later ones share the next.
+    Flushes are triggered by appends, flush.ms, segment rolls and recovery point checkpoints. A flush starts in the next
+    event loop iteration and serves all requests up to then. Requests that arrive during a flush share the next one.
 
-    flush.ms is enforced by a timer that runs while a log has unflushed data. log.flush.scheduler.interval.ms adds
-    Kafka's periodic scan, which also notices wall clock changes. Neither blocks producers.
+    flush.ms is enforced by a timer that runs while a log has unflushed data. If log.flush.scheduler.interval.ms is set,
+    all logs are also checked periodically, as in Kafka. Unlike the timer, that check reacts to wall clock changes.
+    Producers never wait for a flush that flush.ms triggered.
     """
 
     def __init__(self, runner: IoPlanRunner, now_ms: Callable[[], int], on_synced: Callable[[], None]) -> None:
@@ -179,7 +184,12 @@ class LogFlusher:
     # --- flush requests ---
 
     def request_flush(self, partition: Partition, target_offset: int) -> None:
-        """Start flushing all records below `target_offset`; the partition is notified on completion."""
+        """Request a flush without waiting for it.
+
+        Args:
+            partition: Owner of the log. It is notified when the flush completes.
+            target_offset: All records below this offset are flushed.
+        """
         pending = self._pending.get(partition)
         if pending is None:
             pending = self._pending[partition] = _PendingFlush()
@@ -194,7 +204,11 @@ class LogFlusher:
         await waiter
 
     def schedule_timed_flush(self, partition: Partition) -> None:
-        """Start the flush.ms timer, unless it is running, a flush is pending or all data is flushed."""
+        """Start the flush.ms timer, unless it is running, a flush is pending or all data is flushed.
+
+        Args:
+            partition: Owner of the log. A running timer is restarted if the log's flush.ms has changed.
+        """
         timer = self._timers.get(partition)
         if timer is not None:
             if timer.flush_ms == partition.log.config.flush_ms:
@@ -216,7 +230,7 @@ class LogFlusher:
             self.schedule_timed_flush(partition)  # an intervening flush may have moved the deadline
 
     def flush_dirty_logs(self, partitions: Iterable[Partition]) -> None:
-        """Flush the logs whose flush.ms has elapsed."""
+        """Request a flush of each log whose flush.ms has elapsed."""
         for partition in partitions:
             self._flush_if_due(partition)
 
@@ -226,7 +240,7 @@ class LogFlusher:
             self.request_flush(partition, log.log_end_offset)
 
     def poll_sealed_segments_flushed(self) -> bool:
-        """Return whether any sealed (non-active) segment was flushed since the previous call."""
+        """Return whether any sealed (non-active) segment was flushed since the previous call, and reset that flag."""
         has_flushed, self._has_flushed_sealed_segments = self._has_flushed_sealed_segments, False
         return has_flushed
 
@@ -255,7 +269,7 @@ class LogFlusher:
                         if not waiter.done():
                             waiter.set_result(None)
         except Exception as failure:  # The flush will never complete, so fail the requests that are waiting for it.
-            partition.stop(failure)
+            partition.fail_waiting_requests(failure)
             raise
         finally:
             del self._pending[partition]
@@ -264,14 +278,14 @@ class LogFlusher:
 
     async def _flush(self, partition: Partition, target_offset: int) -> None:
         log = partition.log
-        with suppress(Exception):  # raised if the partition was stopped, in which case the log is closed
+        with suppress(Exception):  # raised if the partition is no longer online; its log is then closed
             await partition.durability.wait_until_written(target_offset)
         if log.is_closed:
             return
         try:
             plan = log.durability.plan_flush(target_offset)
         except StorageFailure as failure:
-            partition.fail(failure)
+            partition.fail_log_dir(failure)
             return
         if plan is None:
             partition.durability.on_flushed(log.recovery_point)
@@ -298,7 +312,7 @@ class PageCacheEvictor:
         self._drop_cached = drop_cached
         self._tasks = TaskOwner("page-cache")
 
-    def trim(self) -> None:
+    def start_eviction(self) -> None:
         """Start evicting the ranges that exceed the budget."""
         evictions = self._budget.pop_evictions()
         if evictions:
@@ -329,16 +343,16 @@ class WritebackScheduler:
         self._monotonic_ns = monotonic_ns
         self._on_synced = on_synced
         self._tasks = TaskOwner("write-back")
-        self._outstanding: dict[Partition, int] = {}
+        self._outstanding_counts: dict[Partition, int] = {}
         self._paused_since_ns: dict[Partition, int] = {}  # partitions whose appends are paused
         self.latency_seconds = Histogram()
-        self.wait_count = 0
-        self.wait_seconds = 0.0
+        self.append_pause_count = 0
+        self.append_pause_seconds = 0.0
 
     @property
     def running_count(self) -> int:
         """Number of writebacks in progress."""
-        return sum(self._outstanding.values())
+        return sum(self._outstanding_counts.values())
 
     @property
     def paused_count(self) -> int:
@@ -346,22 +360,26 @@ class WritebackScheduler:
         return len(self._paused_since_ns)
 
     def start(self, partition: Partition) -> None:
-        """Start a writeback of the newly appended data, or pause appends if too many writebacks are in flight."""
+        """Start a writeback of the newly appended data, or pause appends if too many writebacks are in flight.
+
+        Args:
+            partition: A partition that has appended a full window since its last writeback.
+        """
         if partition in self._paused_since_ns:
             return
-        if self._outstanding.get(partition, 0) >= MAX_OUTSTANDING_WRITEBACKS:
+        if self._outstanding_counts.get(partition, 0) >= MAX_OUTSTANDING_WRITEBACKS:
             self._paused_since_ns[partition] = self._monotonic_ns()
-            self.wait_count += 1
+            self.append_pause_count += 1
             partition.durability.pause_appends()
             return
         log = partition.log
         try:
             plan = log.durability.plan_writeback()
         except StorageFailure as failure:
-            partition.fail(failure)
+            partition.fail_log_dir(failure)
             return
         if plan is not None:
-            self._outstanding[partition] = self._outstanding.get(partition, 0) + 1
+            self._outstanding_counts[partition] = self._outstanding_counts.get(partition, 0) + 1
             self._tasks.spawn(str(partition.tp), self._run(partition, log, plan))
 
     async def _run(self, partition: Partition, log: PartitionLog, plan: WritebackPlan) -> None:
@@ -375,13 +393,13 @@ class WritebackScheduler:
             self._on_complete(partition)
 
     def _on_complete(self, partition: Partition) -> None:
-        remaining = self._outstanding.pop(partition) - 1
+        remaining = self._outstanding_counts.pop(partition) - 1
         if remaining:
-            self._outstanding[partition] = remaining
+            self._outstanding_counts[partition] = remaining
         since_ns = self._paused_since_ns.pop(partition, None)
         if since_ns is None:
             return
-        self.wait_seconds += (self._monotonic_ns() - since_ns) / 1e9
+        self.append_pause_seconds += (self._monotonic_ns() - since_ns) / 1e9
         if not partition.log.is_closed:
             self.start(partition)
         partition.durability.resume_appends()
@@ -396,7 +414,7 @@ class WritebackScheduler:
 
 
 class DurabilityManager:
-    """Runs direct writes, flushes, writeback and page cache eviction for all partitions.
+    """Runs direct writes, flushes, writebacks and page cache evictions for all partitions. Implements `PartitionIo`.
 
     Args:
         executors: Executors for disk I/O.
@@ -411,25 +429,32 @@ class DurabilityManager:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
         self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
-        self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.trim)
-        self.writeback = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.trim)
+        self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction)
+        self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
         self.direct_writes = DirectWriteScheduler(runner)
-        self.write = self.direct_writes.start
-        self.flush = self.flusher.request_flush
+        self.start_direct_write = self.direct_writes.start
+        self.request_flush = self.flusher.request_flush
         self.schedule_timed_flush = self.flusher.schedule_timed_flush
-        self.write_back = self.writeback.start
+        self.start_writeback = self.writeback_scheduler.start
 
     async def drain(self, partition: Partition) -> None:
-        """Wait until the partition's log has no write, writeback or flush in flight."""
+        """Wait until a log has no direct write, writeback or flush in flight.
+
+        Args:
+            partition: Owner of the log.
+        """
         while any(
-            [await scheduler.drain(partition) for scheduler in (self.direct_writes, self.writeback, self.flusher)]
+            [
+                await scheduler.drain(partition)
+                for scheduler in (self.direct_writes, self.writeback_scheduler, self.flusher)
+            ]
         ):
             pass
 
     async def close(self) -> None:
         """Wait for all in-flight I/O; an fsync cannot be cancelled."""
         await self.direct_writes.close()
-        await self.writeback.close()
+        await self.writeback_scheduler.close()
         await self.flusher.close()
         await self._evictor.close()
 
@@ -444,7 +469,7 @@ class FsyncMetrics:
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self._monotonic_ns = monotonic_ns
         self._lock = threading.Lock()
-        self.by_dir: dict[str, Histogram] = {}
+        self.latency_by_dir: dict[str, Histogram] = {}
 
     def register_dirs(self, directories: Iterable[str]) -> None:
         """Start recording fsync latency for `directories`, keeping any existing measurements.
@@ -453,7 +478,7 @@ class FsyncMetrics:
             directories: Log directory paths. An fsync of a file outside the registered directories is not recorded.
         """
         for directory in map(normalize_path, directories):
-            self.by_dir.setdefault(directory, Histogram())
+            self.latency_by_dir.setdefault(directory, Histogram())
 
     def run(self, sync: Callable[[int], None], fd: int, path: str) -> None:
         """Run a blocking fsync and record its latency if it succeeds. Implements `RunSync`.
@@ -473,7 +498,7 @@ class FsyncMetrics:
 
     def _find_histogram(self, path: str) -> Histogram | None:
         for _ in range(MAX_SYNC_PATH_DEPTH):
-            histogram = self.by_dir.get(path)
+            histogram = self.latency_by_dir.get(path)
             if histogram is not None:
                 return histogram
             path = os.path.dirname(path)

@@ -53,7 +53,7 @@ class LogRecoveryManager:
         self._monotonic_ns = monotonic_ns
         self._started_ns = 0  # set by load
         self._ended_ns = 0  # set by load, 0 until then
-        self._timer: asyncio.TimerHandle | None = None  # next progress report
+        self._progress_timer: asyncio.TimerHandle | None = None
 
     @property
     def elapsed_seconds(self) -> float:
@@ -84,14 +84,14 @@ class LogRecoveryManager:
         """
         self._started_ns = self._monotonic_ns()
         loaders = self._logs.begin_loading(config_for)
-        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.prepare) for loader in loaders))
-        self._logs.ensure_no_duplicate_logs()
-        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.begin) for loader in loaders))
-        self._timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
+        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.discover_logs) for loader in loaders))
+        self._logs.resolve_duplicate_logs()
+        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.mark_in_use) for loader in loaders))
+        self._progress_timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
         try:
             await asyncio.gather(*map(self._load_dir, loaders))
         finally:
-            self._timer.cancel()
+            self._progress_timer.cancel()
             self._ended_ns = self._monotonic_ns()
         self._logs.finish_loading()
 
@@ -104,7 +104,7 @@ class LogRecoveryManager:
         if loader.log_count and not loader.is_stopped:
             logger.info(
                 "logs loaded dir=%s count=%d clean=%s scanned_bytes=%d truncated_bytes=%d took_s=%.3f",
-                *(path, loader.log_count, loader.is_clean),
+                *(path, loader.log_count, loader.had_clean_shutdown),
                 *(loader.scanned_bytes, loader.truncated_bytes, self.elapsed_seconds),
             )
 
@@ -112,7 +112,7 @@ class LogRecoveryManager:
         for loader in self.loaders:
             if loader.remaining_log_count:
                 logger.info("loading logs %s", _format_progress(loader, self.elapsed_seconds))
-        self._timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
+        self._progress_timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
 
     async def close(self) -> None:
         """Close all logs, then write checkpoints and clean shutdown files.
@@ -132,12 +132,15 @@ class LogRecoveryManager:
         await self._executors.run_io(CLOSING_POOL, partial(self._logs.finish_closing, closers))
 
 
-def _format_progress(loader: LogDirLoader, seconds: float) -> str:
-    scanned, total = loader.scanned_bytes, loader.bytes_to_scan
+def _format_progress(loader: LogDirLoader, elapsed_seconds: float) -> str:
+    scanned_bytes, total_bytes = loader.scanned_bytes, loader.bytes_to_scan
     text = f"dir={loader.log_dir.path} remaining_logs={loader.remaining_log_count} total_logs={loader.log_count}"
-    if total:
-        fraction_done = scanned / total
-        text += f" scanned_bytes={scanned} total_bytes={total} rate_bytes_per_s={int(scanned / max(seconds, 1e-3))}"
+    if total_bytes:
+        fraction_done = scanned_bytes / total_bytes
+        text += (
+            f" scanned_bytes={scanned_bytes} total_bytes={total_bytes} "
+            f"rate_bytes_per_s={int(scanned_bytes / max(elapsed_seconds, 1e-3))}"
+        )
     else:
         fraction_done = 1 - loader.remaining_log_count / loader.log_count
-    return text + (f" eta_s={int(seconds * (1 / fraction_done - 1))}" if 0 < fraction_done < 1 else "")
+    return text + (f" eta_s={int(elapsed_seconds * (1 / fraction_done - 1))}" if 0 < fraction_done < 1 else "")

@@ -103,7 +103,7 @@ class RetentionManager:
         Returns:
             The number of segments deleted.
         """
-        log, count = partition.log, 0
+        log, deleted_count = partition.log, 0
         try:
             while (
                 not self._is_cleaning(log.tp)
@@ -112,9 +112,9 @@ class RetentionManager:
                 partition.wake_waiters()  # delayed fetches at a deleted offset must be completed
                 await self._executors.run_io(os.path.dirname(log.path), deletion.rename)
                 log.complete_deletion(deletion)
-                count += deletion.segment_count
+                deleted_count += deletion.segment_count
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         except StorageError as failure:  # the log is corrupt, or its config prevents a roll
             logger.error("cannot apply retention partition=%s reason=%s", partition.tp, failure)
-        return count
+        return deleted_count

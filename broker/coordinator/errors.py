@@ -1,8 +1,10 @@
 """Exceptions that the coordinators raise to fail a request.
 
 Most classes correspond to one Kafka error code; ApiError and its subclasses carry their code as an attribute.
-`odradek.broker.api.errors` maps the exceptions to error codes. Coordinators receive that mapping as a function, because
-they report the failure of a single member, partition or group as an ErrorCode inside the result.
+`odradek.broker.api.errors` maps the exceptions to error codes.
+
+Coordinators receive that mapping as their `to_error_code` argument. They need it when only part of a request fails: for
+example, DeleteGroups returns one error code per group instead of raising.
 """
 
 from __future__ import annotations

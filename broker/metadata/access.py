@@ -21,7 +21,7 @@ QuotaEntity = tuple[tuple[str, str | None], ...]
 """(entity type, name) pairs sorted by type. A name of None is the default entity of that type."""
 
 CredentialKey = tuple[str, int]
-"""User and mechanism."""
+"""A user name and the wire protocol code of a SCRAM mechanism."""
 
 
 class ScramCredential(NamedTuple):
@@ -73,7 +73,7 @@ class AccessImageBuilder:
 
     def __init__(self, base: AccessImage) -> None:
         self._base = base
-        self._quotas: dict[QuotaEntity, dict[str, float]] = {}
+        self._changed_quotas: dict[QuotaEntity, dict[str, float]] = {}
         self._credentials: dict[CredentialKey, ScramCredential] | None = None
         self._acls: dict[bytes, Acl] | None = None
 
@@ -107,26 +107,26 @@ class AccessImageBuilder:
     def build(self) -> AccessImage:
         """Return the new image, which shares unmodified mappings with the base image."""
         base = self._base
-        if not self._quotas and self._credentials is None and self._acls is None:
+        if not self._changed_quotas and self._credentials is None and self._acls is None:
             return base
         return AccessImage(
-            self._build_quotas() if self._quotas else base.quotas,
+            self._build_quotas() if self._changed_quotas else base.quotas,
             base.credentials if self._credentials is None else self._credentials,
             base.acls if self._acls is None else self._acls,
         )
 
     def _replay_quota(self, record: ClientQuotaRecord) -> None:
         entity = quota_entity({part.entity_type: part.entity_name for part in record.entity})
-        values = self._quotas.get(entity)
+        values = self._changed_quotas.get(entity)
         if values is None:
-            values = self._quotas[entity] = dict(self._base.quotas.get(entity, {}))
+            values = self._changed_quotas[entity] = dict(self._base.quotas.get(entity, {}))
         if record.remove:
             values.pop(record.key, None)
         else:
             values[record.key] = record.value
 
     def _build_quotas(self) -> Mapping[QuotaEntity, Mapping[str, float]]:
-        quotas = {**self._base.quotas, **self._quotas}
+        quotas = {**self._base.quotas, **self._changed_quotas}
         return {entity: values for entity, values in quotas.items() if values}
 
     def _mutable_credentials(self) -> dict[CredentialKey, ScramCredential]:

@@ -25,7 +25,7 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
     UninterpretedRecordKey,
-    iter_partitions,
+    iter_partition_deltas,
 )
 from odradek.protocol.stored.cluster import (
     AbortTransactionRecord,
@@ -80,17 +80,17 @@ class MetadataImageBuilder:
 
     def __init__(self, base: MetadataImage) -> None:
         self._base = base
-        self._topics: dict[bytes, _TopicBuilder] = {}
-        self._topic_ids: dict[str, bytes | None] = {}
-        self._deleted: dict[bytes, TopicImage] = {}
+        self._topic_builders: dict[bytes, _TopicBuilder] = {}
+        self._changed_topic_ids: dict[str, bytes | None] = {}
+        self._deleted_topics: dict[bytes, TopicImage] = {}
         self._brokers: dict[int, BrokerImage] | None = None
         self._features: dict[str, int] | None = None
         self._features_epoch = base.features_epoch
-        self._configs: dict[ConfigResource, dict[str, str]] = {}
+        self._changed_configs: dict[ConfigResource, dict[str, str]] = {}
         self._access = AccessImageBuilder(base.access)
         self._uninterpreted_records: dict[UninterpretedRecordKey, object] | None = None
         self._next_producer_id = base.next_producer_id
-        self._transaction: list[tuple[MetadataRecord, int]] | None = None
+        self._transaction_records: list[tuple[MetadataRecord, int]] | None = None
         self.transaction_start_offset = -1
 
     def replay(self, record: MetadataRecord, offset: int) -> None:
@@ -105,9 +105,9 @@ class MetadataImageBuilder:
         """
         record_type = type(record)
         if record_type is BeginTransactionRecord:
-            if self._transaction is not None:
+            if self._transaction_records is not None:
                 raise CorruptMetadata(f"nested metadata transaction at offset {offset}")
-            self._transaction = []
+            self._transaction_records = []
             self.transaction_start_offset = offset
         elif record_type is EndTransactionRecord:
             for buffered, buffered_offset in self._end_transaction(offset):
@@ -115,9 +115,9 @@ class MetadataImageBuilder:
         elif record_type is AbortTransactionRecord:
             # An abort without a begin is valid: the transaction may have begun before the base image was built, and
             # that image contains none of its records.
-            self._transaction, self.transaction_start_offset = None, -1
-        elif self._transaction is not None:
-            self._transaction.append((record, offset))
+            self._transaction_records, self.transaction_start_offset = None, -1
+        elif self._transaction_records is not None:
+            self._transaction_records.append((record, offset))
         else:
             self._dispatch(record, offset)
 
@@ -152,49 +152,49 @@ class MetadataImageBuilder:
             features_epoch=self._features_epoch,
         )
         return image, delta._replace(
-            changed_configs=frozenset(self._configs),
+            changed_configs=frozenset(self._changed_configs),
             brokers_changed=self._brokers is not None,
             features_changed=self._features is not None,
         )
 
     def _build_topics(self) -> tuple[Mapping[str, TopicImage], Mapping[bytes, TopicImage], MetadataDelta]:
-        if not self._topics and not self._deleted:
+        if not self._topic_builders and not self._deleted_topics:
             return self._base.topics_by_name, self._base.topics_by_id, MetadataDelta()
         by_name, by_id = dict(self._base.topics_by_name), dict(self._base.topics_by_id)
-        for topic in self._deleted.values():
+        for topic in self._deleted_topics.values():
             by_name.pop(topic.name, None)
             by_id.pop(topic.topic_id, None)
         created_topics: list[TopicImage] = []
-        created: list[PartitionDelta] = []
-        changed: list[PartitionDelta] = []
-        for builder in self._topics.values():
+        created_partitions: list[PartitionDelta] = []
+        changed_partitions: list[PartitionDelta] = []
+        for builder in self._topic_builders.values():
             topic = TopicImage(builder.name, builder.topic_id, tuple(builder.partitions))
             by_name[topic.name] = topic
             by_id[topic.topic_id] = topic
             if builder.base is None:
                 created_topics.append(topic)
-            created.extend(PartitionDelta(topic, p, topic.partitions[p]) for p in sorted(builder.created))
-            changed.extend(
+            created_partitions.extend(PartitionDelta(topic, p, topic.partitions[p]) for p in sorted(builder.created))
+            changed_partitions.extend(
                 PartitionDelta(topic, p, topic.partitions[p]) for p in sorted(builder.changed - builder.created)
             )
-        deleted = tuple(self._deleted.values())
+        deleted = tuple(self._deleted_topics.values())
         return (
             by_name,
             by_id,
             MetadataDelta(
                 deleted_topics=deleted,
                 created_topics=tuple(created_topics),
-                deleted_partitions=tuple(p for topic in deleted for p in iter_partitions(topic)),
-                created_partitions=tuple(created),
-                changed_partitions=tuple(changed),
+                deleted_partitions=tuple(p for topic in deleted for p in iter_partition_deltas(topic)),
+                created_partitions=tuple(created_partitions),
+                changed_partitions=tuple(changed_partitions),
             ),
         )
 
     def _build_configs(self) -> Mapping[ConfigResource, Mapping[str, str]]:
-        if not self._configs:
+        if not self._changed_configs:
             return self._base.configs
         configs = dict(self._base.configs)
-        for resource, values in self._configs.items():
+        for resource, values in self._changed_configs.items():
             if values:
                 configs[resource] = values
             else:
@@ -202,9 +202,9 @@ class MetadataImageBuilder:
         return configs
 
     def _end_transaction(self, offset: int) -> list[tuple[MetadataRecord, int]]:
-        if self._transaction is None:
+        if self._transaction_records is None:
             raise CorruptMetadata(f"EndTransactionRecord at offset {offset} without an open transaction")
-        buffered, self._transaction = self._transaction, None
+        buffered, self._transaction_records = self._transaction_records, None
         self.transaction_start_offset = -1
         return buffered
 
@@ -245,28 +245,28 @@ class MetadataImageBuilder:
 
     # Topics and partitions.
 
-    def _topic_builder(self, topic_id: bytes, record: MetadataRecord, offset: int) -> _TopicBuilder:
-        builder = self._topics.get(topic_id)
+    def _get_or_create_topic_builder(self, topic_id: bytes, record: MetadataRecord, offset: int) -> _TopicBuilder:
+        builder = self._topic_builders.get(topic_id)
         if builder is None:
             base = self._base.topics_by_id.get(topic_id)
-            if base is None or topic_id in self._deleted:
+            if base is None or topic_id in self._deleted_topics:
                 raise CorruptMetadata(f"{type(record).__name__} at offset {offset} refers to an unknown topic id")
-            builder = self._topics[topic_id] = _TopicBuilder(base.name, topic_id, base)
+            builder = self._topic_builders[topic_id] = _TopicBuilder(base.name, topic_id, base)
         return builder
 
     def _replay_topic(self, record: TopicRecord, offset: int) -> None:
-        current = self._topic_ids.get(record.name, b"")
-        if current == b"":
+        existing_id = self._changed_topic_ids.get(record.name, b"")
+        if existing_id == b"":
             base = self._base.topics_by_name.get(record.name)
-            current = None if base is None else base.topic_id
-        if current is not None and current != record.topic_id:
+            existing_id = None if base is None else base.topic_id
+        if existing_id is not None and existing_id != record.topic_id:
             raise CorruptMetadata(f"topic '{record.name}' created at offset {offset} already exists")
-        self._topic_ids[record.name] = record.topic_id
-        if current is None:
-            self._topics[record.topic_id] = _TopicBuilder(record.name, record.topic_id, None)
+        self._changed_topic_ids[record.name] = record.topic_id
+        if existing_id is None:
+            self._topic_builders[record.topic_id] = _TopicBuilder(record.name, record.topic_id, None)
 
     def _replay_partition(self, record: PartitionRecord, offset: int) -> None:
-        builder = self._topic_builder(record.topic_id, record, offset)
+        builder = self._get_or_create_topic_builder(record.topic_id, record, offset)
         partition = PartitionImage(
             leader=record.leader,
             leader_epoch=record.leader_epoch,
@@ -291,17 +291,20 @@ class MetadataImageBuilder:
             raise CorruptMetadata(f"partition {partition_id} of '{builder.name}' at offset {offset} is out of sequence")
 
     def _replay_partition_change(self, record: PartitionChangeRecord, offset: int) -> None:
-        builder = self._topic_builder(record.topic_id, record, offset)
+        builder = self._get_or_create_topic_builder(record.topic_id, record, offset)
         partition_id = record.partition_id
         if not 0 <= partition_id < len(builder.partitions):
             raise CorruptMetadata(f"change of unknown partition {partition_id} of '{builder.name}' at offset {offset}")
-        builder.partitions[partition_id] = merge_change(builder.partitions[partition_id], record)
+        builder.partitions[partition_id] = apply_partition_change(builder.partitions[partition_id], record)
         builder.changed.add(partition_id)
 
     def _replay_clear_elr(self, record: ClearElrRecord, offset: int) -> None:
         """Clear the eligible leader replicas of one topic, or of all topics if the name is empty."""
-        for topic_id in [*self._topics, *(id for id in self._base.topics_by_id if id not in self._deleted)]:
-            builder = self._topic_builder(topic_id, record, offset)
+        for topic_id in [
+            *self._topic_builders,
+            *(id for id in self._base.topics_by_id if id not in self._deleted_topics),
+        ]:
+            builder = self._get_or_create_topic_builder(topic_id, record, offset)
             if record.topic_name not in ("", builder.name):
                 continue
             for partition_id, partition in enumerate(builder.partitions):
@@ -312,22 +315,22 @@ class MetadataImageBuilder:
                     builder.changed.add(partition_id)
 
     def _replay_remove_topic(self, record: RemoveTopicRecord, offset: int) -> None:
-        builder = self._topic_builder(record.topic_id, record, offset)
-        del self._topics[record.topic_id]
+        builder = self._get_or_create_topic_builder(record.topic_id, record, offset)
+        del self._topic_builders[record.topic_id]
         if builder.base is not None:
-            self._deleted[record.topic_id] = builder.base
-        self._topic_ids[builder.name] = None
+            self._deleted_topics[record.topic_id] = builder.base
+        self._changed_topic_ids[builder.name] = None
         resource = (TOPIC_RESOURCE, builder.name)
-        if resource in self._base.configs or resource in self._configs:
-            self._configs[resource] = {}
+        if resource in self._base.configs or resource in self._changed_configs:
+            self._changed_configs[resource] = {}
 
     # Configs and features.
 
     def _replay_config(self, record: ConfigRecord) -> None:
         resource = (record.resource_type, record.resource_name)
-        values = self._configs.get(resource)
+        values = self._changed_configs.get(resource)
         if values is None:
-            values = self._configs[resource] = dict(self._base.configs.get(resource, {}))
+            values = self._changed_configs[resource] = dict(self._base.configs.get(resource, {}))
         if record.value is None:
             values.pop(record.name, None)
         else:
@@ -399,28 +402,28 @@ class MetadataImageBuilder:
             self._uninterpreted_records[key] = record
 
 
-def merge_change(partition: PartitionImage, record: PartitionChangeRecord) -> PartitionImage:
+def apply_partition_change(partition: PartitionImage, record: PartitionChangeRecord) -> PartitionImage:
     """Apply a change record to a partition. Setting a leader, even the same one, bumps the leader epoch."""
     is_election = record.leader != NO_LEADER_CHANGE
     return PartitionImage(
         leader=record.leader if is_election else partition.leader,
         leader_epoch=partition.leader_epoch + 1 if is_election else partition.leader_epoch,
         partition_epoch=partition.partition_epoch + 1,
-        replicas=_merge_ids(record.replicas, partition.replicas),
-        isr=_merge_ids(record.isr, partition.isr),
+        replicas=_ids_or_default(record.replicas, partition.replicas),
+        isr=_ids_or_default(record.isr, partition.isr),
         directories=partition.directories if record.directories is None else tuple(record.directories),
-        removing_replicas=_merge_ids(record.removing_replicas, partition.removing_replicas),
-        adding_replicas=_merge_ids(record.adding_replicas, partition.adding_replicas),
-        eligible_leader_replicas=_merge_ids(record.eligible_leader_replicas, partition.eligible_leader_replicas),
-        last_known_elr=_merge_ids(record.last_known_elr, partition.last_known_elr),
+        removing_replicas=_ids_or_default(record.removing_replicas, partition.removing_replicas),
+        adding_replicas=_ids_or_default(record.adding_replicas, partition.adding_replicas),
+        eligible_leader_replicas=_ids_or_default(record.eligible_leader_replicas, partition.eligible_leader_replicas),
+        last_known_elr=_ids_or_default(record.last_known_elr, partition.last_known_elr),
         leader_recovery_state=partition.leader_recovery_state
         if record.leader_recovery_state < 0
         else record.leader_recovery_state,
     )
 
 
-def _merge_ids(new: Iterable[int] | None, old: tuple[int, ...]) -> tuple[int, ...]:
-    return old if new is None else tuple(new)
+def _ids_or_default(ids: Iterable[int] | None, default: tuple[int, ...]) -> tuple[int, ...]:
+    return default if ids is None else tuple(ids)
 
 
 def uninterpreted_record_key(record: MetadataRecord) -> UninterpretedRecordKey:

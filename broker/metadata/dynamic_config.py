@@ -1,7 +1,7 @@
-"""The effective config for a metadata image.
+"""Combines the static config with the dynamic configs of a metadata image.
 
-Dynamic broker configs and topic overrides are stored in the image and layered over the static config. Callers pass the
-image explicitly, so that a controller command can be validated against an uncommitted image.
+Dynamic broker configs and topic overrides are stored in the image and take precedence over the static config. Callers
+pass the image explicitly, so that a controller command can be validated against an uncommitted image.
 
 Source: DynamicBrokerConfig, DynamicConfigPublisher.
 """
@@ -78,7 +78,7 @@ class DynamicBrokerConfig:
 
 
 class DynamicConfigView(Generic[V]):
-    """A cached, typed config view that is rebuilt when the dynamic broker config changes.
+    """Caches a settings object (the view) and rebuilds it when the dynamic broker config changes.
 
     Args:
         dynamic_config: Resolves the effective config.
@@ -93,14 +93,14 @@ class DynamicConfigView(Generic[V]):
         build: Callable[[ConfigResolver], V],
     ) -> None:
         self._dynamic_config = dynamic_config
-        self._image = image
+        self._get_image = image
         self._build = build
         self._resolver = dynamic_config.resolver(image())
         self._view = build(self._resolver)
 
     def __call__(self) -> V:
         """Return the view for the current image."""
-        resolver = self._dynamic_config.resolver(self._image())
+        resolver = self._dynamic_config.resolver(self._get_image())
         if resolver is not self._resolver:
             self._view = self._build(resolver)
             self._resolver = resolver

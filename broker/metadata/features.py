@@ -26,16 +26,16 @@ KRAFT_VERSION = "kraft.version"
 GROUP_VERSION = "group.version"
 TRANSACTION_VERSION = "transaction.version"
 
-METADATA_VERSION_LEVEL = 29
-"""4.2-IV1, the bootstrap level. It covers everything Odradek needs, and Apache Kafka 4.2 can read it."""
+BOOTSTRAP_METADATA_VERSION_LEVEL = 29
+"""4.2-IV1, the level of a new cluster. It covers everything Odradek needs, and Kafka 4.2 can read it."""
 MAX_METADATA_VERSION_LEVEL = 30
 """4.3-IV0, the bootstrap level of Apache Kafka 4.3. Logs formatted by that version stay at this level."""
 KRAFT_VERSION_LEVEL = 1
-"""The voter set is stored in the log, as with `kafka-storage format --standalone`."""
+"""At level 1, the voter set is stored in the log, as with `kafka-storage format --standalone`."""
 GROUP_VERSION_LEVEL = 1
 """Enables the consumer rebalance protocol (KIP-848)."""
 TRANSACTION_VERSION_LEVEL = 2
-"""KIP-890: level 1 adds transaction log fields, and level 2 bumps the epoch after every transaction."""
+"""KIP-890: level 1 adds transaction log fields; level 2 bumps the producer epoch per transaction."""
 
 SUPPORTED_FEATURES = (
     FeatureRange(GROUP_VERSION, 0, GROUP_VERSION_LEVEL),
@@ -45,13 +45,13 @@ SUPPORTED_FEATURES = (
 )
 """Sorted by name, as in broker registrations and ApiVersions responses."""
 
-_SUPPORTED = {feature.name: feature for feature in SUPPORTED_FEATURES}
+_SUPPORTED_BY_NAME = {feature.name: feature for feature in SUPPORTED_FEATURES}
 
 
 def bootstrap_records() -> list[FeatureLevelRecord]:
     """Return the feature records of a new cluster; `metadata.version` comes first, as readers of a log expect."""
     return [
-        FeatureLevelRecord(name=METADATA_VERSION, feature_level=METADATA_VERSION_LEVEL),
+        FeatureLevelRecord(name=METADATA_VERSION, feature_level=BOOTSTRAP_METADATA_VERSION_LEVEL),
         FeatureLevelRecord(name=GROUP_VERSION, feature_level=GROUP_VERSION_LEVEL),
         FeatureLevelRecord(name=TRANSACTION_VERSION, feature_level=TRANSACTION_VERSION_LEVEL),
     ]
@@ -68,9 +68,9 @@ def finalized_features(image: MetadataImage) -> list[tuple[str, int]]:
     """
     finalized = {**image.features, KRAFT_VERSION: image.kraft_version}
     return sorted(
-        (name, min(level, _SUPPORTED[name].max_level))
+        (name, min(level, _SUPPORTED_BY_NAME[name].max_level))
         for name, level in finalized.items()
-        if name in _SUPPORTED and level >= max(1, _SUPPORTED[name].min_level)
+        if name in _SUPPORTED_BY_NAME and level >= max(1, _SUPPORTED_BY_NAME[name].min_level)
     )
 
 
@@ -86,7 +86,7 @@ def transaction_version(image: MetadataImage) -> int:
 def check_metadata_version(levels: Mapping[str, int]) -> None:
     """Raise UnsupportedMetadataVersion unless this broker can read and write at the log's `metadata.version`."""
     level = levels.get(METADATA_VERSION)
-    supported = _SUPPORTED[METADATA_VERSION]
+    supported = _SUPPORTED_BY_NAME[METADATA_VERSION]
     if level is not None and not supported.min_level <= level <= supported.max_level:
         raise UnsupportedMetadataVersion(
             f"the metadata log is at {METADATA_VERSION} {level}; this broker supports levels "
@@ -108,15 +108,15 @@ def supports_cordoned_dirs(image: MetadataImage) -> bool:
     Args:
         image: Supplies the finalized `metadata.version`.
     """
-    return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS
+    return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS_LEVEL
 
 
-_CONTROLLED_SHUTDOWN, _MIGRATION, _DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS, _CORDONED_DIRS = 7, 8, 17, 23, 30
+_CONTROLLED_SHUTDOWN_LEVEL, _ZK_MIGRATION_LEVEL, _JBOD_LEVEL, _ELR_LEVEL, _CORDONED_DIRS_LEVEL = 7, 8, 17, 23, 30
 
 _RECORD_VERSION_THRESHOLDS: dict[type, tuple[int, ...]] = {
-    PartitionRecord: (_DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS),
-    PartitionChangeRecord: (_DIRECTORY_ASSIGNMENT, _ELIGIBLE_LEADERS),
-    RegisterBrokerRecord: (_CONTROLLED_SHUTDOWN, _MIGRATION, _DIRECTORY_ASSIGNMENT, _CORDONED_DIRS),
-    BrokerRegistrationChangeRecord: (_CONTROLLED_SHUTDOWN, _DIRECTORY_ASSIGNMENT, _CORDONED_DIRS),
+    PartitionRecord: (_JBOD_LEVEL, _ELR_LEVEL),
+    PartitionChangeRecord: (_JBOD_LEVEL, _ELR_LEVEL),
+    RegisterBrokerRecord: (_CONTROLLED_SHUTDOWN_LEVEL, _ZK_MIGRATION_LEVEL, _JBOD_LEVEL, _CORDONED_DIRS_LEVEL),
+    BrokerRegistrationChangeRecord: (_CONTROLLED_SHUTDOWN_LEVEL, _JBOD_LEVEL, _CORDONED_DIRS_LEVEL),
 }
 """The `metadata.version` levels that introduced version 1, 2 and so on of each record type."""

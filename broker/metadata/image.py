@@ -23,7 +23,7 @@ CLIENT_METRICS_RESOURCE = 16
 GROUP_RESOURCE = 32
 
 ConfigResource = tuple[int, str]
-"""Resource type and name; the empty broker name holds the cluster-wide defaults."""
+"""Resource type and name. `(BROKER_RESOURCE, "")` identifies the cluster-wide broker defaults."""
 
 UninterpretedRecordKey = tuple[str, ...]
 
@@ -83,7 +83,7 @@ class BrokerImage(NamedTuple):
     in_controlled_shutdown: bool
     log_dirs: tuple[bytes, ...]
     cordoned_log_dirs: tuple[bytes, ...] | None = None
-    """Directories that accept no new replicas. None until the broker reports them, which requires 4.3-IV0."""
+    """Directories that accept no new replicas. None if unreported, as before `metadata.version` 4.3-IV0."""
 
     def endpoint(self, listener_name: str) -> EndpointImage | None:
         """Look up an advertised endpoint.
@@ -97,9 +97,10 @@ class BrokerImage(NamedTuple):
         return next((endpoint for endpoint in self.endpoints if endpoint.name == listener_name), None)
 
     def has_online_dir(self, directory_id: bytes) -> bool:
-        """Return whether a log directory is online, assuming that it is when this is unknown.
+        """Return False if a log directory is known to be offline, and True otherwise.
 
-        Registrations that predate directory ids list no directories. Source: DirectoryId.isOnline.
+        A registration that predates directory ids lists no directories, so its directories are assumed to be online.
+        Source: DirectoryId.isOnline.
         """
         if int.from_bytes(directory_id, "big") < RESERVED_UUID_COUNT:
             return directory_id != LOST_DIR
@@ -159,7 +160,7 @@ class MetadataImage:
             if (broker := self.brokers.get(replica)) is None or broker.fenced or not broker.has_online_dir(directory)
         ]
 
-    def active_brokers(self) -> list[BrokerImage]:
+    def unfenced_brokers(self) -> list[BrokerImage]:
         """Return the unfenced brokers, sorted by id."""
         return [broker for _, broker in sorted(self.brokers.items()) if not broker.fenced]
 
@@ -204,14 +205,14 @@ def full_delta(image: MetadataImage) -> MetadataDelta:
     topics = tuple(image.topics_by_name.values())
     return MetadataDelta(
         created_topics=topics,
-        created_partitions=tuple(entry for topic in topics for entry in iter_partitions(topic)),
+        created_partitions=tuple(entry for topic in topics for entry in iter_partition_deltas(topic)),
         changed_configs=frozenset(image.configs),
         brokers_changed=True,
         features_changed=True,
     )
 
 
-def iter_partitions(topic: TopicImage) -> Iterator[PartitionDelta]:
+def iter_partition_deltas(topic: TopicImage) -> Iterator[PartitionDelta]:
     """Yield every partition of a topic as a delta entry."""
     for partition_id, partition in enumerate(topic.partitions):
         yield PartitionDelta(topic, partition_id, partition)

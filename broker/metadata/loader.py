@@ -31,17 +31,17 @@ from odradek.storage.segment.names import LOG_SUFFIX, parse_segment_file
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
-_MAGIC_OFFSET = 16
+_MAGIC_POSITION_IN_BATCH = 16
 _MAX_SCAN_BYTES = 64 * 1024 * 1024
 """How far past a corrupt byte to search for a valid batch. Far more than can be unflushed at a crash."""
 
 METADATA_PARTITION = TopicPartition("__cluster_metadata", 0)
-METADATA_LOG = "metadata log"
+METADATA_LOG_KIND = "metadata log"
 METADATA_LOG_MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 """The metadata partition's `max.message.bytes`. MetadataLog.append enforces a lower limit of 8 MiB per batch."""
 
 
-def verify_and_find_records(fs: FileSystem, directory: str) -> bool:
+def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
     """Verify the segments of the metadata log before it is opened, and find out whether it has records.
 
     Args:
@@ -60,11 +60,11 @@ def verify_and_find_records(fs: FileSystem, directory: str) -> bool:
         path = os.path.join(directory, name)
         file = fs.open(path, writable=False)
         try:
-            end, size = _count_valid_bytes(file), file.size()
-            has_batches = has_batches or end > 0
-            if end < size and (name != segments[-1] or _has_valid_batch(file, end + 1)):
+            valid_bytes, size = _count_valid_bytes(file), file.size()
+            has_batches = has_batches or valid_bytes > 0
+            if valid_bytes < size and (name != segments[-1] or _has_valid_batch(file, valid_bytes + 1)):
                 raise CorruptMetadata(
-                    f"{path} is corrupt at byte {end}, before committed records; "
+                    f"{path} is corrupt at byte {valid_bytes}, before committed records; "
                     "restore the file or the directory from a backup"
                 )
         finally:
@@ -77,12 +77,13 @@ def verify_and_find_records(fs: FileSystem, directory: str) -> bool:
     return False
 
 
-def check_log_not_lost(fs: FileSystem, directory: str, *, has_logs: bool) -> None:
-    """Raise CorruptMetadata if partition logs exist although the metadata log is empty.
+def check_log_not_lost(fs: FileSystem, directory: str, *, has_partition_logs: bool) -> None:
+    """Raise CorruptMetadata if partition logs exist. Call this only if the metadata log is empty.
 
-    The cause may be just a missing mount, and continuing would treat every log as a stray. Blocks on disk I/O.
+    The metadata volume may just not be mounted. If startup continued, every partition log would be treated as a stray
+    log, that is, a log of an unknown topic. Blocks on disk I/O.
     """
-    if not has_logs:
+    if not has_partition_logs:
         return
     state = read_quorum_state(fs, directory)
     if state is not None:
@@ -121,9 +122,9 @@ def _count_valid_bytes(file: File) -> int:
 def _has_valid_batch(file: File, start: int) -> bool:
     """Search for a valid batch at any position from `start`. Runs only on a corrupt log."""
     data = file.read_at(_MAX_SCAN_BYTES, start)
-    magic_position = data.find(MAGIC_V2, _MAGIC_OFFSET)
+    magic_position = data.find(MAGIC_V2, _MAGIC_POSITION_IN_BATCH)
     while magic_position >= 0:
-        position = magic_position - _MAGIC_OFFSET
+        position = magic_position - _MAGIC_POSITION_IN_BATCH
         size = _parse_batch_size(data[position : position + HEADER_SIZE])
         if size and _is_valid_batch(data[position : position + size], size):
             return True
@@ -163,9 +164,9 @@ def open_metadata_dir(fs: FileSystem, rng: Rng, logs: LogManager, config: Broker
     """
     directory = logs.dir_for_path(config.metadata_log_dir)
     if directory is not None:
-        directory.register_log_kind(METADATA_LOG)
+        directory.register_log_kind(METADATA_LOG_KIND)
     else:
-        directory = LogDir(fs, config.metadata_log_dir, METADATA_LOG)
+        directory = LogDir(fs, config.metadata_log_dir, METADATA_LOG_KIND)
         directory.open()
         directory.init_meta_properties(cluster_id, config.node_id, rng)
     return directory
@@ -188,7 +189,7 @@ def open_metadata_log(
     cluster_id: str,
     config: BrokerConfig,
     stats: StorageStats,
-    has_logs: Callable[[], bool],
+    has_partition_logs: Callable[[], bool],
 ) -> MetadataLog:
     """Verify and open the metadata log, formatting it if it is new. Blocks while reading the whole log.
 
@@ -200,7 +201,7 @@ def open_metadata_log(
         cluster_id: Cluster id for the metadata image.
         config: Supplies the node id and the segment configs.
         stats: Storage counters to update.
-        has_logs: Returns whether partition logs exist, in which case an empty metadata log is an error.
+        has_partition_logs: Returns whether partition logs exist. If they do, an empty metadata log is an error.
 
     Returns:
         The open log, not yet replayed.
@@ -212,9 +213,9 @@ def open_metadata_log(
     voter = Voter(config.node_id, directory.directory_id)
     path = metadata_log_path(directory)
     is_new = not fs.exists(path)
-    if is_new or not verify_and_find_records(fs, path):
-        check_log_not_lost(fs, path, has_logs=has_logs())
-    directory.begin_loading(METADATA_LOG)
+    if is_new or not verify_and_check_has_records(fs, path):
+        check_log_not_lost(fs, path, has_partition_logs=has_partition_logs())
+    directory.begin_loading(METADATA_LOG_KIND)
     if is_new:
         directory.persist_meta_properties()
         format_metadata_dir(fs, clock, directory.path, path, voter)

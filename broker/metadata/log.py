@@ -23,9 +23,9 @@ from typing import NamedTuple
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata, PolicyViolation, UnsupportedVoterSet
 from odradek.broker.metadata.features import (
+    BOOTSTRAP_METADATA_VERSION_LEVEL,
     KRAFT_VERSION_LEVEL,
     METADATA_VERSION,
-    METADATA_VERSION_LEVEL,
     bootstrap_records,
 )
 from odradek.broker.metadata.image import MetadataImage
@@ -74,7 +74,7 @@ logger = logging.getLogger(__name__)
 REPLAY_READ_BYTES = 1024 * 1024
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """Kafka's maximum KRaft batch size. The records of one controller operation must fit in one batch."""
-SNAPSHOT_HEADER_BYTES = 64 * 1024
+SNAPSHOT_HEADER_READ_BYTES = 64 * 1024
 """Large enough for a snapshot's first batch, including the voter set."""
 
 
@@ -157,9 +157,9 @@ class MetadataLog:
         self._directory = log.path
         # Changed by load and begin_epoch.
         self.epoch = 0
-        self._quorum = QuorumRecords(0, None)
+        self._quorum_records = QuorumRecords(0, None)
         # Changed by every append and snapshot.
-        self._metadata_version = METADATA_VERSION_LEVEL
+        self._metadata_version = BOOTSTRAP_METADATA_VERSION_LEVEL
         self.records_since_snapshot = 0
         self.bytes_since_snapshot = 0
 
@@ -183,13 +183,13 @@ class MetadataLog:
             CorruptMetadata: Records are missing or cannot be replayed.
             UnsupportedVoterSet: This node is not the only voter.
         """
-        base, self._quorum = self._load_latest_snapshot()
+        base, self._quorum_records = self._load_latest_snapshot()
         if base.end_offset > self._log.log_end_offset:
             # The log was lost or truncated below the snapshot, which contains everything that was committed.
             self._log.truncate_fully_and_start_at(base.end_offset)
         if base.end_offset < self._log.log_start_offset:
             raise CorruptMetadata(
-                f"{self._directory} starts at offset {self._log.log_start_offset}, above its snapshot's end "
+                f"{self._directory} starts at offset {self._log.log_start_offset}, but its snapshot ends at offset "
                 f"{base.end_offset}"
             )
         builder = MetadataImageBuilder(base)
@@ -205,8 +205,8 @@ class MetadataLog:
                     builder.replay(message, offset)
         has_open_transaction = builder.transaction_start_offset >= 0
         image, _ = builder.build(end_offset=self._log.log_end_offset, epoch=epoch, timestamp_ms=timestamp_ms)
-        self._ensure_sole_voter()
-        self._metadata_version = image.features.get(METADATA_VERSION, METADATA_VERSION_LEVEL)
+        self._check_sole_voter()
+        self._metadata_version = image.features.get(METADATA_VERSION, BOOTSTRAP_METADATA_VERSION_LEVEL)
         self.epoch = epoch
         return image, has_open_transaction
 
@@ -240,7 +240,7 @@ class MetadataLog:
     @property
     def kraft_version(self) -> int:
         """The quorum's `kraft.version` level."""
-        return self._quorum.kraft_version
+        return self._quorum_records.kraft_version
 
     def append(self, records: Sequence[object]) -> int:
         """Append records atomically as one batch.
@@ -276,12 +276,12 @@ class MetadataLog:
         """Prepare a flush of all appended records.
 
         Returns:
-            None if the records are already durable. Otherwise a flush that the caller runs in an executor and then
-            passes to `on_committed` or `on_commit_failed`.
+            None if the records are already durable. Otherwise a plan that the caller runs in an executor and then
+            passes to `on_flush_completed` or `on_flush_failed`.
         """
         return self._log.durability.plan_flush()
 
-    def on_committed(self, plan: FlushPlan | None, end_offset: int) -> None:
+    def on_flush_completed(self, plan: FlushPlan | None, end_offset: int) -> None:
         """Advance the high watermark after a successful flush.
 
         Args:
@@ -292,7 +292,7 @@ class MetadataLog:
             self._log.durability.on_flush_completed(plan)
         self._log.advance_high_watermark(end_offset)
 
-    def on_commit_failed(self, plan: FlushPlan) -> None:
+    def on_flush_failed(self, plan: FlushPlan) -> None:
         """Tell the underlying log that a flush from `plan_flush` has failed and is no longer in progress."""
         self._log.durability.on_flush_failed(plan)
 
@@ -304,11 +304,11 @@ class MetadataLog:
         """
         content = encode_snapshot(
             image_records(image),
-            metadata_version=image.features.get(METADATA_VERSION, METADATA_VERSION_LEVEL),
+            metadata_version=image.features.get(METADATA_VERSION, BOOTSTRAP_METADATA_VERSION_LEVEL),
             epoch=image.epoch,
             last_timestamp_ms=image.last_timestamp_ms,
             now_ms=self._clock.now_ms(),
-            quorum=self._quorum,
+            quorum=self._quorum_records,
         )
         with self._translate_io_errors("write a snapshot in"):
             write_snapshot(self._fs, self._directory, SnapshotId(image.end_offset, image.epoch).file_name, content)
@@ -337,7 +337,7 @@ class MetadataLog:
             with self._translate_io_errors("read a snapshot in"):
                 file = self._fs.open(path, writable=False)
                 try:
-                    size_bytes, head = file.size(), file.read_at(SNAPSHOT_HEADER_BYTES, 0)
+                    size_bytes, head = file.size(), file.read_at(SNAPSHOT_HEADER_READ_BYTES, 0)
                 finally:
                     file.close()
             try:
@@ -366,8 +366,9 @@ class MetadataLog:
         """Start deleting the segments that are entirely below the log start offset.
 
         Returns:
-            None if there are no such segments. Otherwise the segments have left the log, and the caller must run
-            `rename` on the result in an executor and then pass it to `on_segments_renamed`.
+            None if there are no such segments. Otherwise the segments are no longer part of the log, but their files
+            remain. The caller must run the result's `rename` method in an executor, and then pass the result to
+            `on_segments_renamed`.
         """
         return self._log.delete_old_segments(self._clock.now_ms())
 
@@ -438,12 +439,12 @@ class MetadataLog:
 
     def _replay_control(self, message: object) -> None:
         if isinstance(message, KRaftVersionRecord):
-            self._quorum = self._quorum._replace(kraft_version=message.k_raft_version)
+            self._quorum_records = self._quorum_records._replace(kraft_version=message.k_raft_version)
         elif isinstance(message, VotersRecord):
-            self._quorum = self._quorum._replace(voters=message)
+            self._quorum_records = self._quorum_records._replace(voters=message)
 
-    def _ensure_sole_voter(self) -> None:
-        voters = self._quorum.voters
+    def _check_sole_voter(self) -> None:
+        voters = self._quorum_records.voters
         if voters is not None and {voter.voter_id for voter in voters.voters} != {self._voter.node_id}:
             ids = sorted(voter.voter_id for voter in voters.voters)
             raise UnsupportedVoterSet(
@@ -451,19 +452,19 @@ class MetadataLog:
             )
 
     def _update_quorum_records(self) -> Iterator[KRaftVersionRecord | VotersRecord]:
-        """Yield the control records that follow the LeaderChangeMessage of a new epoch.
+        """Yield the control records that follow a LeaderChangeMessage, and store them for later snapshots.
 
-        These are a KRaftVersionRecord and a VotersRecord if the log is empty, and otherwise a VotersRecord if the voter
-        set has changed. A log that Kafka wrote with static voters (`kraft.version` 0) gets neither.
+        An empty log gets a KRaftVersionRecord and a VotersRecord. Any other log gets only a VotersRecord, and only if
+        the voter set has changed. A log that Kafka wrote with static voters (`kraft.version` 0) gets neither.
         """
         local_voters = voters_record(self._voter)
         if self._log.log_end_offset == 0:
             yield KRaftVersionRecord(k_raft_version=KRAFT_VERSION_LEVEL)
             yield local_voters
-            self._quorum = QuorumRecords(KRAFT_VERSION_LEVEL, local_voters)
-        elif self._quorum.kraft_version > 0 and self._quorum.voters != local_voters:
+            self._quorum_records = QuorumRecords(KRAFT_VERSION_LEVEL, local_voters)
+        elif self._quorum_records.kraft_version > 0 and self._quorum_records.voters != local_voters:
             yield local_voters
-            self._quorum = self._quorum._replace(voters=local_voters)
+            self._quorum_records = self._quorum_records._replace(voters=local_voters)
 
 
 def voters_record(voter: Voter) -> VotersRecord:
@@ -490,17 +491,21 @@ def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_di
     """
     now_ms = clock.now_ms()
     bootstrap = encode_snapshot(
-        iter(bootstrap_records()), metadata_version=METADATA_VERSION_LEVEL, epoch=0, last_timestamp_ms=0, now_ms=now_ms
+        iter(bootstrap_records()),
+        metadata_version=BOOTSTRAP_METADATA_VERSION_LEVEL,
+        epoch=0,
+        last_timestamp_ms=0,
+        now_ms=now_ms,
     )
     fs.make_dirs(partition_dir)
     write_snapshot(fs, log_dir, BOOTSTRAP_FILE, bootstrap)
     quorum = QuorumRecords(KRAFT_VERSION_LEVEL, voters_record(voter))
-    empty = encode_snapshot(
+    empty_snapshot = encode_snapshot(
         iter(()),
-        metadata_version=METADATA_VERSION_LEVEL,
+        metadata_version=BOOTSTRAP_METADATA_VERSION_LEVEL,
         epoch=0,
         last_timestamp_ms=now_ms,
         now_ms=now_ms,
         quorum=quorum,
     )
-    write_snapshot(fs, partition_dir, SnapshotId(0, 0).file_name, empty)
+    write_snapshot(fs, partition_dir, SnapshotId(0, 0).file_name, empty_snapshot)

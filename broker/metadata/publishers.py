@@ -1,4 +1,7 @@
-"""Delivery of committed metadata changes to subscribers, and a subscriber that logs those changes."""
+"""Metadata publishers: callbacks that receive each committed metadata change, as in Kafka.
+
+This module has the list of publishers, and one publisher that logs the changes.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from odradek.protocol.uuids import format_uuid
 MetadataPublisher = Callable[[MetadataDelta, MetadataImage], None]
 
 PrePublishHook = Callable[[MetadataDelta, MetadataImage], Awaitable[None]]
-"""Awaited before a delta is published, so that a subscriber can do its blocking work in an executor first."""
+"""Awaited before a delta is published, so that a publisher can do blocking work in an executor first."""
 
 logger = logging.getLogger(__name__)
 
@@ -47,21 +50,21 @@ V = TypeVar("V")
 class MetadataPublishers:
     """An ordered list of synchronous publishers. An exception in one stops the controller."""
 
-    __slots__ = ("_hooks", "_publishers")
+    __slots__ = ("_pre_publish_hooks", "_publishers")
 
     def __init__(self) -> None:
         self._publishers: list[MetadataPublisher] = []
-        self._hooks: list[PrePublishHook] = []
+        self._pre_publish_hooks: list[PrePublishHook] = []
 
     def subscribe(self, publisher: MetadataPublisher, prepare: PrePublishHook | None = None) -> None:
         """Append a publisher and its optional pre-publish hook."""
         self._publishers.append(publisher)
         if prepare is not None:
-            self._hooks.append(prepare)
+            self._pre_publish_hooks.append(prepare)
 
-    async def prepare(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    async def run_pre_publish_hooks(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Run the pre-publish hooks for a delta."""
-        for prepare in self._hooks:
+        for prepare in self._pre_publish_hooks:
             await prepare(delta, image)
 
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
@@ -117,12 +120,12 @@ def _describe_changes(previous: MetadataImage, delta: MetadataDelta, image: Meta
 def _describe_topic_changes(previous: MetadataImage, delta: MetadataDelta) -> Iterator[LogLine]:
     for topic in delta.deleted_topics:
         yield "topic deleted topic=%s id=%s", (topic.name, format_uuid(topic.topic_id))
-    added = {entry.topic.topic_id: entry.topic for entry in delta.created_partitions}
-    for topic_id, topic in added.items():
+    topics_with_new_partitions = {entry.topic.topic_id: entry.topic for entry in delta.created_partitions}
+    for topic_id, topic in topics_with_new_partitions.items():
         existing = previous.topics_by_id.get(topic_id)
-        text = "topic created" if existing is None else "partitions added"
+        event = "topic created" if existing is None else "partitions added"
         if existing is None or len(existing.partitions) < len(topic.partitions):
-            yield f"{text} topic=%s id=%s partitions=%d", (topic.name, format_uuid(topic_id), len(topic.partitions))
+            yield f"{event} topic=%s id=%s partitions=%d", (topic.name, format_uuid(topic_id), len(topic.partitions))
 
 
 def _describe_config_changes(
@@ -137,9 +140,9 @@ def _describe_config_changes(
         definition = definitions.get(key)
         return f"{key}={HIDDEN if definition is None or definition.is_sensitive else value}"
 
-    changed = ", ".join(format_entry(key, value) for key, _, value in _diff(old, new))
-    if changed:
-        yield "configs changed %s=%s %s", (label, name or "(default)", changed)
+    changes_text = ", ".join(format_entry(key, value) for key, _, value in _diff(old, new))
+    if changes_text:
+        yield "configs changed %s=%s %s", (label, name or "(default)", changes_text)
 
 
 def _describe_access_changes(previous: MetadataImage, image: MetadataImage) -> Iterator[LogLine]:

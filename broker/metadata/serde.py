@@ -89,7 +89,7 @@ def _decode_messages(data: bytes | memoryview, position: int, header: BatchHeade
                 _, type_id = _CONTROL_KEY.unpack(record.key or b"")
                 message_type = _CONTROL_CLASSES.get(type_id)
                 if message_type is not None:
-                    # Later versions only append fields, which this version ignores.
+                    # Later versions of a control record only append fields, so all of them can be decoded as version 0.
                     yield record.offset, decode(message_type, _CONTROL_VERSION, record.value or b"")
             else:
                 yield record.offset, decode_metadata_record(record.value or b"")[0]

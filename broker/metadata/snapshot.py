@@ -38,7 +38,7 @@ PART_SUFFIX = ".part"
 BOOTSTRAP_FILE = "bootstrap.checkpoint"
 
 RECORDS_PER_BATCH = 1_000
-"""Keeps a batch far below the 8 MiB that readers accept."""
+"""Keeps a batch far below Kafka's maximum KRaft batch size of 8 MiB."""
 
 _FILE_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 
@@ -69,7 +69,7 @@ def parse_snapshot_name(name: str) -> SnapshotId | None:
 
 
 def image_records(image: MetadataImage) -> Iterator[object]:
-    """Yield the records that rebuild `image`, starting with `metadata.version`, which readers need first."""
+    """Yield the records that rebuild `image`. The first sets `metadata.version`, as Kafka requires."""
     if METADATA_VERSION in image.features:
         yield FeatureLevelRecord(name=METADATA_VERSION, feature_level=image.features[METADATA_VERSION])
     for name, level in sorted(image.features.items()):
@@ -162,7 +162,7 @@ def last_contained_timestamp(data: bytes) -> int:
 
 
 def list_snapshots(fs: FileSystem, directory: str) -> Sequence[SnapshotId]:
-    """Return the complete snapshots in a directory, newest first."""
+    """Return the ids of the snapshots in a directory, newest first. Ignores `.part` files."""
     snapshot_ids = (parse_snapshot_name(entry.name) for entry in fs.list_dir(directory))
     return sorted((snapshot for snapshot in snapshot_ids if snapshot is not None), reverse=True)
 

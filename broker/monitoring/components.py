@@ -71,7 +71,7 @@ class MonitoredComponents:
     client_quotas: ClientQuotas
     connection_quotas: ConnectionRateQuotas
     fsync_stats: FsyncMetrics
-    coordinators: Callable[[], Coordinators | None]
+    get_coordinators: Callable[[], Coordinators | None]
     """Returns None until the coordinators have started."""
 
     def __post_init__(self) -> None:
@@ -89,7 +89,7 @@ class MonitoredComponents:
     @property
     def not_ready_reason(self) -> str:
         """The reason the broker is not serving clients, or an empty string if it is ready."""
-        phase = self.lifecycle.current
+        phase = self.lifecycle.current_phase
         if phase == "running":
             return ""
         progress = self.recovery.describe_progress()

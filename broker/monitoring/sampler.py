@@ -1,8 +1,8 @@
 """Recent traffic history for the status page, sampled from existing counters every few seconds.
 
-The rest of the status page is loaded on the first HTTP request, but the sampler runs from startup so that the first
-page already has a history. It scans the topics in chunks to avoid blocking the event loop, and keeps state only for
-topics that have had traffic.
+The status page modules are imported only when a page is first requested, but the sampler runs from startup so that this
+first page already has a history. The sampler scans the topics in chunks to avoid blocking the event loop, and keeps
+state only for topics that have had traffic.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class TrafficSample(NamedTuple):
     bytes_out: float
     requests: float
     errors: float
-    """Error codes returned to clients, plus the requests counted in `failures`."""
+    """Error codes returned to clients per second, plus the rate in `failures`."""
     failures: float
-    """Requests that were malformed or failed unexpectedly."""
+    """Requests per second that were malformed or failed unexpectedly."""
     stall_count: int
 
 
@@ -83,7 +83,7 @@ class TrafficSampler:
         # Updated by take_sample().
         self.history: deque[TrafficSample] = deque(maxlen=MAX_SAMPLES)
         self._last_sample_ns = monotonic_ns()
-        self._topics: dict[str, _TopicCounters] = {}  # only topics that have had traffic
+        self._topic_counters: dict[str, _TopicCounters] = {}  # only topics that have had traffic
         self._totals = _CumulativeCounts()
         self._topic_rates: dict[str, TopicRates] = {}  # only topics with traffic in the last interval
 
@@ -96,7 +96,7 @@ class TrafficSampler:
         now_ns = self._monotonic_ns()
         elapsed_seconds = max((now_ns - self._last_sample_ns) / 1e9, 1e-3)
         self._last_sample_ns = now_ns
-        topics: dict[str, _TopicCounters] = {}
+        counters_by_topic: dict[str, _TopicCounters] = {}
         rates_by_topic: dict[str, TopicRates] = {}
         for index, (name, stats) in enumerate(tuple(self._traffic.topics.items()), 1):
             if not index % TOPICS_PER_YIELD:
@@ -104,17 +104,17 @@ class TrafficSampler:
             counters = (stats.messages_in, stats.bytes_in, stats.bytes_out)
             if counters == _ZERO_COUNTERS:
                 continue
-            topics[name] = counters
-            previous_counters = self._topics.get(name, _ZERO_COUNTERS)
+            counters_by_topic[name] = counters
+            previous_counters = self._topic_counters.get(name, _ZERO_COUNTERS)
             if counters != previous_counters:
-                # The counters of a recreated topic restart at zero.
+                # The counters of a recreated topic restart at zero, so the difference can be negative.
                 rates_by_topic[name] = TopicRates(
                     *(
                         max(current - previous, 0) / elapsed_seconds
                         for current, previous in zip(counters, previous_counters, strict=True)
                     )
                 )
-        self._topics, self._topic_rates = topics, rates_by_topic
+        self._topic_counters, self._topic_rates = counters_by_topic, rates_by_topic
         previous_totals, self._totals = self._totals, self._read_totals()
         requests, errors, failures, stalls = (
             current - previous for current, previous in zip(self._totals, previous_totals, strict=True)
@@ -132,12 +132,12 @@ class TrafficSampler:
         )
 
     def _read_totals(self) -> _CumulativeCounts:
-        all_stats = tuple(self._stats.requests.values())
-        failures = sum(api_stats.failed + api_stats.malformed for api_stats in all_stats)
-        lag = self._loop_monitor.lag
+        all_api_stats = tuple(self._stats.requests.values())
+        failures = sum(api_stats.failed_count + api_stats.malformed_count for api_stats in all_api_stats)
+        loop_lag = self._loop_monitor.lag
         return _CumulativeCounts(
-            sum(api_stats.latency.count for api_stats in all_stats),
-            sum(sum(api_stats.errors.values()) for api_stats in all_stats) + failures,
+            sum(api_stats.latency.count for api_stats in all_api_stats),
+            sum(sum(api_stats.errors.values()) for api_stats in all_api_stats) + failures,
             failures,
-            sum(lag.counts[lag.bounds.index(STALL_THRESHOLD_SECONDS) + 1 :]),
+            sum(loop_lag.counts[loop_lag.bounds.index(STALL_THRESHOLD_SECONDS) + 1 :]),
         )

@@ -9,7 +9,7 @@ from functools import partial
 
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, health_routes
+from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import HttpServer
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
@@ -26,7 +26,7 @@ HTTP_EXECUTOR = "http"
 
 
 class MonitoringServer:
-    """Serves the monitoring endpoints from before broker startup until the end of shutdown.
+    """Serves the monitoring endpoints. It opens before the broker starts and closes at the end of shutdown.
 
     Args:
         components: The broker components to report on.
@@ -55,7 +55,7 @@ class MonitoringServer:
         self._metrics = MetricsEndpoint(
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
-        routes = health_routes(self._scrape, lambda: components.not_ready_reason)
+        routes = metrics_and_health_routes(self._scrape, lambda: components.not_ready_reason)
         if self._status_page_enabled:
             routes = {**lazy.LazyStatusPages(components, run_in_executor, gc_guard).routes(), **routes}
         self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT)
@@ -101,7 +101,7 @@ class MonitoringServer:
             return await self._refresh_lag_and_scrape(accept, accept_encoding)
 
     async def _refresh_lag_and_scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
-        coordinators = self._components.coordinators()
+        coordinators = self._components.get_coordinators()
         if coordinators is not None:
             await self._lag_monitor.refresh(
                 coordinators.image,

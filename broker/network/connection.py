@@ -3,11 +3,11 @@
 - Small frames are processed in place in a buffer shared by all connections, so an idle connection needs no buffer. A
   large frame gets a dedicated buffer that grows as data arrives.
 - While a request is pending (such as a delayed fetch or JoinGroup), later requests are buffered up to a limit and
-  processed afterwards. Reading continues only to detect a disconnect.
+  processed afterwards. The socket is still read in the meantime, so that a disconnect is detected.
 - A connection that is muted for exceeding a quota buffers requests in the same way.
 - Processing pauses while the socket cannot accept earlier responses.
 - After EOF, complete requests that were already received are still processed, because an acks=0 producer may close
-  immediately after sending. A pending request is cancelled unless it set `survives_disconnect`.
+  immediately after sending. A pending request is cancelled unless its handler set `context.survives_disconnect`.
 
 A frame is one size-prefixed request. A response may contain regions, which are byte ranges of log segments. A region is
 cold if it is not in the page cache, and is then loaded in an executor before it is sent.
@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
-from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_region
+from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_if_region
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ListenerConfig
 from odradek.protocol.errors import ProtocolError
@@ -36,18 +36,24 @@ SHARED_BUFFER_BYTES: Final = 256 * 1024
 LARGE_FRAME_THRESHOLD_BYTES: Final = SHARED_BUFFER_BYTES // 2
 """Frames larger than this, including the size prefix, get a dedicated buffer.
 
-Reading also pauses once this many unprocessed bytes are buffered. An incomplete small frame never reaches that limit,
-so the rest of it can always be received, and it fits in the shared buffer.
+Reading also pauses once this many unprocessed bytes are buffered. A partly received small frame is always below this
+limit, so it never pauses reading, and the rest of the frame can always be received.
 """
-INITIAL_FRAME_BUFFER_BYTES: Final = 1024 * 1024
-"""A client could declare a 100 MiB frame and send nothing, so the buffer grows only as data arrives."""
+INITIAL_LARGE_FRAME_BUFFER_BYTES: Final = 1024 * 1024
+"""Initial size of a large frame's buffer.
+
+The buffer grows only as data arrives, because a client could declare a 100 MiB frame and send nothing.
+"""
 MAX_POOLED_BUFFERS: Final = 4
-"""Large frame buffers retained for reuse. Zeroing a new buffer costs as much as filling it."""
+"""Maximum number of large frame buffers kept for reuse.
+
+Allocating a zeroed buffer takes as long as receiving a frame into it.
+"""
 MAX_REQUESTS_PER_ITERATION: Final = 256
 MAX_ITERATION_NS: Final = 20_000_000
-"""A connection yields to the event loop when it reaches either the request limit or the time limit."""
+"""In one event loop iteration, a connection processes requests until it reaches either of these two limits."""
 REQUESTS_PER_CLOCK_CHECK: Final = 8
-"""How often MAX_ITERATION_NS is checked. Most iterations process fewer requests and never read the clock."""
+"""Number of requests between checks of MAX_ITERATION_NS. Most iterations process fewer and skip the check."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
 _BYTES_TYPES: Final = (bytes, bytearray)
@@ -92,7 +98,16 @@ class Dispatcher(Protocol):
 class ConnectionResources:
     """Buffers and dependencies shared by the connections of one event loop."""
 
-    __slots__ = ("buffer", "buffer_pool", "dispatcher", "loop", "max_frame_bytes", "on_close", "page_loader", "tasks")
+    __slots__ = (
+        "buffer_pool",
+        "dispatcher",
+        "loop",
+        "max_frame_bytes",
+        "on_close",
+        "page_loader",
+        "shared_buffer",
+        "tasks",
+    )
 
     def __init__(
         self,
@@ -103,8 +118,8 @@ class ConnectionResources:
         on_close: Callable[[Connection], None],
     ) -> None:
         self.loop = asyncio.get_running_loop()
-        self.buffer = memoryview(bytearray(SHARED_BUFFER_BYTES))
-        self.buffer_pool: list[bytearray] = []  # unused buffers of INITIAL_FRAME_BUFFER_BYTES each
+        self.shared_buffer = memoryview(bytearray(SHARED_BUFFER_BYTES))
+        self.buffer_pool: list[bytearray] = []  # unused large frame buffers, all of the initial size
         self.dispatcher = dispatcher
         self.tasks = tasks
         self.max_frame_bytes = max_frame_bytes
@@ -121,7 +136,7 @@ class Connection:
         "_is_stopping",
         "_large_frame_size_bytes",
         "_page_load_task",
-        "_shared",
+        "_resources",
         "_socket",
         "client_host",
         "closed",
@@ -139,24 +154,24 @@ class Connection:
 
     def __init__(
         self,
-        shared: ConnectionResources,
+        resources: ConnectionResources,
         sock: socket.socket,
         listener: ListenerConfig,
         client_host: str,
         connection_id: int,
     ) -> None:
-        self._shared = shared
+        self._resources = resources
         self._socket = sock
         self.listener = listener
         self.client_host = client_host
         self.id = connection_id
         self.context = RequestContext(connection_id, listener, client_host)
-        self.send_queue = SendQueue(sock, shared.page_loader)
+        self.send_queue = SendQueue(sock, resources.page_loader)
         self.recv_buffer = bytearray()  # received but not yet processed
         self.large_frame: bytearray | None = None  # dedicated buffer for a large frame being received
         self.large_frame_received_bytes = 0
         self._large_frame_size_bytes = 0
-        # The pending request or unmute timer that blocks the next request.
+        # What the next request is waiting for: the request in progress, or the timer that unmutes the connection.
         self.pending: asyncio.Task[Any] | DelayedRequest | asyncio.TimerHandle | None = None
         self.muted = False
         self._page_load_task: asyncio.Task[None] | None = None  # loads the next region into the page cache
@@ -164,7 +179,7 @@ class Connection:
         self._eof_received = False
         self._is_stopping = False
         self.closed = False
-        self.last_active = shared.loop.time()
+        self.last_active = resources.loop.time()
 
     def start(self) -> None:
         """Start reading from the socket."""
@@ -188,7 +203,7 @@ class Connection:
             return
         self.context.survives_disconnect = False
         self.muted = True
-        self.pending = self._shared.loop.call_later(throttle_ms / 1000, self._unmute)
+        self.pending = self._resources.loop.call_later(throttle_ms / 1000, self._unmute)
 
     def _unmute(self) -> None:
         pending = self.pending
@@ -205,83 +220,87 @@ class Connection:
             return
         self._is_reading = enabled
         if enabled:
-            self._shared.loop.add_reader(self._socket, self._on_readable)
+            self._resources.loop.add_reader(self._socket, self._on_readable)
         else:
-            self._shared.loop.remove_reader(self._socket)
+            self._resources.loop.remove_reader(self._socket)
 
     def _on_readable(self) -> None:
         if self.recv_buffer or self.large_frame is not None:
-            self._receive_more()
+            self._receive_after_buffered_data()
             return
-        shared = self._shared
-        buffer = shared.buffer
+        resources = self._resources
+        buffer = resources.shared_buffer
         try:
-            count = self._socket.recv_into(buffer)
+            received_bytes = self._socket.recv_into(buffer)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
             self.close()
             return
-        if not count:
+        if not received_bytes:
             self._on_eof()
             return
-        self.last_active = shared.loop.time()
+        self.last_active = resources.loop.time()
         if self.pending is not None:
-            self._buffer_received(count)
+            self._save_unprocessed_data(received_bytes)
         elif (
-            SIZE_PREFIX_BYTES <= count <= shared.max_frame_bytes + SIZE_PREFIX_BYTES
-            and unpack_size(buffer)[0] == count - SIZE_PREFIX_BYTES
+            SIZE_PREFIX_BYTES <= received_bytes <= resources.max_frame_bytes + SIZE_PREFIX_BYTES
+            and unpack_size(buffer)[0] == received_bytes - SIZE_PREFIX_BYTES
             and not self._is_stopping
         ):
-            self._process_single_frame(buffer[SIZE_PREFIX_BYTES:count])
+            self._process_single_frame(buffer[SIZE_PREFIX_BYTES:received_bytes])
         else:
-            self._process_frames(buffer, count)
+            self._process_frames(buffer, received_bytes)
 
-    def _receive_more(self) -> None:
+    def _receive_after_buffered_data(self) -> None:
         """Receive when data is already buffered: a partial frame, or requests queued after a pending one."""
-        shared = self._shared
+        resources = self._resources
         buffered = self.recv_buffer
         large_frame = self.large_frame
         try:
             if large_frame is not None:
-                count = self._socket.recv_into(
+                received_bytes = self._socket.recv_into(
                     memoryview(large_frame)[self.large_frame_received_bytes : self._large_frame_size_bytes]
                 )
             else:
-                count = self._socket.recv_into(shared.buffer[len(buffered) :])
+                received_bytes = self._socket.recv_into(resources.shared_buffer[len(buffered) :])
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
             self.close()
             return
-        if not count:
+        if not received_bytes:
             self._on_eof()
             return
-        self.last_active = shared.loop.time()
+        self.last_active = resources.loop.time()
         if large_frame is not None:
-            self.large_frame_received_bytes += count
+            self.large_frame_received_bytes += received_bytes
             self._continue_large_frame(large_frame)
             return
-        shared.buffer[: len(buffered)] = buffered
-        end = count + len(buffered)
+        resources.shared_buffer[: len(buffered)] = buffered
+        end = received_bytes + len(buffered)
         if self.pending is not None:
-            self._buffer_received(end)
+            self._save_unprocessed_data(end)
         else:
             self.recv_buffer = bytearray()
-            self._process_frames(shared.buffer, end)
+            self._process_frames(resources.shared_buffer, end)
 
-    def _buffer_received(self, end: int) -> None:
-        """Buffer data that arrived while a request is pending."""
-        self.recv_buffer = bytearray(self._shared.buffer[:end])
+    def _save_unprocessed_data(self, end: int) -> None:
+        """Copy the first `end` bytes out of the shared buffer, to be processed after the pending request."""
+        self.recv_buffer = bytearray(self._resources.shared_buffer[:end])
         if end >= LARGE_FRAME_THRESHOLD_BYTES:
             self._set_reading(False)
 
     def _continue_large_frame(self, large_frame: bytearray) -> None:
+        """Process the large frame if it is complete. Otherwise, grow its buffer if the buffer is full."""
         if self.large_frame_received_bytes == self._large_frame_size_bytes:
             self.large_frame = None
             self._process_frame(memoryview(large_frame)[: self._large_frame_size_bytes])
-            if len(large_frame) == INITIAL_FRAME_BUFFER_BYTES and len(self._shared.buffer_pool) < MAX_POOLED_BUFFERS:
-                self._shared.buffer_pool.append(large_frame)
+            if (
+                len(large_frame) == INITIAL_LARGE_FRAME_BUFFER_BYTES
+                and len(self._resources.buffer_pool) < MAX_POOLED_BUFFERS
+            ):
+                self._resources.buffer_pool.append(large_frame)
             self._finish_iteration()
         elif self.large_frame_received_bytes == len(large_frame):
             large_frame.extend(bytes(min(len(large_frame), self._large_frame_size_bytes - len(large_frame))))
@@ -297,13 +316,13 @@ class Connection:
     # --- request processing ---
 
     def _process_single_frame(self, frame: memoryview) -> None:
-        """Fast path for a read that contains exactly one frame, as from a client that does not pipeline.
+        """Process a read that contains exactly one frame, which is typical of a client that does not pipeline.
 
-        Equivalent to `_process_frames`. The send queue is always empty here, because reading is enabled and no request
-        is pending.
+        This is a faster equivalent of `_process_frames`. The response can bypass the send queue, which must be empty
+        because reading is paused whenever there is unsent data.
         """
         try:
-            done, outcome = self._shared.dispatcher.execute(frame, self)
+            done, outcome = self._resources.dispatcher.execute(frame, self)
         except (ProtocolError, CloseConnection) as reason:
             self._close_on_error(reason)
             return
@@ -336,12 +355,12 @@ class Connection:
         position = 0
         remaining_requests = MAX_REQUESTS_PER_ITERATION
         deadline_ns = 0
-        limit = self._shared.max_frame_bytes
-        while end - position >= SIZE_PREFIX_BYTES and remaining_requests and self._can_process():
+        max_frame_bytes = self._resources.max_frame_bytes
+        while end - position >= SIZE_PREFIX_BYTES and remaining_requests and self._prepare_for_next_request():
             size = unpack_size(buffer, position)[0]
-            if not 0 <= size <= limit:
+            if not 0 <= size <= max_frame_bytes:
                 self._flush()  # send the responses to earlier requests first
-                self._close_on_error(ProtocolError(f"invalid frame size {size}, expected 0 to {limit} bytes"))
+                self._close_on_error(ProtocolError(f"invalid frame size {size}, expected 0 to {max_frame_bytes} bytes"))
                 return
             start = position + SIZE_PREFIX_BYTES
             if start + size > end:
@@ -353,7 +372,7 @@ class Connection:
             self._process_frame(buffer[start:position])
             remaining_requests -= 1
             if not remaining_requests % REQUESTS_PER_CLOCK_CHECK:
-                now_ns = self._shared.dispatcher.monotonic_ns()
+                now_ns = self._resources.dispatcher.monotonic_ns()
                 deadline_ns = deadline_ns or now_ns + MAX_ITERATION_NS
                 if now_ns >= deadline_ns:
                     remaining_requests = 0
@@ -362,25 +381,27 @@ class Connection:
         if position < end:
             self.recv_buffer = bytearray(buffer[position:end])
             if not remaining_requests:
-                self._shared.loop.call_soon(self._process_buffered)
+                self._resources.loop.call_soon(self._process_buffered)
                 self._finish_iteration()
                 return
             if self._eof_received and self.pending is None:
                 self.recv_buffer = bytearray()  # discard a partial request that can never complete
         self._finish_iteration()
 
-    def _can_process(self) -> bool:
+    def _prepare_for_next_request(self) -> bool:
+        """Flush the send queue if it is full, and return True if another request can be processed now."""
         if self.closed or self.pending is not None or self._is_stopping:
             return False
         return self.send_queue.size_bytes < MAX_UNSENT_BYTES or self._flush()
 
     def _begin_large_frame(self, received: memoryview, size: int) -> None:
-        # A pooled buffer may still have exported memory views and cannot be resized, so use a new one if it must grow.
-        buffer_pool = self._shared.buffer_pool
+        # Use a pooled buffer only if the whole frame fits. An earlier request may still hold memory views of the
+        # buffer, which would prevent resizing it.
+        buffer_pool = self._resources.buffer_pool
         large_frame = (
             buffer_pool.pop()
-            if buffer_pool and size <= INITIAL_FRAME_BUFFER_BYTES
-            else bytearray(INITIAL_FRAME_BUFFER_BYTES)
+            if buffer_pool and size <= INITIAL_LARGE_FRAME_BUFFER_BYTES
+            else bytearray(INITIAL_LARGE_FRAME_BUFFER_BYTES)
         )
         large_frame[: len(received)] = received
         self.large_frame = large_frame
@@ -389,7 +410,7 @@ class Connection:
 
     def _process_frame(self, frame: memoryview) -> None:
         try:
-            done, outcome = self._shared.dispatcher.execute(frame, self)
+            done, outcome = self._resources.dispatcher.execute(frame, self)
         except (ProtocolError, CloseConnection) as reason:
             self._flush()
             self._close_on_error(reason)
@@ -403,7 +424,7 @@ class Connection:
         if not isinstance(pending, Coroutine):
             self.pending = pending
             return
-        self.pending = self._shared.tasks.spawn(f"request-{self.id}", self._await_response(pending))
+        self.pending = self._resources.tasks.spawn(f"request-{self.id}", self._await_response(pending))
 
     async def _await_response(self, pending: Coroutine[Any, Any, list[Any]]) -> None:
         """Await a suspended request and send its response."""
@@ -417,7 +438,7 @@ class Connection:
             self.pending = None
         if self.closed:
             for buffer in buffers:
-                release_region(buffer)
+                release_if_region(buffer)
             return
         self.send_queue.add(buffers)
         self._resume()
@@ -442,7 +463,7 @@ class Connection:
 
     def _process_buffered(self) -> None:
         buffered = self.recv_buffer
-        if self.closed or not buffered or not self._can_process():
+        if self.closed or not buffered or not self._prepare_for_next_request():
             return
         self.recv_buffer = bytearray()
         self._process_frames(memoryview(buffered), len(buffered))
@@ -456,14 +477,16 @@ class Connection:
                 self.close()
                 return
         elif self._eof_received and not self.context.survives_disconnect and not (self.muted and self.recv_buffer):
-            self._shared.loop.call_soon(self.close)  # deferred: a task cancelled before it starts runs no cleanup
+            # Close in the next loop iteration, so that the request's task can start first. A task that is cancelled
+            # before it starts does not run its cleanup code.
+            self._resources.loop.call_soon(self.close)
             return
         self._set_reading(not self._eof_received and len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
 
     # --- sending ---
 
     def _flush(self) -> bool:
-        """Flush the send queue and return True if it drained. Otherwise reading pauses until it does."""
+        """Send queued data and return True if the queue is now empty. Otherwise pause reading until it is empty."""
         if not self.send_queue:
             return True
         try:
@@ -478,20 +501,20 @@ class Connection:
             return False
         self._set_reading(False)
         if status is SendStatus.SOCKET_FULL:
-            self._shared.loop.add_writer(self._socket, self._on_writable)
+            self._resources.loop.add_writer(self._socket, self._on_writable)
         elif self._page_load_task is None:
-            self._page_load_task = self._shared.tasks.spawn(f"load-{self.id}", self._load_cold_region())
+            self._page_load_task = self._resources.tasks.spawn(f"load-{self.id}", self._load_cold_region())
         return False
 
     def _on_writable(self) -> None:
-        self._shared.loop.remove_writer(self._socket)
-        self.last_active = self._shared.loop.time()
+        self._resources.loop.remove_writer(self._socket)
+        self.last_active = self._resources.loop.time()
         if self._flush():
             self._resume()
 
     async def _load_cold_region(self) -> None:
         try:
-            await self._shared.page_loader.load(*self.send_queue.cold_range(), self.send_queue.plan_prefetch())
+            await self._resources.page_loader.load(*self.send_queue.cold_range(), self.send_queue.plan_prefetch())
         except StorageFailure as failure:
             self._page_load_task = None
             self._close_on_error(failure)
@@ -513,7 +536,7 @@ class Connection:
         if self.closed:
             return
         self.closed = True
-        loop = self._shared.loop
+        loop = self._resources.loop
         loop.remove_reader(self._socket)
         loop.remove_writer(self._socket)
         self._socket.close()
@@ -524,4 +547,4 @@ class Connection:
             self.pending.cancel()
         if self._page_load_task is not None:
             self._page_load_task.cancel()
-        self._shared.on_close(self)
+        self._resources.on_close(self)

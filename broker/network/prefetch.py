@@ -1,4 +1,8 @@
-"""Loads and prefetches file regions in an executor, so that sendfile does not block on disk reads."""
+"""Loads and prefetches file regions in an executor, so that sendfile does not block on disk reads.
+
+A region is a byte range of a log segment. Loading waits until the data is in the page cache. Prefetching only advises
+the kernel to read the data.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +29,16 @@ class PageCacheLoader(Protocol):
     """Maximum number of bytes to prefetch beyond the range being read."""
 
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
-        """Load [position, position + size) of the region's file, and prefetch up to `prefetch_end` unless it is 0.
+        """Load [position, position + size) of the region's file into the page cache.
+
+        If `prefetch_end` is not 0, also advise the kernel to prefetch the file up to that position.
 
         Raises:
             StorageFailure: The file could not be read.
         """
         ...
 
-    def read_ahead(self, region: Any, position: int, end: int) -> None:
+    def start_prefetch(self, region: Any, position: int, end: int) -> None:
         """Asynchronously advise the kernel to prefetch [position, end) of the region's file."""
         ...
 
@@ -62,8 +68,9 @@ class ExecutorPageLoader:
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         """Load a range into the page cache. The caller retains ownership of the region.
 
-        A read error fails the log directory. The response is already partly sent and cannot carry an error code, so the
-        client would otherwise retry forever.
+        A read error takes the log directory offline, so that the client's next fetch gets an error code. The current
+        response is already partly sent and cannot carry one. If the directory stayed online, the client would see only
+        a disconnect and would retry forever.
 
         Raises:
             StorageFailure: The file could not be read.
@@ -81,7 +88,7 @@ class ExecutorPageLoader:
             self._on_failure(failure)
             raise failure from error
 
-    def read_ahead(self, region: Any, position: int, end: int) -> None:
+    def start_prefetch(self, region: Any, position: int, end: int) -> None:
         """Start a background prefetch. The caller may release the region immediately."""
         self._tasks.spawn("read-ahead", self._prefetch(region.duplicate(), position, end))
 

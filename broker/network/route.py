@@ -39,9 +39,12 @@ class RequestContext:
     """The software name and version are reported by the client in ApiVersions."""
     principal: str = "User:ANONYMOUS"
     should_close: bool = False
-    """Set by a handler to close the connection instead of responding (a failed acks=0 produce)."""
+    """Set by a handler to close the connection instead of responding, as when a Produce with acks=0 fails."""
     survives_disconnect: bool = False
-    """Set by a handler before it awaits during a state change, so that a disconnect does not cancel it."""
+    """If True, the handler is not cancelled when the client disconnects.
+
+    A handler sets this before it awaits in the middle of a state change that must not be left half done.
+    """
     meter: RequestMeter | None = None
     """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
 
@@ -84,7 +87,7 @@ class EncodedResponse(NamedTuple):
 Handler = Callable[[Any, RequestContext], Coroutine[Any, Any, Any]]
 
 FALLBACK: Final = object()
-"""Returned by `FastPath.serve` to pass the request to the general handler."""
+"""Returned by `FastPath.serve` to have the request fully decoded and passed to `Route.handler` instead."""
 
 
 class FastPath(NamedTuple):
@@ -109,8 +112,9 @@ class Route:
         max_version: Highest advertised version.
         handler: Handles fully decoded requests.
         fast_path: Tried before `handler`, if set.
-        accepted_from_version: Lowest accepted version, or -1 for `min_version`. Only Produce sets it. Its versions 0 to
-            2 are rejected but still advertised, because librdkafka before 2.11.1 infers codec support from the minimum.
+        reject_below_version: Versions below this are rejected although they are advertised. -1 rejects none. Only
+            Produce sets this, because librdkafka before 2.11.1 disables some compression codecs unless Produce v0 is
+            advertised.
         is_quota_exempt: True for inter-broker requests, which are never throttled.
     """
 
@@ -119,13 +123,13 @@ class Route:
     max_version: int
     handler: Handler
     fast_path: FastPath | None = None
-    accepted_from_version: int = -1
+    reject_below_version: int = -1
     is_quota_exempt: bool = False
 
     @property
     def min_accepted_version(self) -> int:
         """The lowest version that is accepted."""
-        return self.min_version if self.accepted_from_version < 0 else self.accepted_from_version
+        return self.min_version if self.reject_below_version < 0 else self.reject_below_version
 
     def supports(self, version: int) -> bool:
         """Return True if requests of this version are accepted."""

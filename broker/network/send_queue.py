@@ -2,12 +2,13 @@
 
 A region is a byte range of a log segment. File regions are sent from the page cache with `os.sendfile`. Memory regions
 already hold their data and are sent as bytes. Small cached file regions are copied and coalesced with adjacent buffers.
-If a file is shorter than its region, the connection must close because the frame size has already been sent. A region
-keeps its file open until it is released, which happens after sending or when the queue is cleared.
+If a file ends before its region does, the connection must close, because the response's size prefix has already been
+sent. A region keeps its file open until it is released, which happens after sending or when the queue is cleared.
 
 A cold region (one not in the page cache) is loaded in an executor, and the kernel is advised to prefetch the data after
-it. The prefetch position is tracked per file and advances with a sequential reader, so that its next region is already
-cached. A consumer at the log end reads cached data, so nothing is prefetched or tracked for it.
+it. The queue remembers how far each file has been prefetched, and prefetches further as the consumer reads on, so that
+the consumer's next region is already cached. A consumer at the log end reads only cached data and causes no
+prefetching.
 """
 
 from __future__ import annotations
@@ -33,11 +34,14 @@ MAX_COPIED_BYTES: Final = 64 * 1024
 MAX_IOVECS: Final = 256
 
 SEND_CHUNK_BYTES: Final = 1024 * 1024
-"""Regions are checked, loaded and sent in chunks, which bounds event loop time and cold read memory."""
+"""Size of the chunks in which a region is looked up in the page cache, loaded and sent.
+
+This limits the duration of one sendfile call and the amount of data loaded from disk at a time.
+"""
 
 
 MAX_PREFETCH_FILES: Final = 64
-"""Limit on tracked prefetch positions. A consumer reads only a few partitions at a time."""
+"""Maximum number of files for which a connection tracks a prefetch position. The oldest entry is evicted first."""
 
 
 class SendStatus(Enum):
@@ -69,10 +73,10 @@ class SendQueue:
     def __init__(self, sock: socket.socket, page_loader: PageCacheLoader) -> None:
         self._socket = sock
         self._page_loader = page_loader
-        self._prefetch_ends: dict[int, int] | None = None  # end of the prefetched range by file descriptor
+        self._prefetch_ends: dict[int, int] | None = None  # file descriptor -> end of the prefetched range
         self._items: deque[Any] = deque()
-        self._region_sent_bytes = 0
-        self._region_cached_bytes = 0
+        self._region_sent_bytes = 0  # bytes already sent of the region at the head of the queue
+        self._region_cached_bytes = 0  # bytes at the start of that region known to be in the page cache
         self.size_bytes = 0
 
     def __bool__(self) -> bool:
@@ -112,8 +116,8 @@ class SendQueue:
                 if isinstance(items[0], (bytes, bytearray, memoryview)):
                     self._send_bytes()
                     continue
-                status = self._send_region(items[0])
-                if status is not SendStatus.DRAINED:
+                status = self._send_region_chunk(items[0])
+                if status is not None:
                     return status
         except (BlockingIOError, InterruptedError):
             return SendStatus.SOCKET_FULL
@@ -122,7 +126,7 @@ class SendQueue:
     def _send_bytes(self) -> None:
         items = self._items
         if len(items) == 1:
-            self._consume(self._socket.send(items[0]))
+            self._discard_sent_bytes(self._socket.send(items[0]))
             return
         iovecs: list[Any] = []
         small_buffers: list[Any] = []
@@ -144,12 +148,12 @@ class SendQueue:
             iovecs.append(b"".join(small_buffers))
         flags = MSG_MORE if region_follows else 0
         if len(iovecs) == 1:
-            self._consume(self._socket.send(iovecs[0], flags))
+            self._discard_sent_bytes(self._socket.send(iovecs[0], flags))
         else:
-            self._consume(self._socket.sendmsg(iovecs, (), flags))
+            self._discard_sent_bytes(self._socket.sendmsg(iovecs, (), flags))
 
-    def _consume(self, count: int) -> None:
-        """Drop `count` sent bytes from the front."""
+    def _discard_sent_bytes(self, count: int) -> None:
+        """Remove `count` bytes from the head of the queue."""
         items = self._items
         self.size_bytes -= count
         while count:
@@ -161,7 +165,8 @@ class SendQueue:
             items.popleft()
             count -= size
 
-    def _send_region(self, region: Any) -> SendStatus:
+    def _send_region_chunk(self, region: Any) -> SendStatus | None:
+        """Send the next chunk of a region and return None, or return COLD if the chunk is not in the page cache."""
         already_sent = self._region_sent_bytes
         chunk_size = min(len(region) - already_sent, SEND_CHUNK_BYTES)
         if already_sent >= self._region_cached_bytes:
@@ -180,7 +185,7 @@ class SendQueue:
             self._items.popleft()
             self._region_sent_bytes = self._region_cached_bytes = 0
             region.release()
-        return SendStatus.DRAINED
+        return None
 
     def cold_range(self) -> tuple[Any, int, int]:
         """Return the (region, file position, size) to load after a flush returned COLD."""
@@ -189,7 +194,11 @@ class SendQueue:
         return region, region.position + self._region_sent_bytes, size
 
     def plan_prefetch(self) -> int:
-        """Record and return the prefetch end position for the cold range, or 0 if it is already prefetched."""
+        """Choose how far to prefetch when loading `cold_range()`, and remember that position for the file.
+
+        Returns:
+            The file position to prefetch up to, or 0 if the prefetch for an earlier chunk already covers the range.
+        """
         region, position, _ = self.cold_range()
         prefetch_ends = self._prefetch_ends
         if prefetch_ends is None:
@@ -203,7 +212,7 @@ class SendQueue:
         return end
 
     def _advance_prefetch(self, region: Any, prefetch_ends: dict[int, int]) -> None:
-        """Extend the prefetched range for a sequential reader, or stop tracking one that has passed its end.
+        """Prefetch further ahead of `region`. If the region is past the prefetched range, stop prefetching.
 
         The range is extended only if enough of the file remains to justify an executor call. Otherwise a consumer that
         has caught up with the log end would cause such a call on every read.
@@ -217,23 +226,23 @@ class SendQueue:
         end = read_ahead_end(region.position, len(region), self._page_loader.max_prefetch_bytes)
         if min(end, os.fstat(region.fd).st_size) - prefetched_end >= FADVISE_CHUNK_BYTES:
             prefetch_ends[region.fd] = end
-            self._page_loader.read_ahead(region, prefetched_end, end)
+            self._page_loader.start_prefetch(region, prefetched_end, end)
 
     def mark_loaded(self) -> None:
-        """Mark the cold range as loaded, so that it is sent even if the kernel has evicted it again since."""
+        """Record that `cold_range()` was loaded. The next flush sends it without checking the page cache again."""
         region, _, size = self.cold_range()
         self._region_cached_bytes = min(len(region), self._region_sent_bytes + size)
 
     def clear(self) -> None:
         """Discard all queued data and release the regions."""
         for buffer in self._items:
-            release_region(buffer)
+            release_if_region(buffer)
         self._items.clear()
         self.size_bytes = 0
 
 
 def _copy_if_cached(region: FileRegion) -> bytes | FileRegion:
-    """Return a region's bytes and release it if it is in the page cache. Otherwise return the region."""
+    """If the region is in the page cache, release it and return a copy of its bytes. Otherwise return the region."""
     data = read_resident(region.fd, region.position, region.size)
     if data is None:
         return region
@@ -241,7 +250,7 @@ def _copy_if_cached(region: FileRegion) -> bytes | FileRegion:
     return data
 
 
-def release_region(buffer: Any) -> None:
+def release_if_region(buffer: Any) -> None:
     """Release a response buffer if it is a region."""
     if not isinstance(buffer, (bytes, bytearray, memoryview)):
         buffer.release()

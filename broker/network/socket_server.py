@@ -33,8 +33,9 @@ class SocketServer:
         config: Listener and socket configuration.
         scheduler: Runs throttle timers and the idle connection check.
         page_loader: Loads file regions into the page cache before they are sent.
-        rates: Enforces connection creation rate limits.
-        first_reserved_fd: Descriptors from this number up are kept for files. A connection that gets one is rejected.
+        rate_quotas: Enforces connection creation rate limits.
+        first_reserved_fd: File descriptors from this number up are reserved for files. A new connection is rejected if
+            its socket has such a descriptor.
     """
 
     def __init__(
@@ -43,11 +44,11 @@ class SocketServer:
         scheduler: Scheduler,
         page_loader: PageCacheLoader,
         *,
-        rates: ConnectionRateQuotas,
+        rate_quotas: ConnectionRateQuotas,
         first_reserved_fd: int = sys.maxsize,
     ) -> None:
         self._config = config
-        self._rate_quotas = rates
+        self._rate_quotas = rate_quotas
         self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
@@ -55,7 +56,7 @@ class SocketServer:
         self._page_loader = page_loader
         self._resources: dict[str, ConnectionResources] = {}  # by listener name; set by open()
         self.controller_listeners: tuple[ListenerConfig, ...] = ()  # set by bind()
-        self._sockets: list[tuple[socket.socket, ListenerConfig]] = []
+        self._listening_sockets: list[tuple[socket.socket, ListenerConfig]] = []
         self._connections: dict[int, Connection] = {}
         self._counts_by_host: Counter[str] = Counter()
         self._counts_by_listener: Counter[str] = Counter()
@@ -65,7 +66,7 @@ class SocketServer:
         self._accepted_count = 0
         self._rejected_count = 0
         self._is_rejection_log_suppressed = False
-        self._drained: asyncio.Future[None] | None = None
+        self._all_closed_future: asyncio.Future[None] | None = None
 
     @property
     def connection_count(self) -> int:
@@ -94,7 +95,7 @@ class SocketServer:
         """Bind all listeners without accepting connections yet.
 
         Returns:
-            The broker listeners. Port 0, whether bound or advertised, is replaced by the actual port.
+            The broker listeners. A port or advertised port of 0 is replaced by the port that was actually bound.
 
         Raises:
             OSError: An address could not be bound.
@@ -111,14 +112,14 @@ class SocketServer:
                 raise _build_listener_error("bind", listener, exc) from exc
             port = sock.getsockname()[1]
             advertised_port = listener.advertised_port or port
-            self._sockets.append((sock, listener._replace(port=port, advertised_port=advertised_port)))
+            self._listening_sockets.append((sock, listener._replace(port=port, advertised_port=advertised_port)))
         bound = self.bound_listeners()
         self.controller_listeners = bound[len(self._config.listeners) :]
         return bound[: len(self._config.listeners)]
 
     def bound_listeners(self) -> tuple[ListenerConfig, ...]:
         """Return all bound listeners, with controller listeners last."""
-        return tuple(listener for _, listener in self._sockets)
+        return tuple(listener for _, listener in self._listening_sockets)
 
     def open(self, dispatcher: Dispatcher, controller_dispatcher: Dispatcher | None = None) -> None:
         """Start accepting connections on the bound listeners.
@@ -134,7 +135,7 @@ class SocketServer:
         broker_resources = ConnectionResources(
             dispatcher, self._tasks, max_frame_bytes, self._page_loader, self._on_connection_closed
         )
-        self._resources = dict.fromkeys((listener.name for _, listener in self._sockets), broker_resources)
+        self._resources = dict.fromkeys((listener.name for _, listener in self._listening_sockets), broker_resources)
         if controller_dispatcher is not None:
             controller_resources = ConnectionResources(
                 controller_dispatcher, self._tasks, max_frame_bytes, self._page_loader, self._on_connection_closed
@@ -142,7 +143,7 @@ class SocketServer:
             self._resources.update(
                 dict.fromkeys((listener.name for listener in self.controller_listeners), controller_resources)
             )
-        for sock, listener in self._sockets:
+        for sock, listener in self._listening_sockets:
             try:
                 sock.listen(max(self._config.socket_listen_backlog_size, 1024))
             except OSError as exc:  # another process bound the port as well, and listened first
@@ -154,35 +155,37 @@ class SocketServer:
                 "idle-connections", min(60_000, max(100, max_idle_ms // 4)), self._close_idle
             )
 
-    def _accept(self, sock: socket.socket, listener: ListenerConfig) -> None:
+    def _accept(self, listening_socket: socket.socket, listener: ListenerConfig) -> None:
         for _ in range(MAX_ACCEPTS_PER_ITERATION):
             try:
-                client_socket, address = sock.accept()
+                client_socket, address = listening_socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as failure:
                 logger.error("accept failed listener=%s reason=%s", listener.name, failure)
-                self._loop.remove_reader(sock)
-                self._scheduler.call_later(ACCEPT_PAUSE_MS, self._resume_accepting, sock, listener)
+                self._loop.remove_reader(listening_socket)
+                self._scheduler.call_later(ACCEPT_PAUSE_MS, self._resume_accepting, listening_socket, listener)
                 return
             if address is None:  # on macOS, the client reset the connection while it was in the backlog
                 client_socket.close()
                 continue
             delay_ms = self._rate_quotas.record_listener_connection(listener.name) if self._rate_quotas.is_active else 0
             if delay_ms:
-                self._loop.remove_reader(sock)
+                self._loop.remove_reader(listening_socket)
                 self._throttled_sockets.add(client_socket)
-                self._scheduler.call_later(delay_ms, self._admit_after_throttle, sock, client_socket, address, listener)
+                self._scheduler.call_later(
+                    delay_ms, self._admit_after_throttle, listening_socket, client_socket, address, listener
+                )
                 return
             self._admit(client_socket, address, listener)
 
     def _admit(self, client_socket: socket.socket, address: tuple[Any, ...], listener: ListenerConfig) -> None:
         """Start serving an accepted socket, or reject it if it exceeds a limit."""
         host = address[0]
-        limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
-        if limit is not None:
+        exceeded_limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
+        if exceeded_limit is not None:
             client_socket.close()
-            self._record_rejection(listener, host, limit)
+            self._record_rejection(listener, host, exceeded_limit)
             return
         throttle_ms = self._rate_quotas.record_ip_connection(listener.name, host) if self._rate_quotas.is_active else 0
         if throttle_ms:
@@ -202,39 +205,46 @@ class SocketServer:
         connection.start()
 
     def _admit_after_throttle(
-        self, sock: socket.socket, client_socket: socket.socket, address: tuple[Any, ...], listener: ListenerConfig
+        self,
+        listening_socket: socket.socket,
+        client_socket: socket.socket,
+        address: tuple[Any, ...],
+        listener: ListenerConfig,
     ) -> None:
         """Admit a throttled connection and resume accepting."""
         if client_socket not in self._throttled_sockets:
             return  # already closed by stop_accepting()
         self._throttled_sockets.discard(client_socket)
         self._admit(client_socket, address, listener)
-        self._resume_accepting(sock, listener)
+        self._resume_accepting(listening_socket, listener)
 
     def _close_throttled(self, client_socket: socket.socket) -> None:
         self._throttled_sockets.discard(client_socket)
         client_socket.close()
 
-    def _resume_accepting(self, sock: socket.socket, listener: ListenerConfig) -> None:
-        if sock.fileno() >= 0:
-            self._loop.add_reader(sock, self._accept, sock, listener)
+    def _resume_accepting(self, listening_socket: socket.socket, listener: ListenerConfig) -> None:
+        if listening_socket.fileno() >= 0:
+            self._loop.add_reader(listening_socket, self._accept, listening_socket, listener)
 
-    def _find_exceeded_limit(self, host: str, listener: str, fd: int) -> str | None:
-        """Return the limit that a new connection would exceed as "name=value", or None."""
+    def _find_exceeded_limit(self, host: str, listener_name: str, fd: int) -> str | None:
+        """Return the limit that a new connection would exceed, such as "max.connections=100", or None."""
         limits = self._limits
-        if len(self._connections) >= limits.max_connections and not self._is_protected_listener(listener):
+        if len(self._connections) >= limits.max_connections and not self._is_protected_listener(listener_name):
             return f"max.connections={limits.max_connections}"
-        listener_limit = limits.for_listener(listener).max_connections
-        if self._counts_by_listener[listener] >= listener_limit:
+        listener_limit = limits.for_listener(listener_name).max_connections
+        if self._counts_by_listener[listener_name] >= listener_limit:
             return f"max.connections={listener_limit}"
         host_limit = self._limits_per_host.get(host, limits.max_connections_per_ip)
         if self._counts_by_host[host] >= host_limit:
             return f"max.connections.per.ip={host_limit}"
         return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
 
-    def _is_protected_listener(self, listener: str) -> bool:
-        """Return True for a dedicated inter-broker listener, which is exempt from the broker-wide limit."""
-        return len(self._config.listeners) > 1 and listener == self._config.inter_broker_listener_name
+    def _is_protected_listener(self, listener_name: str) -> bool:
+        """Return True if the listener is exempt from the broker-wide max.connections.
+
+        As in Kafka, the inter-broker listener is exempt unless it is the only listener.
+        """
+        return len(self._config.listeners) > 1 and listener_name == self._config.inter_broker_listener_name
 
     def _record_rejection(self, listener: ListenerConfig, host: str, limit: str) -> None:
         """Count a rejected connection, logging at most once per interval."""
@@ -268,15 +278,15 @@ class SocketServer:
         self._counts_by_host[host] -= 1
         if not self._counts_by_host[host]:
             del self._counts_by_host[host]
-        if not self._connections and self._drained is not None and not self._drained.done():
-            self._drained.set_result(None)
+        if not self._connections and self._all_closed_future is not None and not self._all_closed_future.done():
+            self._all_closed_future.set_result(None)
 
     def stop_accepting(self) -> None:
         """Close the listening sockets. Established connections stay open."""
-        for sock, _ in self._sockets:
+        for sock, _ in self._listening_sockets:
             self._loop.remove_reader(sock)
             sock.close()
-        self._sockets.clear()
+        self._listening_sockets.clear()
         for client_socket in self._throttled_sockets:
             client_socket.close()
         self._throttled_sockets.clear()
@@ -290,8 +300,8 @@ class SocketServer:
         for connection in tuple(self._connections.values()):
             connection.stop()
         if self._connections:
-            self._drained = self._loop.create_future()
-            await asyncio.wait([self._drained], timeout=timeout_ms / 1000)
+            self._all_closed_future = self._loop.create_future()
+            await asyncio.wait([self._all_closed_future], timeout=timeout_ms / 1000)
         for connection in tuple(self._connections.values()):
             connection.close()
         await self._tasks.close()

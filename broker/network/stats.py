@@ -1,6 +1,7 @@
 """Connection statistics, computed on demand.
 
-Counters on the request path would add overhead and could drift when a connection fails mid-request.
+The functions scan all connections. Running counters would slow down every request, and could become wrong when a
+connection fails in the middle of a request.
 
 Each function is a generator, so that a scan of many connections does not block the event loop.
 """
@@ -30,7 +31,7 @@ def measure_buffer_usage(connections: Iterable[Connection]) -> Iterator[BufferUs
     """Sum the bytes in the connections' receive buffers and send queues.
 
     Args:
-        connections: The open connections. They are copied first, so they may change during the scan.
+        connections: The open connections. The collection is copied first, so it may change during the scan.
 
     Yields:
         None at regular intervals, so that the caller can yield to the event loop. The last item is the result.
@@ -51,7 +52,7 @@ def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counte
     """Count the requests that are waiting for a result, such as delayed fetches, by API key.
 
     Args:
-        connections: The open connections. They are copied first, so they may change during the scan.
+        connections: The open connections. The collection is copied first, so it may change during the scan.
 
     Yields:
         None at regular intervals, so that the caller can yield to the event loop. The last item is the result.
@@ -69,7 +70,7 @@ def count_connections_by_listener(connections: Iterable[Connection]) -> Iterator
     """Count connections by listener name.
 
     Args:
-        connections: The open connections. They are copied first, so they may change during the scan.
+        connections: The open connections. The collection is copied first, so it may change during the scan.
 
     Yields:
         None at regular intervals, so that the caller can yield to the event loop. The last item is the result.

@@ -1,8 +1,9 @@
 """Scheduled delivery: makes records visible when they become due, with one timer for all partitions.
 
-In a scheduled topic (`delivery.mode=scheduled`), a batch is due once its timestamp has passed. Consumers read only
-below the delivery watermark, which is the offset of the first batch that is not yet due. A batch is released when the
-watermark advances past it. Its lateness, the release time minus the due time, is measured only for a metric.
+In a scheduled topic (`delivery.mode=scheduled`), a batch's due time is its largest timestamp plus the assumed maximum
+clock error. Consumers read only below the delivery watermark, which is the offset of the first batch that is not yet
+due. A batch is released when the watermark advances past it. Its lateness, the release time minus the due time, is
+measured only for a metric.
 
 The timer only serves to wake delayed fetches. Every fetch checks the clock itself, so correctness does not depend on
 the timer. Due times use the wall clock and the timer uses the monotonic clock. The timer fires at least once per second
@@ -47,7 +48,7 @@ RETRY_BACKOFF_MS = 1_000
 """Delay before retrying a log that could not be read or that changes faster than it can be searched."""
 CLOCK_ROUNDING_MS = 2
 """Rounding error to tolerate when comparing elapsed wall clock time with elapsed monotonic time."""
-MAX_STALE_ENTRIES = 1_024
+STALE_HEAP_ENTRY_ALLOWANCE = 1_024
 NEVER = LONG_MAX
 IMMEDIATELY = 0
 """A due time that is in the past even if the wall clock is set back."""
@@ -56,9 +57,10 @@ IMMEDIATELY = 0
 class DeliverySearcher:
     """Searches logs for their delivery watermark in I/O executors. Partitions with waiting requests go first.
 
-    The watermark advances as soon as a search returns, and a log that changed during its search is searched again. When
-    no search is queued, the searcher updates the lateness metric for batches that the watermark skipped without reading
-    them.
+    The watermark advances as soon as a search returns, and a log that changed during its search is searched again.
+
+    The watermark can advance past batches that were never read. When no search is queued, the searcher reads those
+    batches to measure their lateness.
     """
 
     def __init__(
@@ -77,9 +79,9 @@ class DeliverySearcher:
         self._on_caught_up = on_caught_up  # called when the watermark is up to date
         self._on_stalled = on_stalled  # called when a search gives up
         self._waiters: dict[Partition, list[asyncio.Future[bool]]] = {}  # has an entry per queued or running search
-        self._queue: deque[Partition] = deque()  # searches that have not started
+        self._search_queue: deque[Partition] = deque()  # searches that have not started
         self._lateness_queue: dict[Partition, None] = {}  # used as an ordered set
-        self._running_count = 0
+        self._worker_count = 0
 
     def __contains__(self, partition: Partition) -> bool:
         return partition in self._waiters
@@ -89,7 +91,7 @@ class DeliverySearcher:
         if partition in self._waiters:
             return
         self._waiters[partition] = []
-        self._queue.append(partition)
+        self._search_queue.append(partition)
         self._maybe_start_worker()
 
     def request_lateness_scan(self, partition: Partition) -> None:
@@ -99,20 +101,20 @@ class DeliverySearcher:
             self._maybe_start_worker()
 
     def _maybe_start_worker(self) -> None:
-        if self._running_count < MAX_CONCURRENT_SEARCHES:
-            self._running_count += 1
+        if self._worker_count < MAX_CONCURRENT_SEARCHES:
+            self._worker_count += 1
             self._tasks.spawn("searches", self._run_worker())
 
-    async def wait_for(self, partition: Partition, deadline: float | None = None) -> None:
+    async def wait_for_search(self, partition: Partition, deadline: float | None = None) -> None:
         """Move a partition's search to the front of the queue and wait for it to finish.
 
         Raises:
             DeliverySearchTimeout: `deadline` (event loop time, in seconds) passed first.
         """
         self.request_search(partition)
-        if partition in self._queue:
-            self._queue.remove(partition)
-            self._queue.appendleft(partition)
+        if partition in self._search_queue:
+            self._search_queue.remove(partition)
+            self._search_queue.appendleft(partition)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
         self._waiters[partition].append(future)
@@ -126,20 +128,20 @@ class DeliverySearcher:
 
     async def _run_worker(self) -> None:
         try:
-            while self._queue or self._lateness_queue:
-                if self._queue:
-                    await self._run_search(self._queue.popleft())
+            while self._search_queue or self._lateness_queue:
+                if self._search_queue:
+                    await self._run_search(self._search_queue.popleft())
                 else:
                     partition = next(iter(self._lateness_queue))
                     del self._lateness_queue[partition]
                     await self._scan_lateness(partition)
         finally:
-            self._running_count -= 1
+            self._worker_count -= 1
 
     async def _run_search(self, partition: Partition) -> None:
         is_caught_up = False
         try:
-            is_caught_up = await self._search(partition)
+            is_caught_up = await self._search_until_caught_up(partition)
         except Exception as failure:
             self._tasks.report_failure(str(partition.tp), failure)
         finally:
@@ -149,7 +151,7 @@ class DeliverySearcher:
             else:
                 self._on_stalled(partition)
 
-    async def _search(self, partition: Partition) -> bool:
+    async def _search_until_caught_up(self, partition: Partition) -> bool:
         """Search a log repeatedly and return whether its watermark is now up to date."""
         attempts_left = MAX_SEARCH_ATTEMPTS
         while attempts_left:
@@ -168,7 +170,7 @@ class DeliverySearcher:
                 attempts_left = MAX_SEARCH_ATTEMPTS  # progress was made
                 partition.wake_waiters()
             partition.release_due_records()
-            if delivery.has_failed:
+            if delivery.has_read_error:
                 return False  # the failure has already been logged
         return False
 
@@ -193,7 +195,7 @@ class DeliverySearcher:
 
     async def close(self) -> None:
         """Cancel running searches and wake all waiters."""
-        self._queue.clear()
+        self._search_queue.clear()
         self._lateness_queue.clear()
         await self._tasks.close()
         for waiters in self._waiters.values():
@@ -229,7 +231,8 @@ class DeliveryScheduler:
         timers: Schedules the wakeups.
         clock: Wall and monotonic time.
         run_io: Runs log searches in a log directory's executor.
-        uncertainty_ms: Assumed bound on wall clock error. Larger jumps are logged.
+        uncertainty_ms: The assumed maximum wall clock error. The scheduler warns about larger clock jumps. It does not
+            add this value to due times, because the logs have already done so.
         stats: Delivery metrics to update.
     """
 
@@ -247,8 +250,8 @@ class DeliveryScheduler:
         self._stats = stats
         self._due_times: dict[Partition, int] = {}  # next check per partition, in epoch milliseconds
         self._heap: list[tuple[int, int, Partition]] = []  # ordered by due time; may contain stale entries
-        self._sequence = count()
-        self._ready: deque[Partition] = deque()  # due partitions that are waiting to be processed
+        self._heap_tiebreaker = count()
+        self._due_partitions: deque[Partition] = deque()  # due partitions that are waiting to be processed
         self._timer: TimerHandle | None = None
         self._timer_deadline_ms = 0  # monotonic time
         self._timer_started_ms = (0, 0)  # (wall, monotonic) time at the start of the current sleep
@@ -268,7 +271,11 @@ class DeliveryScheduler:
     # --- tracking ---
 
     def reschedule(self, partition: Partition) -> None:
-        """Update a partition's next due time, or drop it if it is no longer scheduled or led by this broker."""
+        """Update a partition's next due time.
+
+        Stops tracking the partition if its topic no longer uses scheduled delivery, or if this broker is no longer its
+        leader.
+        """
         delivery = partition.delivery
         if delivery is None or self._is_closed:
             if self._due_times.pop(partition, None) is not None:
@@ -292,11 +299,11 @@ class DeliveryScheduler:
             return
         self._due_times[partition] = due_ms
         if due_ms < NEVER:
-            heapq.heappush(self._heap, (due_ms, next(self._sequence), partition))
-            if len(self._heap) > MAX_STALE_ENTRIES + 2 * len(self._due_times):
+            heapq.heappush(self._heap, (due_ms, next(self._heap_tiebreaker), partition))
+            if len(self._heap) > STALE_HEAP_ENTRY_ALLOWANCE + 2 * len(self._due_times):
                 self._heap = [entry for entry in self._heap if self._is_live_heap_entry(entry)]
                 heapq.heapify(self._heap)
-        if not self._ready:
+        if not self._due_partitions:
             self._arm_timer()
 
     def _is_live_heap_entry(self, entry: tuple[int, int, Partition]) -> bool:
@@ -324,7 +331,7 @@ class DeliveryScheduler:
 
     def _stop_timer(self) -> None:
         self._heap.clear()
-        self._ready.clear()
+        self._due_partitions.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -337,17 +344,17 @@ class DeliveryScheduler:
         while heap and heap[0][0] <= now_ms:
             entry = heapq.heappop(heap)
             if self._is_live_heap_entry(entry):
-                self._ready.append(entry[2])
-        self._process_ready()
+                self._due_partitions.append(entry[2])
+        self._process_due_partitions()
 
-    def _process_ready(self) -> None:
+    def _process_due_partitions(self) -> None:
         """Process due partitions for one time slice and defer the rest to the next event loop iteration."""
         self._timer = None
         deadline_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
-        while self._ready:
-            self._process_partition(self._ready.popleft())
-            if self._ready and self._clock.monotonic_ns() >= deadline_ns:
-                self._timer = self._timers.call_later(0, self._process_ready)
+        while self._due_partitions:
+            self._process_partition(self._due_partitions.popleft())
+            if self._due_partitions and self._clock.monotonic_ns() >= deadline_ns:
+                self._timer = self._timers.call_later(0, self._process_due_partitions)
                 return
         if self._due_times:
             self._arm_timer()
@@ -373,7 +380,7 @@ class DeliveryScheduler:
             self._set_due_time(partition, self._clock.now_ms() + RETRY_BACKOFF_MS)
 
     def _detect_clock_jump(self) -> None:
-        """Warn if the wall clock jumped by more than `uncertainty_ms`, the margin against early delivery."""
+        """Warn if the wall clock jumped by more than `uncertainty_ms`, the assumed maximum clock error."""
         wall_ms, monotonic = self._clock.now_ms(), monotonic_ms(self._clock)
         last_wall_ms, last_monotonic = self._timer_started_ms
         jump_ms = (wall_ms - last_wall_ms) - (monotonic - last_monotonic)
@@ -392,13 +399,17 @@ class DeliveryScheduler:
     async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
         """Wait until a partition's delivery watermark is up to date or the search fails.
 
+        Args:
+            partition: The partition whose log is searched if necessary.
+            deadline: Event loop time in seconds, or None for no timeout.
+
         Raises:
-            DeliverySearchTimeout: `deadline` (event loop time, in seconds) passed first.
+            DeliverySearchTimeout: The deadline passed first.
         """
         partition.release_due_records()
         delivery = partition.delivery
         if delivery is not None and delivery.is_lagging and partition in self._due_times:
-            await self._searcher.wait_for(partition, deadline)
+            await self._searcher.wait_for_search(partition, deadline)
 
     async def close(self) -> None:
         """Stop the timer and cancel all searches."""

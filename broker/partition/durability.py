@@ -1,16 +1,20 @@
 """Makes a partition's appends wait for disk I/O where necessary.
 
-An append waits for its acknowledgement if the topic config requires a flush, or if the topic has `preallocate=true`.
-Such a topic buffers appends in memory and writes them in the background with direct I/O (a direct write).
+The acknowledgement of an append is delayed in two cases:
 
-An append waits before it starts in two cases:
+- The topic config requires a flush.
+- The topic has `preallocate=true`. Such a topic buffers appends in memory and writes them in the background with direct
+  I/O (a direct write).
+
+The start of an append is delayed in two cases:
 
 - Backpressure. Appended data is synced in the background in fixed-size chunks, called writeback windows. Appends pause
   if the disk falls behind with these syncs or with direct writes.
 - Log replacement. At the end of a log directory move, the future log replaces the current log.
 
-Barriers and queues are created lazily, since most partitions need neither. Each waiter has its own asyncio future, so
-cancelling one waiter does not affect the others.
+A DurabilityBarrier delays acknowledgements, and an AppendQueue delays the start of appends. Both are created lazily,
+since most partitions need neither. Each waiter has its own asyncio future, so cancelling one waiter does not affect the
+others.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from odradek.config.views import LONG_MAX
 from odradek.storage.log.partition_log import PartitionLog
 
-NO_BOUND: Final = LONG_MAX
+NO_HELD_OFFSET: Final = LONG_MAX
 _PAUSE_BACKPRESSURE: Final = "backpressure"
 _PAUSE_LOG_REPLACEMENT: Final = "log replacement"
 _NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
@@ -35,7 +39,7 @@ class DurabilityListener(Protocol):
     """The Partition methods that are called when its durability state changes."""
 
     def update_fast_path_flags(self) -> None:
-        """Recompute the flags cached for the append fast path."""
+        """Recompute the cached flags that let an append skip the waits in this module."""
 
     def maybe_increment_high_watermark(self) -> None:
         """Advance the high watermark past the records whose flush or direct write has completed."""
@@ -47,52 +51,54 @@ P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)
 class PartitionIo(Protocol[P_contra]):
     """Performs a partition's disk I/O in the background and notifies its PartitionDurability on completion."""
 
-    def flush(self, partition: P_contra, below: int) -> None:
-        """Flush all records below an offset, then call `on_flushed`."""
+    def request_flush(self, partition: P_contra, below: int) -> None:
+        """Request a flush of all records below an offset. `on_flushed` is called when it completes."""
 
     def schedule_timed_flush(self, partition: P_contra) -> None:
         """Schedule a flush according to flush.ms, unless one is already scheduled."""
 
-    def write(self, partition: P_contra) -> None:
-        """Write all buffered records of a preallocated log, calling `on_written` after each write."""
+    def start_direct_write(self, partition: P_contra) -> None:
+        """Start writing the appends that a preallocated log holds in memory. Calls `on_written` per write."""
 
-    def write_back(self, partition: P_contra) -> None:
-        """Sync a full writeback window, and pause appends while too many earlier windows are still being synced."""
+    def start_writeback(self, partition: P_contra) -> None:
+        """Start syncing a full writeback window. Pauses appends while too many syncs are outstanding."""
 
 
 class DurabilityBarrier:
-    """Holds records back until a required flush or direct write completes.
+    """Keeps records invisible and unacknowledged until a required flush or direct write completes.
 
-    The high watermark cannot pass `bound`, and appends above it are not acknowledged. Appends that arrive during one
+    Such records are called held. The high watermark cannot pass `first_held_offset`. Appends that arrive during one
     disk operation are released together by the next.
     """
 
-    __slots__ = ("_failure", "_required_offset", "_waiters", "bound")
+    __slots__ = ("_failure", "_held_end_offset", "_waiters", "first_held_offset")
 
     def __init__(self) -> None:
-        self.bound = NO_BOUND
-        self._required_offset = 0  # end offset of the latest held append
+        self.first_held_offset = NO_HELD_OFFSET
+        self._held_end_offset = 0  # end offset of the latest held append
         self._failure: Exception | None = None  # set once the barrier has failed permanently
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []  # (end offset, future)
 
     @property
     def is_holding(self) -> bool:
         """Whether any records are held back."""
-        return self.bound != NO_BOUND
+        return self.first_held_offset != NO_HELD_OFFSET
 
     def hold(self, base_offset: int, end_offset: int) -> None:
         """Hold back an append and all later ones."""
-        self.bound = min(self.bound, base_offset)
-        self._required_offset = end_offset
+        self.first_held_offset = min(self.first_held_offset, base_offset)
+        self._held_end_offset = end_offset
 
     def release(self, offset: int) -> None:
         """Release the records below `offset`, or all records if `offset` covers every append passed to `hold`."""
         if not self.is_holding:
             return
-        self.bound = NO_BOUND if self._required_offset <= offset else max(self.bound, offset)
+        self.first_held_offset = (
+            NO_HELD_OFFSET if self._held_end_offset <= offset else max(self.first_held_offset, offset)
+        )
         still_waiting = []
         for end_offset, future in self._waiters:
-            if end_offset > self.bound:
+            if end_offset > self.first_held_offset:
                 still_waiting.append((end_offset, future))
             elif not future.done():
                 future.set_result(None)
@@ -100,7 +106,7 @@ class DurabilityBarrier:
 
     async def wait(self, end_offset: int) -> None:
         """Wait until the records below `end_offset` are released, or raise the error passed to `fail`."""
-        if end_offset > self.bound:
+        if end_offset > self.first_held_offset:
             if self._failure is not None:
                 raise self._failure
             future = asyncio.get_running_loop().create_future()
@@ -118,25 +124,25 @@ class DurabilityBarrier:
 
 
 class AppendQueue:
-    """A FIFO queue of appends that are paused by backpressure.
+    """A FIFO queue of appends that are paused by backpressure or by a log replacement.
 
-    Appends are admitted one at a time, because each may fill the writeback window again.
+    Appends are admitted one at a time, because each one can fill a writeback window and pause the queue again.
     """
 
-    __slots__ = ("_is_admitting", "_loop", "_on_empty", "_queue", "is_paused")
+    __slots__ = ("_is_admission_scheduled", "_loop", "_on_empty", "_queue", "is_paused")
 
     def __init__(self, on_empty: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._on_empty = on_empty
         self._queue: deque[asyncio.Future[None]] = deque()
-        self._is_admitting = False  # an admission is scheduled for the next event loop iteration
+        self._is_admission_scheduled = False  # an admission is scheduled for the next event loop iteration
         self.is_paused = True
 
     def resume(self) -> None:
         """Start admitting waiters. `on_empty` is called once the queue has drained."""
         self.is_paused = False
-        if not self._is_admitting:
-            self._admit()
+        if not self._is_admission_scheduled:
+            self._admit_next()
 
     def release_all(self) -> None:
         """Wake all waiters immediately."""
@@ -150,8 +156,8 @@ class AppendQueue:
         self._queue.append(future)
         await future
 
-    def _admit(self) -> None:
-        self._is_admitting = False
+    def _admit_next(self) -> None:
+        self._is_admission_scheduled = False
         if self.is_paused:
             return
         while self._queue and self._queue[0].done():
@@ -160,8 +166,8 @@ class AppendQueue:
             self._on_empty()
             return
         _complete(self._queue.popleft())
-        self._is_admitting = True
-        self._loop.call_soon(self._admit)  # runs after the waiter that was just admitted
+        self._is_admission_scheduled = True
+        self._loop.call_soon(self._admit_next)  # runs after the waiter that was just admitted
 
 
 def _complete(future: asyncio.Future[None]) -> None:
@@ -202,7 +208,7 @@ class PartitionDurability(Generic[P_contra]):
         self._background_io.schedule_timed_flush(self._partition)
 
     @property
-    def appends_await_disk(self) -> bool:
+    def appends_may_await_disk(self) -> bool:
         """Whether the next append may have to wait for a flush or direct write."""
         config = self._log.config
         is_flushed_by_count = config.flush_on_append or config.flush_messages < LONG_MAX
@@ -212,7 +218,7 @@ class PartitionDurability(Generic[P_contra]):
 
     def cap_at_pending_flush(self, offset: int) -> int:
         """Cap a high watermark candidate at the first record that awaits a required flush."""
-        return offset if self._flush_barrier is None else min(offset, self._flush_barrier.bound)
+        return offset if self._flush_barrier is None else min(offset, self._flush_barrier.first_held_offset)
 
     def on_append(self, base_offset: int, end_offset: int) -> None:
         """Start any direct write or flush that an append requires."""
@@ -224,7 +230,7 @@ class PartitionDurability(Generic[P_contra]):
                 self._flush_barrier = DurabilityBarrier()
             self._flush_barrier.hold(base_offset, end_offset)
             self._partition.update_fast_path_flags()
-            self._background_io.flush(self._partition, end_offset)
+            self._background_io.request_flush(self._partition, end_offset)
         elif log.config.flush_ms < LONG_MAX:
             self._background_io.schedule_timed_flush(self._partition)
 
@@ -234,14 +240,14 @@ class PartitionDurability(Generic[P_contra]):
         self._write_barrier.hold(base_offset, end_offset)
         if self._log.direct_writes.unwritten_bytes > MAX_UNWRITTEN_BYTES:
             self.pause_appends()
-        self._background_io.write(self._partition)
+        self._background_io.start_direct_write(self._partition)
 
     def is_awaiting_disk(self, end_offset: int) -> bool:
         """Return whether the append ending at `end_offset` (exclusive) awaits a direct write or a flush."""
         write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
-        if write_barrier is not None and end_offset > write_barrier.bound:
+        if write_barrier is not None and end_offset > write_barrier.first_held_offset:
             return True
-        return flush_barrier is not None and end_offset > flush_barrier.bound
+        return flush_barrier is not None and end_offset > flush_barrier.first_held_offset
 
     async def wait_until_written(self, end_offset: int) -> None:
         """Wait until buffered records are written, though not necessarily flushed.
@@ -331,10 +337,10 @@ class PartitionDurability(Generic[P_contra]):
         return _PAUSE_LOG_REPLACEMENT in self._pause_reasons
 
     def _on_rolled(self) -> None:
-        self._background_io.flush(self._partition, self._log.durability.sealed_end_offset)
+        self._background_io.request_flush(self._partition, self._log.durability.sealed_end_offset)
 
     def _on_writeback_due(self) -> None:
-        self._background_io.write_back(self._partition)
+        self._background_io.start_writeback(self._partition)
 
     def _pause(self, reason: str) -> None:
         self._pause_reasons |= {reason}
@@ -352,7 +358,7 @@ class PartitionDurability(Generic[P_contra]):
         self._append_queue = None
         self._partition.update_fast_path_flags()
 
-    def stop(self, reason: Exception) -> None:
+    def fail_waiting_appends(self, reason: Exception) -> None:
         """Fail the appends that await the disk and wake those that are queued."""
         for barrier in (self._write_barrier, self._flush_barrier):
             if barrier is not None:

@@ -72,7 +72,7 @@ class LogDirNotFound(LogDirMoveError):
 
 
 class LogDirOffline(LogDirMoveError):
-    """The target directory is offline, or another offline directory may already hold a future log."""
+    """The target directory is offline, or another offline directory may hold the partition's future log."""
 
 
 class LogDirCordoned(LogDirMoveError):
@@ -80,4 +80,4 @@ class LogDirCordoned(LogDirMoveError):
 
 
 class ReplicaNotAvailable(LogDirMoveError):
-    """This broker has no replica of the partition. The requested directory is used if one is created later."""
+    """This broker has no replica of the partition. A replica created later uses the requested directory."""

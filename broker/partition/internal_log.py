@@ -23,7 +23,11 @@ LOAD_BUFFER_BYTES = 4 * 1024 * 1024
 
 
 def _try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
-    """Return the validation result for a broker-built batch, or None if it needs full validation."""
+    """Mark a coordinator's batch as valid without checking its records.
+
+    Returns None if the batch needs full validation, because it is too large or because the topic config may require
+    recompression or log append timestamps.
+    """
     if (
         len(batch) > config.max_message_bytes
         or config.compression_type != "producer"
@@ -93,7 +97,7 @@ class InternalTopicLog:
         return await append_marker(self._partitions, TopicPartition(self._topic, partition), marker)
 
     async def scan(self, partition: int) -> AsyncIterator[memoryview]:
-        """Read a partition in an executor, since the page cache is cold after startup.
+        """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.
 
         Args:
             partition: Partition index.

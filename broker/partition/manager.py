@@ -69,11 +69,12 @@ class PartitionManager:
         self._node_id = node_id
         self._get_log_config = get_log_config
         self._on_dir_failure = on_dir_failure
-        self._reported_dirs: set[str] = set()  # paths already passed to on_dir_failure
+        self._reported_failed_dirs: set[str] = set()  # paths already passed to on_dir_failure
         self._hosted: dict[tuple[str, int], Partition] = {}
         self._offline: set[tuple[str, int]] = set()
-        # Leader epoch of each replica whose directory was already offline at startup.
-        self._leaderless: dict[tuple[str, int], int] = {}
+        # Leader epoch of each partition that has neither a leader nor a log, because its directory was already offline
+        # at startup.
+        self._leaderless_epochs: dict[tuple[str, int], int] = {}
         # Directory of each log that went offline while the broker was running.
         self._failed_dir_by_partition: dict[TopicPartition, LogDir] = {}
         self.topic_stats = BrokerTopicStats()
@@ -89,15 +90,15 @@ class PartitionManager:
     @property
     def offline_count(self) -> int:
         """The number of partitions whose log directory is offline."""
-        return len(self._offline) + len(self._leaderless)
+        return len(self._offline) + len(self._leaderless_epochs)
 
     def log_offline_partitions(self) -> None:
         """Log the number of partitions that are leaderless after startup because their logs are missing."""
-        if self._leaderless:
+        if self._leaderless_epochs:
             logger.error(
                 "partition logs are missing partitions=%d first_partition=%s-%d",
-                len(self._leaderless),
-                *min(self._leaderless),
+                len(self._leaderless_epochs),
+                *min(self._leaderless_epochs),
             )
 
     def get(self, topic: str, partition: int) -> Partition:
@@ -120,8 +121,8 @@ class PartitionManager:
             return hosted
         if (topic, partition) in self._offline:
             raise PartitionOffline(f"The log directory of partition {topic}-{partition} has failed.")
-        if (topic, partition) in self._leaderless:
-            raise NotLeader(NO_LEADER, self._leaderless[topic, partition])
+        if (topic, partition) in self._leaderless_epochs:
+            raise NotLeader(NO_LEADER, self._leaderless_epochs[topic, partition])
         raise UnknownPartition(f"This broker has no partition {topic}-{partition}.")
 
     def directory_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
@@ -168,8 +169,8 @@ class PartitionManager:
         if failed:
             self._remove_offline_partitions()
         for log_dir in failed:
-            if log_dir.failure is not None and log_dir.path not in self._reported_dirs:
-                self._reported_dirs.add(log_dir.path)
+            if log_dir.failure is not None and log_dir.path not in self._reported_failed_dirs:
+                self._reported_failed_dirs.add(log_dir.path)
                 self._on_dir_failure(log_dir, log_dir.failure)
 
     def _remove_offline_partitions(self) -> None:
@@ -178,13 +179,13 @@ class PartitionManager:
             tp = partition.tp
             if tp not in self._logs.logs:
                 log_dir = self._logs.dir_for_path(partition.log.path)
-                # If a log directory move was replacing the log, keep the assignment in the metadata: whichever
-                # directory it names has a complete copy.
+                # A log directory move that is replacing the log has a complete copy in both directories. The directory
+                # assignment in the metadata is then valid either way, so do not override it.
                 if log_dir is not None and not partition.durability.is_replacing_log:
                     self._failed_dir_by_partition[tp] = log_dir
                 self._offline.add(tp)
                 del self._hosted[tp]
-                partition.stop(PartitionOffline(f"The log directory of partition {tp} has failed."))
+                partition.fail_waiting_requests(PartitionOffline(f"The log directory of partition {tp} has failed."))
 
     def plan_log_creation(
         self, delta: MetadataDelta, image: MetadataImage
@@ -218,14 +219,14 @@ class PartitionManager:
                         entry.topic_partition,
                         entry.topic.topic_id,
                         configs[entry.topic.name],
-                        directory_id=self._directory_id(entry.image),
+                        directory_id=self._assigned_directory_id(entry.image),
                         on_failure=lambda log_dir, failure: failures.append(failure),
                     )
             return failures
 
         return create
 
-    def _directory_id(self, partition_image: PartitionImage) -> bytes:
+    def _assigned_directory_id(self, partition_image: PartitionImage) -> bytes:
         """Return the directory id that the metadata assigns to this broker's replica."""
         return partition_image.directories[partition_image.replicas.index(self._node_id)]
 
@@ -252,17 +253,17 @@ class PartitionManager:
             delta: Changes since the previous image.
             image: The new committed image.
         """
-        is_first = not self._has_image
-        if is_first:
+        is_first_image = not self._has_image
+        if is_first_image:
             self._has_image = True
             self._mark_stray_logs(image)
         for topic in delta.deleted_topics:
             self._delete_topic(topic, image)
-        configs: dict[str, LogConfig] = {}
+        config_cache: dict[str, LogConfig] = {}
         for entry in delta.created_partitions:
-            self._create_or_update_partition(entry, image, configs, is_new=not is_first)
+            self._create_or_update_partition(entry, image, config_cache, is_new=not is_first_image)
         for entry in delta.changed_partitions:
-            self._create_or_update_partition(entry, image, configs, is_new=False)
+            self._create_or_update_partition(entry, image, config_cache, is_new=False)
         for topic in self._topics_to_reconfigure(delta, image):
             self._reconfigure(topic, image)
         self._process_failed_dirs()
@@ -278,18 +279,18 @@ class PartitionManager:
         ]
 
     def _create_or_update_partition(
-        self, entry: PartitionDelta, image: MetadataImage, configs: dict[str, LogConfig], *, is_new: bool
+        self, entry: PartitionDelta, image: MetadataImage, config_cache: dict[str, LogConfig], *, is_new: bool
     ) -> None:
         if self._node_id not in entry.image.replicas:
             return
         tp = entry.topic_partition
         partition = self._hosted.get(tp)
-        if partition is None and not is_new and self._check_unavailable(entry):
+        if partition is None and not is_new and self._keep_offline_if_unavailable(entry):
             return
         if partition is None:
-            config = configs.get(tp.topic)
+            config = config_cache.get(tp.topic)
             if config is None:
-                config = configs[tp.topic] = self._get_log_config(tp.topic, image)
+                config = config_cache[tp.topic] = self._get_log_config(tp.topic, image)
             partition = self._open_partition(entry, config, is_new=is_new)
             if partition is None:
                 return
@@ -299,18 +300,18 @@ class PartitionManager:
             partition_image.leader, partition_image.leader_epoch, partition_image.isr, len(partition_image.replicas)
         )
 
-    def _check_unavailable(self, entry: PartitionDelta) -> bool:
+    def _keep_offline_if_unavailable(self, entry: PartitionDelta) -> bool:
         """Return whether an existing partition must stay offline until the next restart.
 
         This is the case if its directory has failed, or if it has neither a leader nor a log. In the second case it is
-        added to `_leaderless`.
+        also added to `_leaderless_epochs`.
         """
         tp, partition_image = entry.topic_partition, entry.image
         if tp in self._failed_dir_by_partition:
             return True
         if partition_image.leader != NO_LEADER or tp in self._logs.logs:
             return False
-        self._leaderless[tp] = partition_image.leader_epoch
+        self._leaderless_epochs[tp] = partition_image.leader_epoch
         return True
 
     def _open_partition(self, entry: PartitionDelta, config: LogConfig, *, is_new: bool) -> Partition | None:
@@ -318,7 +319,7 @@ class PartitionManager:
         try:
             log = self._logs.logs.get(tp)
             if log is None:
-                directory_id = self._directory_id(entry.image)
+                directory_id = self._assigned_directory_id(entry.image)
                 if not is_new:
                     self._logs.ensure_safe_to_recreate(tp, directory_id)
                 log = self._logs.create(tp, topic_id, config, directory_id=directory_id)
@@ -345,26 +346,26 @@ class PartitionManager:
         )
 
     def _mark_stray_logs(self, image: MetadataImage) -> None:
-        """Rename the logs of deleted or recreated topics as strays, keeping their files for the operator.
+        """Add the `-stray` suffix to logs of deleted or recreated topics, keeping their files for the operator.
 
-        A crash between committing a deletion and renaming the directory leaves such a log, which would block a new
-        topic with the same name. Source: KAFKA-16234.
+        Such a log remains if the broker crashes after committing a topic deletion but before renaming the partition
+        directory. It would prevent the creation of a topic with the same name. Source: KAFKA-16234.
         """
 
-        def is_current(tp: TopicPartition, topic_id: bytes | None) -> bool:
+        def is_in_metadata(tp: TopicPartition, topic_id: bytes | None) -> bool:
             partition_image = image.partition(tp)
             is_assigned = partition_image is not None and self._node_id in partition_image.replicas
             return is_assigned and topic_id in (None, image.topics_by_name[tp.topic].topic_id)
 
         def assigned_directory(tp: TopicPartition) -> bytes | None:
             partition_image = image.partition(tp)
-            return self._directory_id(partition_image) if partition_image is not None else None
+            return self._assigned_directory_id(partition_image) if partition_image is not None else None
 
-        self._logs.resolve_topic_id_conflicts(is_current)
+        self._logs.resolve_topic_id_conflicts(is_in_metadata)
         for tp, log in tuple(self._logs.logs.items()):
-            if not is_current(tp, log.topic_id):
+            if not is_in_metadata(tp, log.topic_id):
                 self._logs.mark_stray(tp)
-        self._logs.reconcile_future_logs(is_current, assigned_directory)
+        self._logs.reconcile_future_logs(is_in_metadata, assigned_directory)
 
     def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> None:
         # This is the broker's default delay, because the image no longer contains the topic's overrides.
@@ -372,17 +373,17 @@ class PartitionManager:
         for index in range(len(topic.partitions)):
             tp = TopicPartition(topic.name, index)
             self._offline.discard(tp)
-            self._leaderless.pop(tp, None)
+            self._leaderless_epochs.pop(tp, None)
             self._failed_dir_by_partition.pop(tp, None)
             partition = self._hosted.pop(tp, None)
             if partition is not None:
                 partition.is_deleted = True
-                partition.stop(UnknownPartition(f"Topic {tp.topic} was deleted."))
+                partition.fail_waiting_requests(UnknownPartition(f"Topic {tp.topic} was deleted."))
             try:
                 if partition is not None:
                     self._logs.delete(tp, delay_ms=delay_ms)
                 else:
-                    self._logs.drop_future(tp, delay_ms=delay_ms)  # the current log is in an offline directory
+                    self._logs.drop_future_log(tp, delay_ms=delay_ms)  # the current log is in an offline directory
             except StorageFailure as failure:
                 logger.error("cannot delete a log partition=%s reason=%s", tp, failure)
                 self.handle_storage_failure(failure)

@@ -1,15 +1,15 @@
 """A hosted partition: leadership, appends and read limits on top of its log.
 
 Invariant: log start offset <= last stable offset <= high watermark <= log end offset. While this broker is the only ISR
-member, the high watermark advances with each append. It is held back while an append awaits a flush that the topic
-config requires, or is still buffered in memory to be written with direct I/O (`preallocate=true`).
+member, the high watermark advances with each append. It does not pass an append that awaits a flush required by the
+topic config, or that is still in memory awaiting a direct I/O write (`preallocate=true`).
 
 `append` never suspends. Unless `can_append_inline` is set, callers must await `durability.wait_for_append_capacity`
 before it and `durability.wait_until_durable` after it.
 
-In a scheduled topic (`delivery.mode=scheduled`), a batch is pending until its timestamp has passed, and is then due.
-Consumers read only below the delivery watermark, the offset of the first pending batch. Releasing records means
-advancing this watermark past them.
+In a scheduled topic (`delivery.mode=scheduled`), a batch is pending until its timestamp, plus a margin for clock error,
+has passed. It is then due. Consumers read only below the delivery watermark, the offset of the first pending batch.
+Releasing records means advancing this watermark past them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch, may_compress, validate
+from odradek.storage.log.validator import UNRESTRICTED_PRODUCE_VERSION, ValidatedBatch, may_compress, validate
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -44,20 +44,24 @@ logger: Final = logging.getLogger(__name__)
 READ_UNCOMMITTED: Final = 0
 READ_COMMITTED: Final = 1
 ACKS_ALL: Final = -1
-HIGH_WATERMARK: Final = -1  # DeleteRecords sentinel: delete up to the high watermark
+DELETE_TO_HIGH_WATERMARK: Final = -1  # special offset in a DeleteRecords request
 
 
 def compute_high_watermark(isr: tuple[int, ...], node_id: int, current: int, log_end_offset: int) -> int:
     """Return the offset below which every ISR member has all records.
 
-    This is the log end offset if this broker is the only member. Other members never acknowledge records, so otherwise
-    the high watermark does not move. Source: KIP-497; Partition.maybeIncrementLeaderHW.
+    This is the log end offset if this broker is the only member. Otherwise the high watermark stays at `current`,
+    because replication is not implemented and other members never receive records. Source: KIP-497;
+    Partition.maybeIncrementLeaderHW.
     """
     return log_end_offset if isr == (node_id,) else current
 
 
 def check_min_isr(isr: tuple[int, ...], min_insync_replicas: int, replica_count: int, tp: TopicPartition) -> None:
-    """Raise NotEnoughReplicas if the ISR is below min.insync.replicas, capped at the replica count as in Kafka."""
+    """Raise NotEnoughReplicas if the ISR has fewer than min.insync.replicas members.
+
+    As in Kafka, the required number never exceeds the replica count.
+    """
     required = min(min_insync_replicas, replica_count)
     if len(isr) < required:
         raise NotEnoughReplicas(
@@ -101,7 +105,7 @@ class Partition:
     """
 
     __slots__ = (
-        "_commits_on_append",
+        "_append_advances_high_watermark",
         "_delivery_scheduler",
         "_is_sole_isr_leader",
         "_node_id",
@@ -148,7 +152,7 @@ class Partition:
         self.is_deleted = False
         self.can_append_inline = True  # no waiting is needed before or after an append
         self.may_compress = False  # an append may have to recompress the batch
-        self._commits_on_append = False  # an append can advance the high watermark with no further checks
+        self._append_advances_high_watermark = False  # true if that needs no further checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
         self.waiters: set[PartitionWatcher] = set()
         self._attach_log()
@@ -174,7 +178,11 @@ class Partition:
     def update_leader_and_isr(
         self, leader_id: int, leader_epoch: int, isr: tuple[int, ...], replica_count: int
     ) -> None:
-        """Apply the leader and ISR from the metadata. A new local leader epoch starts at the log end offset."""
+        """Apply the leader and ISR from the metadata.
+
+        If this broker is the leader in a new epoch, the log records that the epoch starts at the current log end
+        offset.
+        """
         if leader_epoch > self.leader_epoch and leader_id == self._node_id:
             self.log.assign_epoch(leader_epoch)
         self.leader_id = leader_id
@@ -187,7 +195,7 @@ class Partition:
         self._delivery_scheduler.reschedule(self)
 
     def _attach_log(self) -> None:
-        """Enable transaction verification on the log and route its I/O to the background services."""
+        """Enable transaction verification (KIP-890) on the log, and connect the log to `durability`."""
         self.log.transactions.require_verification()
         self.durability.attach(self.log)
         self.update_fast_path_flags()
@@ -225,12 +233,12 @@ class Partition:
             self.wake_waiters()
 
     def update_fast_path_flags(self) -> None:
-        """Recompute the flags cached for the append fast path."""
+        """Recompute the cached flags that let an append skip disk waits, recompression and ISR checks."""
         config = self.log.config
-        needs_no_disk_wait = not self.durability.appends_await_disk
+        needs_no_disk_wait = not self.durability.appends_may_await_disk
         self.can_append_inline = needs_no_disk_wait and self.durability.has_append_capacity
         self.may_compress = may_compress(config)
-        self._commits_on_append = (
+        self._append_advances_high_watermark = (
             needs_no_disk_wait
             and self._is_sole_isr_leader
             and config.flush_ms == LONG_MAX
@@ -259,7 +267,7 @@ class Partition:
         *,
         acks: int = ACKS_ALL,
         origin: AppendOrigin = AppendOrigin.CLIENT,
-        request_version: int = LATEST_REQUEST_VERSION,
+        request_version: int = UNRESTRICTED_PRODUCE_VERSION,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
         """Append one batch as leader and wake delayed fetches. Blocks for a page cache write.
@@ -301,7 +309,7 @@ class Partition:
             stats.bytes_in += len(records)
             end_offset = result.last_offset + 1
             stats.messages_in += end_offset - result.base_offset
-            if not self._commits_on_append:
+            if not self._append_advances_high_watermark:
                 self._after_append(result.base_offset, end_offset)
             elif log.advance_high_watermark(end_offset) and self.waiters:
                 self.wake_waiters()
@@ -359,7 +367,7 @@ class Partition:
         log = self.log
         if not log.config.is_delete:
             raise DeleteRecordsPolicyViolation(f"records of {self.tp} can not be deleted due to the configured policy")
-        target_offset = log.high_watermark if offset == HIGH_WATERMARK else offset
+        target_offset = log.high_watermark if offset == DELETE_TO_HIGH_WATERMARK else offset
         if not 0 <= target_offset <= log.high_watermark:
             raise OffsetOutOfRange(target_offset, log.log_start_offset, log.high_watermark)
         if log.increment_log_start_offset(self.visible_end_offset(target_offset)):
@@ -384,7 +392,7 @@ class Partition:
             if delivery is None or delivery.watermark > last_stable_offset:
                 self.wake_waiters()  # only if more records became visible
 
-    def fail(self, failure: StorageFailure) -> None:
+    def fail_log_dir(self, failure: StorageFailure) -> None:
         """Take the log directory offline.
 
         Args:
@@ -392,13 +400,13 @@ class Partition:
         """
         self._on_failure(failure)
 
-    def stop(self, reason: Exception) -> None:
+    def fail_waiting_requests(self, reason: Exception) -> None:
         """Fail or wake all waiting requests, because this broker no longer hosts the partition.
 
         Args:
             reason: The exception to raise in appends that are waiting for the disk.
         """
-        self.durability.stop(reason)
+        self.durability.fail_waiting_appends(reason)
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 
@@ -441,10 +449,10 @@ class Partition:
             budget: Limits the scanning done on the event loop. None uses the default limit.
         """
         if (delivery := self.log.delivery) is not None:
-            timestamp = delivery.pending_timestamp
+            previous_pending_timestamp = delivery.pending_timestamp
             if delivery.advance(self._now_ms(), budget):
                 self.wake_waiters()
-            if delivery.pending_timestamp != timestamp or delivery.is_lagging:
+            if delivery.pending_timestamp != previous_pending_timestamp or delivery.is_lagging:
                 self._delivery_scheduler.reschedule(self)
 
     async def wait_for_delivery_watermark(self, deadline: float | None = None) -> None:

@@ -1,9 +1,12 @@
 """The purgatory for delayed operations, which are woken by appends, deletions and log start offset changes.
 
-A wakeup only records its source, which is the partition that changed. All appends in one event loop iteration therefore
-cost a single completion check. A purgatory uses one callback for all woken operations and one timer for all deadlines,
-and spreads large bursts over several iterations. Most requests use the callback-based `DelayedOperation`. Requests that
-are served by an asyncio task use `AwaitableOperation`.
+Waking an operation does not check it immediately. The operation records the source of the wakeup, which is the
+partition that changed, and is checked in a later event loop iteration. Several appends in one iteration therefore cause
+a single completion check.
+
+A purgatory uses one callback for all woken operations and one timer for all deadlines, and spreads large bursts over
+several iterations. Most requests use the callback-based `DelayedOperation`. Requests that are served by an asyncio task
+use `AwaitableOperation`.
 """
 
 from __future__ import annotations
@@ -21,9 +24,9 @@ from odradek.broker.runtime.errors import exc_info_if_unexpected
 logger = logging.getLogger(__name__)
 
 TICK_MS = 1
-"""Timer bucket width, equal to the resolution of the event loop's timers."""
+"""Deadlines are rounded up to ticks of this length, the resolution of the event loop's timers."""
 
-MAX_STALE_TICKS = 1024
+STALE_TICK_ALLOWANCE = 1024
 MAX_OPERATIONS_PER_ITERATION = 64
 """Operations processed per event loop iteration, at about 20 µs each including the response."""
 
@@ -47,7 +50,7 @@ class PurgatoryEntry:
     def __init__(self, purgatory: Purgatory) -> None:
         self._purgatory = purgatory
         self.changed: set[Any] = set()  # sources that changed since the last completion check
-        self.deadline_tick = -1  # set by the purgatory; -1 while not in it
+        self.deadline_tick = -1  # the deadline in units of TICK_MS, or -1 while not in the purgatory
 
     def wake(self, source: Hashable) -> None:
         """Record that `source` has changed and schedule a call to `try_complete`."""
@@ -75,7 +78,9 @@ class DelayedOperation(PurgatoryEntry):
     __slots__ = ()
 
     def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
-        """Register the completion callbacks. Only one is called, once, and never synchronously.
+        """Register the completion callbacks. Exactly one of them is called, unless `cancel` is called first.
+
+        No callback runs before this method returns.
 
         Args:
             on_response: Receives a handler result or the encoded response buffers.
@@ -156,7 +161,7 @@ class Purgatory:
         self._loop = loop
         self._woken: list[PurgatoryEntry] = []
         self._buckets: dict[int, set[PurgatoryEntry]] = {}  # operations by deadline tick
-        self._ticks: list[int] = []  # heap of bucket keys; may contain stale entries
+        self._tick_heap: list[int] = []  # heap of bucket keys; may contain stale entries
         self._timer: asyncio.TimerHandle | None = None
         self._timer_tick = 0
         self._expiring: deque[PurgatoryEntry] = deque()  # timed out, but not yet notified
@@ -174,10 +179,10 @@ class Purgatory:
             bucket.add(operation)
             return
         self._buckets[tick] = {operation}
-        heapq.heappush(self._ticks, tick)
-        if len(self._ticks) > MAX_STALE_TICKS + 2 * len(self._buckets):
-            self._ticks[:] = self._buckets
-            heapq.heapify(self._ticks)
+        heapq.heappush(self._tick_heap, tick)
+        if len(self._tick_heap) > STALE_TICK_ALLOWANCE + 2 * len(self._buckets):
+            self._tick_heap[:] = self._buckets
+            heapq.heapify(self._tick_heap)
         if self._timer is None:
             self._arm_timer(tick)
         elif tick < self._timer_tick:
@@ -236,11 +241,11 @@ class Purgatory:
 
     def _on_timer(self) -> None:
         now_tick = math.floor(self._loop.time() * 1000 / TICK_MS)
-        ticks = self._ticks
-        is_expiring = bool(self._expiring)
+        ticks = self._tick_heap
+        is_expiry_scheduled = bool(self._expiring)
         while ticks and (ticks[0] <= now_tick or ticks[0] not in self._buckets):
             self._expiring.extend(self._buckets.get(heapq.heappop(ticks), ()))
-        if not is_expiring:
+        if not is_expiry_scheduled:
             self._expire_batch()
         self._timer = None  # cleared only now, so that operations added during expiry do not arm a second timer
         if ticks:

@@ -47,8 +47,8 @@ class InvalidRecordStats:
         self.wrong_offsets = 0
         self.missing_key = 0
 
-    def count(self, failure: Exception) -> None:
-        """Count a rejected batch, or each offending record for missing keys."""
+    def record_failure(self, failure: Exception) -> None:
+        """Count a validation failure. Missing keys count once per record, and other causes once per batch."""
         if isinstance(failure, ChecksumMismatch):
             self.wrong_checksum += 1
         elif isinstance(failure, InvalidMagic):
@@ -98,7 +98,7 @@ class BrokerTopicStats:
             stats.bytes_rejected += failure.size_bytes
         if not isinstance(failure, EXPECTED_PRODUCE_ERRORS):
             stats.failed_produce_requests += 1
-        self.invalid_records.count(failure)
+        self.invalid_records.record_failure(failure)
 
     def record_fetch_error(self, topic: str | None, failure: Exception) -> None:
         """Count a failed partition read.

@@ -1,9 +1,10 @@
 """The partition leader's role in transactions: KIP-890 verification and writing markers.
 
-Before a transaction's first append to a partition, the leader verifies it with the transaction coordinator. The result
-is passed to the append as a `VerificationGuard`, which an intervening marker invalidates. Error codes are translated
-for
-older clients according to `TransactionSupportedOperation`.
+Before a transaction's first append to a partition, the leader asks the transaction coordinator whether the transaction
+is open and includes the partition. The append then presents a `VerificationGuard` as proof. If a marker ends the
+transaction in between, the guard becomes invalid and the append is rejected.
+
+Error codes are translated for older clients according to `TransactionSupportedOperation`.
 
 Source: AddPartitionsToTxnManager, ReplicaManager, KafkaApis.handleWriteTxnMarkersRequest.
 """
@@ -57,11 +58,11 @@ class MarkerWriter:
         self._handlers: dict[str, MarkerHandler] = {}
 
     def register_handler(self, topic: str, handler: MarkerHandler) -> None:
-        """Delegate a state topic's markers to its coordinator, so that it applies them in log order.
+        """Let a coordinator write the markers of its own internal topic, so that it applies them in log order.
 
         Args:
-            topic: Name of the internal topic.
-            handler: Writes the marker in place of this class.
+            topic: Name of the internal topic, such as `__consumer_offsets`.
+            handler: Called by `write_marker` instead of appending the marker directly.
         """
         self._handlers[topic] = handler
 
@@ -86,7 +87,8 @@ class MarkerWriter:
             transaction_version: The transaction's `transaction.version` level.
 
         Raises:
-            PartitionError: The partition is unavailable. NotLeader is also raised if its coordinator is not ready.
+            PartitionError: The partition is unavailable. For a topic with a registered handler, NotLeader can also mean
+                that the coordinator that owns the topic is not ready.
             StorageError: The marker was rejected or the write failed.
         """
         marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
@@ -167,18 +169,20 @@ class TransactionVerifier:
         self.latency_seconds = Histogram()
         self.failure_count = 0
         self._partitions = partitions
-        self._verify = verify
-        self._is_ending = is_ending
-        self._config = config
+        self._verify_with_coordinator = verify
+        self._is_transaction_ending = is_ending
+        self._get_config = config
         self._sleep = sleep
 
     def needs_verification(self, producer: TransactionalProducer, partition: Partition) -> bool:
-        """Check whether a batch could start a new transaction on a partition.
+        """Check whether a batch could be the first one of a new transaction on a partition.
 
-        A batch can do so even if the log has an open transaction with the same producer epoch. Transaction version 1
-        does not bump the epoch, so after a client upgrades to version 2 its next batch may arrive with that epoch
-        before the marker does. Clients that send AddPartitionsToTxn are not affected, because that request fails until
-        the markers are written.
+        Normally it cannot be if the log has an open transaction with the same producer id and epoch. The exception is a
+        client that has just upgraded from transaction version 1 to 2. Version 1 does not bump the epoch, so the new
+        transaction has the same epoch as the previous one, and its first batch can arrive before the previous
+        transaction's marker.
+
+        Clients that send AddPartitionsToTxn are not affected, because that request fails until the markers are written.
 
         Args:
             producer: The producer of the batch.
@@ -191,7 +195,7 @@ class TransactionVerifier:
             producer.producer_id, producer.producer_epoch
         ) or (
             producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
-            and self._is_ending(producer.transactional_id)
+            and self._is_transaction_ending(producer.transactional_id)
         )
 
     async def verify(
@@ -207,13 +211,13 @@ class TransactionVerifier:
             One result per partition.
         """
         adds_partitions = producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
-        config = self._config()
+        config = self._get_config()
         if not adds_partitions and not config.partition_verification_enable:
             return dict.fromkeys(first_sequences, VERIFICATION_DISABLED)
         retries_left = config.retry_backoff_max_ms // config.retry_backoff_ms if adds_partitions else 0
         while True:
             results = self._start_verification(producer, first_sequences)
-            if adds_partitions and self._is_ending(producer.transactional_id):
+            if adds_partitions and self._is_transaction_ending(producer.transactional_id):
                 if not retries_left:
                     self.failure_count += len(first_sequences)
                     return dict.fromkeys(first_sequences, ErrorCode.CONCURRENT_TRANSACTIONS)
@@ -224,7 +228,7 @@ class TransactionVerifier:
             if not unverified:
                 return results
             started_ms = self._monotonic_ms()
-            codes = await self._verify(
+            codes = await self._verify_with_coordinator(
                 producer.transactional_id,
                 producer.producer_id,
                 producer.producer_epoch,

@@ -1,12 +1,13 @@
 """Client quotas for produce bytes, fetch bytes, request time and controller mutations.
 
-Each request from a client with a quota has a `RequestMeter`. Its throttle time is the maximum over all quota types.
-Units are as in Kafka: bytes per second, percent of one thread, and partitions created or deleted per second.
+Each request from a client with a quota has a `RequestMeter`. A request's throttle time is the maximum over all quota
+types. Units are as in Kafka: bytes per second, percent of one thread, and partitions created or deleted per second.
 
 - Produce records the request size and Fetch the response size. A fetch that exceeds the quota gets an empty response
   and is not recorded. The first fetch after an idle period is always allowed.
 - Request time is the time spent running on the event loop thread, excluding waits.
-- The request time throttle is capped at one quota window. Byte rate throttles are not.
+- Exceeding the request time quota throttles a client for at most one quota window (quota.window.size.seconds). The byte
+  rate quotas have no such cap.
 
 See Kafka's ClientQuotaManager, ClientRequestQuotaManager, ControllerMutationQuotaManager, KafkaApis and
 RequestHandlerHelper.
@@ -34,8 +35,8 @@ NS_PER_PERCENT = 10_000_000
 class ControllerMutationQuota:
     """The controller mutation quota for one request (KIP-599).
 
-    Partitions are recorded one topic at a time, before the change is applied. Request versions that support
-    THROTTLING_QUOTA_EXCEEDED use the strict subclass, and older versions the permissive one.
+    The controller calls `try_record` once per topic, before it creates or deletes the topic's partitions. Request
+    versions that support THROTTLING_QUOTA_EXCEEDED use the strict subclass, and older versions the permissive one.
     """
 
     def __init__(self, sensor: QuotaSensor[TokenBucket], now_ms: Callable[[], int]) -> None:
@@ -43,11 +44,11 @@ class ControllerMutationQuota:
         self._now_ms = now_ms
         self._throttled_until_ms = 0
 
-    def try_record(self, partitions: int) -> bool:
+    def try_record(self, partition_count: int) -> bool:
         """Record a mutation against the quota.
 
         Args:
-            partitions: Number of partitions to be created or deleted.
+            partition_count: Number of partitions to be created or deleted.
 
         Returns:
             False if the mutation must be rejected.
@@ -63,9 +64,9 @@ class ControllerMutationQuota:
 
 
 class StrictMutationQuota(ControllerMutationQuota):
-    """Rejects mutations while the token balance is negative. An accepted mutation may overdraw it."""
+    """Rejects mutations while the token balance is negative. An accepted mutation may make the balance negative."""
 
-    def try_record(self, partitions: int) -> bool:
+    def try_record(self, partition_count: int) -> bool:
         """Record the mutation, or return False if the quota is exhausted."""
         now_ms = self._now_ms()
         bucket, limit = self.sensor.stat, self.sensor.limit
@@ -73,18 +74,18 @@ class StrictMutationQuota(ControllerMutationQuota):
         if bucket.tokens(limit, now_ms) < 0:
             self._throttled_until_ms = now_ms + throttle_ms
             return False
-        bucket.record(partitions, limit, now_ms)
+        bucket.record(partition_count, limit, now_ms)
         return True
 
 
 class PermissiveMutationQuota(ControllerMutationQuota):
     """Accepts all mutations and throttles the client once the quota is exhausted."""
 
-    def try_record(self, partitions: int) -> bool:
+    def try_record(self, partition_count: int) -> bool:
         """Record the mutation and return True."""
         now_ms = self._now_ms()
         bucket, limit = self.sensor.stat, self.sensor.limit
-        bucket.record(partitions, limit, now_ms)
+        bucket.record(partition_count, limit, now_ms)
         throttle_ms = bucket.throttle_ms(limit, now_ms)
         if throttle_ms:
             self._throttled_until_ms = now_ms + throttle_ms
@@ -199,14 +200,14 @@ class RequestMeter:
     __slots__ = (
         "_busy_ns",
         "_client_id",
-        "_is_time_recorded",
         "_mutation_quota",
         "_quotas",
         "_request_bytes",
-        "_resumed_ns",
+        "_request_time_sensor",
+        "_running_since_ns",
+        "_skip_request_time",
         "_throttle_ms",
         "_throttling_sensor",
-        "_time_sensor",
         "_user",
     )
 
@@ -216,12 +217,12 @@ class RequestMeter:
         self._client_id = client_id
         self._request_bytes = request_bytes
         self._busy_ns = 0
-        self._resumed_ns = started_ns
+        self._running_since_ns = started_ns
         self._mutation_quota: ControllerMutationQuota | None = None
         self._throttle_ms = 0
         self._throttling_sensor: QuotaSensor[Any] | None = None  # the sensor that determined _throttle_ms
-        self._is_time_recorded = False  # also True if the request is exempt
-        self._time_sensor: QuotaSensor[Any] | None = None  # the sensor that recorded the request time
+        self._skip_request_time = False  # True if the time is already recorded or the request is exempt
+        self._request_time_sensor: QuotaSensor[Any] | None = None  # the sensor that recorded the request time
 
     # --- called by handlers ---
 
@@ -237,7 +238,7 @@ class RequestMeter:
             sensor.stat.record(self._request_bytes, now_ms)
             self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
         if not expects_response:
-            self.exempt()
+            self.exempt_from_request_quota()
 
     def fetch_limit_bytes(self) -> int:
         """Return the largest fetch size that an otherwise idle client can use without exceeding its quota."""
@@ -246,14 +247,15 @@ class RequestMeter:
             return INT_MAX
         return int(min(sensor.limit * self._quotas.windows.burst_seconds, INT_MAX))
 
-    def try_record_fetch(self, response_bytes: Callable[[], int]) -> bool:
-        """Record a fetch response unless the fetch or request time quota throttles it.
+    def try_record_fetch(self, compute_response_size: Callable[[], int]) -> bool:
+        """Record a fetch response's size, unless the client exceeds its fetch quota or its request time quota.
 
-        The first fetch after an idle period is allowed regardless of size, because a consumer could otherwise never
-        read a batch larger than its burst allowance. Later fetches are throttled correspondingly longer.
+        The first fetch after an idle period is allowed regardless of size. Otherwise a consumer could never read a
+        batch larger than `fetch_limit_bytes()`. The full size is still recorded, so the following fetches are throttled
+        longer.
 
         Args:
-            response_bytes: Computes the response size. Called only if the client has a fetch quota.
+            compute_response_size: Returns the response size in bytes. Called only if the client has a fetch quota.
 
         Returns:
             True if the response may be sent, or False if an empty response must be sent instead.
@@ -262,7 +264,7 @@ class RequestMeter:
         self._record_request_time(now_ms)
         sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, now_ms)
         if sensor is not None:
-            size = response_bytes()
+            size = compute_response_size()
             was_idle = not sensor.stat.per_second(now_ms)
             sensor.stat.record(size, now_ms)
             if not was_idle:
@@ -298,9 +300,9 @@ class RequestMeter:
             return None
         return StrictMutationQuota(sensor, quotas.now_ms) if strict else PermissiveMutationQuota(sensor, quotas.now_ms)
 
-    def exempt(self) -> None:
+    def exempt_from_request_quota(self) -> None:
         """Exempt the request from the request time quota."""
-        self._is_time_recorded = True
+        self._skip_request_time = True
 
     # --- called by the dispatcher ---
 
@@ -314,11 +316,16 @@ class RequestMeter:
             self._throttling_sensor.record_throttle(self._throttle_ms)
         return self._throttle_ms
 
-    def finish(self) -> None:
-        """Record the time spent after the throttle time was computed. It counts against the next request."""
-        if self._time_sensor is not None:
+    def record_remaining_time(self) -> None:
+        """Record the request time spent since the throttle time was computed, mostly on encoding the response.
+
+        It is too late to throttle this request for that time, so it affects the client's next request instead.
+        """
+        if self._request_time_sensor is not None:
             now_ns = self._quotas.monotonic_ns()
-            self._time_sensor.stat.record((now_ns - self._resumed_ns) / NS_PER_PERCENT, now_ns // 1_000_000)
+            self._request_time_sensor.stat.record(
+                (now_ns - self._running_since_ns) / NS_PER_PERCENT, now_ns // 1_000_000
+            )
 
     @coroutine
     def run_timed(self, coro: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
@@ -327,7 +334,7 @@ class RequestMeter:
         Args:
             coro: The handler's coroutine, which must not have been started.
         """
-        now_ns = self._quotas.monotonic_ns
+        monotonic_ns = self._quotas.monotonic_ns
         resume: Callable[[Any], Any] = coro.send
         value: Any = None
         while True:
@@ -335,30 +342,31 @@ class RequestMeter:
                 awaited = resume(value)
             except StopIteration as stop:
                 return stop.value
-            self._busy_ns += now_ns() - self._resumed_ns
+            self._busy_ns += monotonic_ns() - self._running_since_ns
             try:
                 value = yield awaited
                 resume = coro.send
             except BaseException as failure:
                 value = failure
                 resume = coro.throw
-            self._resumed_ns = now_ns()
+            self._running_since_ns = monotonic_ns()
 
     def _record_request_time(self, now_ms: int) -> None:
-        if self._is_time_recorded:
+        if self._skip_request_time:
             return
-        self._is_time_recorded = True
+        self._skip_request_time = True
         quotas = self._quotas
         sensor = quotas.request.get_or_create_sensor(self._user, self._client_id, now_ms)
         if sensor is None:
             return
         now_ns = quotas.monotonic_ns()
-        sensor.stat.record((self._busy_ns + now_ns - self._resumed_ns) / NS_PER_PERCENT, now_ms)
-        self._resumed_ns = now_ns
-        self._time_sensor = sensor
+        sensor.stat.record((self._busy_ns + now_ns - self._running_since_ns) / NS_PER_PERCENT, now_ms)
+        self._running_since_ns = now_ns
+        self._request_time_sensor = sensor
         self._update_throttle(min(sensor.stat.throttle_ms(sensor.limit, now_ms), quotas.windows.size_ms), sensor)
 
     def _update_throttle(self, throttle_ms: int, sensor: QuotaSensor[Any]) -> None:
+        """Keep the longest throttle time seen so far, and the sensor that caused it."""
         if throttle_ms > self._throttle_ms:
             self._throttle_ms = throttle_ms
             self._throttling_sensor = sensor

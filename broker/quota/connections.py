@@ -42,14 +42,14 @@ class ConnectionRateQuotas:
         self._now_ms = now_ms
         self._protected_listener = inter_broker_listener if len(listeners) > 1 else None
         self._listeners = tuple(listeners)
-        self._limits: dict[str, int] = {}  # by listener name; unlimited listeners are omitted
-        self._rates: dict[str, SampledRate] = {}
-        self._quotas: dict[Entity, float] = {}  # IP entities only
+        self._listener_limits: dict[str, int] = {}  # by listener name; unlimited listeners are omitted
+        self._listener_rates: dict[str, SampledRate] = {}
+        self._configured_ip_quotas: dict[Entity, float] = {}  # an entity names an IP address, a host or the default
         self._resolved_hosts: dict[str, str] = {}  # host name -> IP address
         self._quota_by_ip: dict[str, float] = {}
         self._default_ip_quota: float | None = None
-        self._address_rates: dict[str, SampledRate] = {}  # least recently used first
-        self._last_used_ms: dict[str, int] = {}  # by IP address
+        self._rate_by_ip: dict[str, SampledRate] = {}  # least recently used first
+        self._last_used_ms_by_ip: dict[str, int] = {}
         self.throttled_ms: Counter[tuple[str, str]] = Counter()
         """Total throttle time by (listener name, "listener" or "ip")."""
         self.is_active = False
@@ -63,8 +63,10 @@ class ConnectionRateQuotas:
         """
         configured = {BROKER_WIDE: limits.max_connection_creation_rate}
         configured.update((name, limits.for_listener(name).max_connection_creation_rate) for name in self._listeners)
-        self._limits = {name: rate for name, rate in configured.items() if rate != INT_MAX}
-        self._rates = {name: rate for name, rate in self._rates.items() if name in self._limits}
+        self._listener_limits = {name: rate for name, rate in configured.items() if rate != INT_MAX}
+        self._listener_rates = {
+            name: rate for name, rate in self._listener_rates.items() if name in self._listener_limits
+        }
         self._recompute_effective_quotas()
 
     def update_quotas(self, quotas: EntityQuotas) -> tuple[str, ...]:
@@ -76,10 +78,10 @@ class ConnectionRateQuotas:
         Returns:
             Host names that the caller must resolve and pass to `set_resolved_address`.
         """
-        self._quotas = {
+        self._configured_ip_quotas = {
             entity: limit for entity, limit in extract_limits(quotas, CONNECTION_RATE_KEY).items() if entity[0][0] == IP
         }
-        names = [name for ((_, name),) in self._quotas if name is not None]
+        names = [name for ((_, name),) in self._configured_ip_quotas if name is not None]
         self._resolved_hosts = {name: self._resolved_hosts[name] for name in names if name in self._resolved_hosts}
         self._recompute_effective_quotas()
         return tuple(name for name in names if self._lookup_address(name) is None)
@@ -110,7 +112,7 @@ class ConnectionRateQuotas:
         return delay_ms
 
     def record_ip_connection(self, listener: str, host: str) -> int:
-        """Record a connection against its IP quota. A rejected connection is removed from all rates.
+        """Record a connection against its IP quota. If rejected, it counts towards no IP, listener or broker rate.
 
         Args:
             listener: Name of the accepting listener.
@@ -124,53 +126,54 @@ class ConnectionRateQuotas:
         if quota is None:
             return 0
         now_ms = self._now_ms()
-        rate = self._address_rates.pop(address, None)
+        rate = self._rate_by_ip.pop(address, None)
         if rate is None:
             rate = SampledRate(self._windows, now_ms)
-            if len(self._address_rates) >= MAX_SENSORS:
-                self._remove_address_rate(next(iter(self._address_rates)))
-        self._address_rates[address] = rate
-        self._last_used_ms[address] = now_ms
+            if len(self._rate_by_ip) >= MAX_SENSORS:
+                self._remove_ip_rate(next(iter(self._rate_by_ip)))
+        self._rate_by_ip[address] = rate
+        self._last_used_ms_by_ip[address] = now_ms
         rate.record(1, now_ms)
         throttle_ms = min(rate.throttle_ms(quota, now_ms), self._windows.size_ms)
         if throttle_ms:
             rate.record(-1, now_ms)
             for name in self._get_rate_keys(listener):
-                if name in self._rates:
-                    self._rates[name].record(-1, now_ms)
+                if name in self._listener_rates:
+                    self._listener_rates[name].record(-1, now_ms)
             self.throttled_ms[listener, "ip"] += throttle_ms
         return throttle_ms
 
     def expire_idle(self) -> None:
         """Remove the rates of inactive IP addresses."""
         cutoff_ms = self._now_ms() - SENSOR_EXPIRY_MS
-        for address in [address for address, used_ms in self._last_used_ms.items() if used_ms <= cutoff_ms]:
-            self._remove_address_rate(address)
+        for address in [address for address, used_ms in self._last_used_ms_by_ip.items() if used_ms <= cutoff_ms]:
+            self._remove_ip_rate(address)
 
-    def _remove_address_rate(self, address: str) -> None:
-        del self._address_rates[address]
-        del self._last_used_ms[address]
+    def _remove_ip_rate(self, address: str) -> None:
+        del self._rate_by_ip[address]
+        del self._last_used_ms_by_ip[address]
 
     def _get_rate_keys(self, listener: str) -> tuple[str, ...]:
+        """Return the keys of the limits that apply to a listener: its name and, unless it is exempt, BROKER_WIDE."""
         return (listener,) if listener == self._protected_listener else (BROKER_WIDE, listener)
 
-    def _record_and_get_throttle_ms(self, name: str, now_ms: int) -> int:
-        limit = self._limits.get(name)
+    def _record_and_get_throttle_ms(self, rate_key: str, now_ms: int) -> int:
+        limit = self._listener_limits.get(rate_key)
         if limit is None:
             return 0
-        rate = self._rates.get(name)
+        rate = self._listener_rates.get(rate_key)
         if rate is None:
-            rate = self._rates[name] = SampledRate(self._windows, now_ms)
+            rate = self._listener_rates[rate_key] = SampledRate(self._windows, now_ms)
         rate.record(1, now_ms)
         return min(rate.throttle_ms(limit, now_ms), self._windows.size_ms)
 
     def _recompute_effective_quotas(self) -> None:
         """Rebuild the derived state after limits, quotas or resolved addresses change."""
-        limits: Mapping[str | None, float] = {name: limit for ((_, name),), limit in self._quotas.items()}
+        limits: Mapping[str | None, float] = {name: limit for ((_, name),), limit in self._configured_ip_quotas.items()}
         self._default_ip_quota = limits.get(None)
         resolved = ((self._lookup_address(name), limit) for name, limit in limits.items() if name is not None)
         self._quota_by_ip = {address: limit for address, limit in resolved if address is not None}
-        self.is_active = bool(self._limits or self._quotas)
+        self.is_active = bool(self._listener_limits or self._configured_ip_quotas)
 
     def _lookup_address(self, name: str) -> str | None:
         return _normalize_ip(name) or self._resolved_hosts.get(name)

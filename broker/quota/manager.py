@@ -4,8 +4,8 @@ The most specific configured quota applies. A user quota is shared by all of the
 by all users with that id. A (user, client id) quota is tracked per pair. A default quota is not shared: each matching
 entity gets the full amount. A client without a client id matches only user quotas.
 
-Only clients with a quota have a sensor. Sensors expire after an hour of inactivity. Because clients choose their own
-ids, the number of sensors is bounded by LRU eviction.
+A sensor tracks the recent usage of the clients that share a quota. Sensors expire after an hour of inactivity. A client
+can make up any number of client ids, so the number of sensors is limited and the least recently used one is evicted.
 
 See KIP-55 and Kafka's ClientQuotaManager.DefaultQuotaCallback.
 """
@@ -28,12 +28,15 @@ SENSOR_EXPIRY_MS = 3_600_000
 MAX_SENSORS = 20_000
 MAX_CACHED_CLIENTS = 20_000
 MAX_CACHED_NAME_LENGTH = 256
-"""Lookups for longer names are not cached, because a client id can have about 32,000 characters."""
+"""Quota lookups are not cached for longer user names and client ids. A client id can be up to 32 KiB long."""
 MAX_TOTAL_KEY_LENGTH = 8_000_000
-"""Limit on the characters in all sensor keys of one manager, enforced by LRU eviction."""
+"""Limit on the total length of the user names and client ids in one manager's sensor keys.
+
+If the limit is exceeded, the least recently used sensors are evicted.
+"""
 
 
-class QuotaKey(NamedTuple):
+class SensorKey(NamedTuple):
     """Identifies the clients that share a sensor. A field is empty if the quota does not depend on it."""
 
     user: str
@@ -44,7 +47,7 @@ class Quota(NamedTuple):
     """The quota that applies to a client."""
 
     limit: float
-    key: QuotaKey
+    sensor_key: SensorKey
 
 
 def resolve_quota(limits: Mapping[Entity, float], user: str, client_id: str) -> Quota | None:
@@ -53,7 +56,7 @@ def resolve_quota(limits: Mapping[Entity, float], user: str, client_id: str) -> 
         limit = limits.get(entity)
         if limit is not None:
             types = [entity_type for entity_type, _ in entity]
-            return Quota(limit, QuotaKey(user if USER in types else "", client_id if CLIENT_ID in types else ""))
+            return Quota(limit, SensorKey(user if USER in types else "", client_id if CLIENT_ID in types else ""))
     return None
 
 
@@ -75,9 +78,9 @@ def _list_candidate_entities(user: str, client_id: str) -> tuple[Entity, ...]:
     )
 
 
-def extract_limits(quotas: EntityQuotas, key: str) -> dict[Entity, float]:
-    """Return each entity's value for the quota config `key`."""
-    return {entity: values[key] for entity, values in quotas.items() if key in values}
+def extract_limits(quotas: EntityQuotas, config_key: str) -> dict[Entity, float]:
+    """Return each entity's value for one quota config, such as "producer_byte_rate"."""
+    return {entity: values[config_key] for entity, values in quotas.items() if config_key in values}
 
 
 class QuotaStat(Protocol):
@@ -105,7 +108,7 @@ class QuotaSensor(Generic[StatT]):
 
     def __init__(self, stat: StatT, now_ms: int) -> None:
         self.stat = stat
-        self.limit = 0.0  # refreshed on every lookup
+        self.limit = 0.0  # the current quota; set by get_or_create_sensor
         self.last_used_ms = now_ms
         self.throttled_ms = 0
         self.throttled_count = 0
@@ -120,20 +123,20 @@ class ClientQuotaManager(Generic[StatT]):
     """The limits and sensors for one quota type.
 
     Args:
-        key: Quota config key, such as "producer_byte_rate".
+        config_key: Quota config key, such as "producer_byte_rate".
         name: Quota type name, such as "produce".
         stat_factory: Creates a usage statistic from the limit and the current time in milliseconds.
     """
 
-    def __init__(self, key: str, name: str, stat_factory: Callable[[float, int], StatT]) -> None:
+    def __init__(self, config_key: str, name: str, stat_factory: Callable[[float, int], StatT]) -> None:
 
-        self.key = key
+        self.config_key = config_key
         self.name = name
         self._stat_factory = stat_factory
         self._limits: dict[Entity, float] = {}
         # Results of `resolve_quota`, cleared when the limits change.
         self._quota_cache: dict[tuple[str, str], Quota | None] = {}
-        self._sensors: dict[QuotaKey, QuotaSensor[StatT]] = {}  # least recently used first
+        self._sensors: dict[SensorKey, QuotaSensor[StatT]] = {}  # least recently used first
         self._total_key_length = 0
 
     @property
@@ -146,7 +149,7 @@ class ClientQuotaManager(Generic[StatT]):
         """Number of active sensors."""
         return len(self._sensors)
 
-    def most_throttled(self, max_count: int) -> list[tuple[QuotaKey, QuotaSensor[StatT]]]:
+    def most_throttled(self, max_count: int) -> list[tuple[SensorKey, QuotaSensor[StatT]]]:
         """Return up to `max_count` (key, sensor) pairs in descending order of total throttle time.
 
         Args:
@@ -156,7 +159,7 @@ class ClientQuotaManager(Generic[StatT]):
 
     def update_quotas(self, quotas: EntityQuotas) -> None:
         """Replace the limits. Recorded usage is retained unless no limits remain."""
-        limits = extract_limits(quotas, self.key)
+        limits = extract_limits(quotas, self.config_key)
         if limits != self._limits:
             self._limits = limits
             self._quota_cache.clear()
@@ -179,31 +182,32 @@ class ClientQuotaManager(Generic[StatT]):
         quota = self.get_quota(user, client_id)
         if quota is None:
             return None
-        sensor = self._sensors.pop(quota.key, None)
+        sensor = self._sensors.pop(quota.sensor_key, None)
         if sensor is None:
             sensor = QuotaSensor(self._stat_factory(quota.limit, now_ms), now_ms)
-            self._reserve_capacity(quota.key)
-        self._sensors[quota.key] = sensor
+            self._reserve_capacity(quota.sensor_key)
+        self._sensors[quota.sensor_key] = sensor
         sensor.limit = quota.limit
         sensor.last_used_ms = now_ms
         return sensor
 
     def expire_idle(self, now_ms: int) -> None:
         """Remove sensors that have been inactive for an hour."""
-        idle = []
+        idle_keys = []
         for key, sensor in self._sensors.items():
             if now_ms - sensor.last_used_ms < SENSOR_EXPIRY_MS:
                 break
-            idle.append(key)
-        for key in idle:
+            idle_keys.append(key)
+        for key in idle_keys:
             self._remove_sensor(key)
 
-    def _reserve_capacity(self, key: QuotaKey) -> None:
+    def _reserve_capacity(self, key: SensorKey) -> None:
+        """Account for a new sensor's key, and evict the least recently used sensors until the new one fits."""
         self._total_key_length += _key_length(key)
         while self._sensors and (len(self._sensors) >= MAX_SENSORS or self._total_key_length > MAX_TOTAL_KEY_LENGTH):
             self._remove_sensor(next(iter(self._sensors)))
 
-    def _remove_sensor(self, key: QuotaKey) -> None:
+    def _remove_sensor(self, key: SensorKey) -> None:
         del self._sensors[key]
         self._total_key_length -= _key_length(key)
 
@@ -216,5 +220,5 @@ class ClientQuotaManager(Generic[StatT]):
         return quota
 
 
-def _key_length(key: QuotaKey) -> int:
+def _key_length(key: SensorKey) -> int:
     return len(key.user) + len(key.client_id)

@@ -22,30 +22,32 @@ class QuotaWindows(NamedTuple):
 
     @property
     def span_ms(self) -> int:
-        """How long a window is retained after its last event."""
+        """The total length of all windows. A window expires this long after its last event."""
         return self.num_samples * self.size_ms
 
     @property
     def burst_seconds(self) -> float:
-        """The largest burst that an idle client can use without being throttled, in seconds of quota."""
+        """How many seconds' worth of its quota an idle client can use in one burst without being throttled."""
         return (self.num_samples - 1) * self.size_ms / 1000
 
 
 class SampledRate:
-    """A rate computed as the sum of the unexpired windows divided by the time that they span.
+    """A rate computed as the usage in all unexpired windows, divided by the time since the oldest one began.
 
-    A window starts with the first event after the previous window ends, and expires `span_ms` after its last event. One
-    extra window is retained because the oldest one overlaps the span. A new rate is padded with empty windows, so that
-    an initial burst is not mistaken for a high sustained rate.
+    A window starts with the first event after the previous window ends, and expires `span_ms` after its last event. Up
+    to `num_samples` + 1 windows are kept, because the oldest may not have expired yet when a new one starts.
+
+    The divisor is at least the length of `num_samples` - 1 windows. Otherwise a new client's first burst would be
+    mistaken for a high sustained rate.
     """
 
     __slots__ = (
         "_current_index",
-        "_expiry_ms",
         "_last_event_times_ms",
+        "_next_expiry_ms",
         "_oldest_start_ms",
         "_start_times_ms",
-        "_values",
+        "_window_sums",
         "_windows",
         "total",
     )
@@ -55,18 +57,18 @@ class SampledRate:
         # Ring buffer of windows: start time, last event time and sum.
         self._start_times_ms = [now_ms]
         self._last_event_times_ms = [now_ms]
-        self._values = [0.0]
+        self._window_sums = [0.0]
         self._current_index = 0
         # Cached aggregates of the ring buffer. They are recomputed only when a window begins or expires.
         self.total = 0.0
         self._oldest_start_ms = now_ms
-        self._expiry_ms = now_ms + windows.span_ms  # no window expires before this time
+        self._next_expiry_ms = now_ms + windows.span_ms  # no window expires before this time
 
     def record(self, amount: float, now_ms: int) -> None:
         """Record usage. A negative amount reverses an earlier call."""
         if now_ms - self._start_times_ms[self._current_index] >= self._windows.size_ms:
             self._begin_window(now_ms)
-        self._values[self._current_index] += amount
+        self._window_sums[self._current_index] += amount
         self._last_event_times_ms[self._current_index] = now_ms
         self.total += amount
 
@@ -76,12 +78,12 @@ class SampledRate:
 
     def per_second(self, now_ms: int) -> float:
         """Return the current rate per second."""
-        span_ms = self.measurement_span_ms(now_ms)
-        return self.total * 1000 / span_ms
+        measurement_span_ms = self.measurement_span_ms(now_ms)
+        return self.total * 1000 / measurement_span_ms
 
     def measurement_span_ms(self, now_ms: int) -> int:
         """Return the duration over which the rate is computed."""
-        if now_ms >= self._expiry_ms:
+        if now_ms >= self._next_expiry_ms:
             self._purge_expired_windows(now_ms)
         windows = self._windows
         elapsed_ms = now_ms - self._oldest_start_ms
@@ -104,7 +106,7 @@ class SampledRate:
         if self._current_index == len(self._start_times_ms):
             self._start_times_ms.append(now_ms)
             self._last_event_times_ms.append(now_ms)
-            self._values.append(0.0)
+            self._window_sums.append(0.0)
         else:
             self._reset_window(self._current_index, now_ms)
         self._recompute_aggregates()
@@ -119,12 +121,12 @@ class SampledRate:
 
     def _reset_window(self, index: int, now_ms: int) -> None:
         self._start_times_ms[index] = self._last_event_times_ms[index] = now_ms
-        self._values[index] = 0.0
+        self._window_sums[index] = 0.0
 
     def _recompute_aggregates(self) -> None:
-        self.total = sum(self._values)
+        self.total = sum(self._window_sums)
         self._oldest_start_ms = min(self._start_times_ms)
-        self._expiry_ms = min(self._last_event_times_ms) + self._windows.span_ms
+        self._next_expiry_ms = min(self._last_event_times_ms) + self._windows.span_ms
 
 
 class TokenBucket:

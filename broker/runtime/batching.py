@@ -13,7 +13,7 @@ R = TypeVar("R")
 
 
 class CoalescingJob:
-    """Serializes the runs of a job and coalesces concurrent requests.
+    """Runs a job one run at a time, and lets concurrent callers share a run.
 
     A run in progress may have missed a caller's changes, so all callers that arrive during it share the next run.
 
@@ -40,7 +40,7 @@ class CoalescingJob:
 
 
 class BatchingJob(Generic[T, R]):
-    """Serializes the runs of a job and batches the items submitted meanwhile into the next run.
+    """Runs a job on one batch of items at a time. Items submitted during a run form the next batch.
 
     Cancelling a caller withdraws its item if no run has taken it yet, and never affects other callers.
 

@@ -12,7 +12,7 @@ LATENCY_BOUNDS_SECONDS = (
     *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
     *(5.0, 10.0, 30.0),
 )
-"""Covers everything from a Produce request (12 us) to a long poll (500 ms)."""
+"""Bucket bounds for latencies, from a fast Produce request (12 µs) to a long poll of 30 s."""
 
 
 DELIVERY_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
@@ -68,10 +68,10 @@ class Histogram:
 class DelayedRequestStats:
     """Latency breakdown for one API's delayed requests."""
 
-    __slots__ = ("local_time", "total", "wait_time")
+    __slots__ = ("local_time", "total_time", "wait_time")
 
     def __init__(self) -> None:
-        self.total = Histogram()
+        self.total_time = Histogram()
         self.local_time = Histogram()  # processing time before the delay
         self.wait_time = Histogram()  # from the start of the delay to the response
 
@@ -79,15 +79,15 @@ class DelayedRequestStats:
 class RequestStats:
     """Request statistics for one API."""
 
-    __slots__ = ("delayed", "errors", "failed", "latency", "malformed", "received_bytes")
+    __slots__ = ("delayed", "errors", "failed_count", "latency", "malformed_count", "received_bytes")
 
     def __init__(self) -> None:
         self.latency = Histogram()
         self.delayed: DelayedRequestStats | None = None  # created for the first delayed request
         self.errors: dict[int, int] = {}  # counts by error code; a response can contain several
         self.received_bytes = 0
-        self.failed = 0
-        self.malformed = 0
+        self.failed_count = 0
+        self.malformed_count = 0
 
     def count_errors(self, codes: list[int]) -> None:
         """Count the error codes in a response.
@@ -111,7 +111,7 @@ class RequestStats:
             delayed = self.delayed = DelayedRequestStats()
         delayed.local_time.observe(local_seconds)
         delayed.wait_time.observe(wait_seconds)
-        delayed.total.observe(local_seconds + wait_seconds)
+        delayed.total_time.observe(local_seconds + wait_seconds)
         self.latency.observe(local_seconds + wait_seconds)
 
 
@@ -158,18 +158,19 @@ class TopicStats:
 class ScrapeStats:
     """The cost of metrics scrapes."""
 
-    __slots__ = ("busy_ns", "longest_slice_ns", "seconds")
+    __slots__ = ("busy_ns", "duration_seconds", "longest_slice_ns")
 
     def __init__(self) -> None:
-        self.seconds = Histogram()
+        self.duration_seconds = Histogram()
         self.busy_ns = 0
         self.longest_slice_ns = 0  # longest time for which the last scrape blocked the event loop
 
 
 class DeliveryStats:
-    """Statistics of topics with `delivery.mode=scheduled`, which hide each batch until its timestamp is due.
+    """Statistics of topics with `delivery.mode=scheduled`, which hide each batch until its due time.
 
-    `lateness` is the time in seconds from a batch becoming due to its becoming visible to consumers.
+    The due time is derived from the batch's timestamp. `lateness` is the time in seconds from the due time until the
+    batch becomes visible to consumers.
     """
 
     __slots__ = ("lateness", "wakeups")

@@ -35,7 +35,8 @@ def log_ready(
 ) -> None:
     """Log that startup is complete.
 
-    The first line contains the messages of several Apache Kafka versions that test frameworks wait for.
+    Test frameworks detect readiness by matching Kafka's startup message. That message varies by Kafka version, so the
+    two log lines include each variant.
 
     Args:
         config: Static broker config.
@@ -72,21 +73,21 @@ class Lifecycle:
 
     def __init__(self, steps: tuple[LifecycleStep, ...]) -> None:
         self._steps = steps
-        self._started: list[LifecycleStep] = []
-        self.current = "not started"
+        self._started_steps: list[LifecycleStep] = []
+        self.current_phase = "not started"
 
     async def start(self) -> None:
         """Start every step. If one raises, stop the completed steps and re-raise."""
         for step in self._steps:
-            self.current = step.name
+            self.current_phase = step.name
             try:
                 await step.start()
             except BaseException as failure:
                 failure.add_note(f"in startup step {step.name!r}")
                 await self.stop()
                 raise
-            self._started.append(step)
-        self.current = "running"
+            self._started_steps.append(step)
+        self.current_phase = "running"
 
     async def stop(self) -> bool:
         """Stop the started steps in reverse order, logging any failures.
@@ -95,9 +96,9 @@ class Lifecycle:
             True if every step stopped cleanly.
         """
         clean = True
-        while self._started:
-            step = self._started.pop()
-            self.current = f"stopping {step.name}"
+        while self._started_steps:
+            step = self._started_steps.pop()
+            self.current_phase = f"stopping {step.name}"
             try:
                 await step.stop()
             except Exception as failure:
@@ -108,5 +109,5 @@ class Lifecycle:
                     failure,
                     exc_info=exc_info_if_unexpected(failure),
                 )
-        self.current = "stopped"
+        self.current_phase = "stopped"
         return clean

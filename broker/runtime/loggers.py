@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import NamedTuple, TextIO
 
-ROOT = "root"
+ROOT_LOGGER_NAME = "root"
 LEVELS = {
     "DEBUG": logging.DEBUG,
     "ERROR": logging.ERROR,
@@ -22,16 +22,16 @@ LEVELS = {
 }
 
 _STARTUP_LEVELS = {**LEVELS, "ALL": logging.NOTSET + 1, "OFF": logging.CRITICAL + 1}
-"""Adds the two Log4j levels that cannot be set at runtime."""
+"""The levels that the static config accepts. ALL and OFF cannot be set at runtime."""
 PACKAGE = "odradek"
 """The root of the broker's logger names. Other names, such as Java classes in a Kafka config, are ignored."""
 SUBPACKAGES = ("broker", "config", "protocol", "storage")
-"""The static config may name these without the "odradek." prefix."""
+"""The static config may omit the "odradek." prefix for loggers in these packages, e.g. `storage.log`."""
 
 CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
 """Translation table for control characters that terminals or log collectors would interpret."""
 
-MAX_RECENT_LINES = 50
+MAX_RECENT_ENTRIES = 50
 MAX_TEXT_LENGTH = 500
 
 
@@ -66,13 +66,13 @@ def set_initial_levels(levels: Iterable[tuple[str, str]]) -> None:
         package = name.partition(".")[0]
         if package in SUBPACKAGES:
             _get_logger(f"{PACKAGE}.{name}").setLevel(_STARTUP_LEVELS[level])
-        elif name == ROOT or package == PACKAGE:
+        elif name == ROOT_LOGGER_NAME or package == PACKAGE:
             _get_logger(name).setLevel(_STARTUP_LEVELS[level])
 
 
 def get_levels() -> dict[str, str]:
     """Return the effective level name of every logger, including package loggers."""
-    names = [ROOT, *logging.root.manager.loggerDict]
+    names = [ROOT_LOGGER_NAME, *logging.root.manager.loggerDict]
     return {name: _level_name(_get_logger(name).getEffectiveLevel()) for name in names}
 
 
@@ -82,7 +82,7 @@ def exists(name: str) -> bool:
     Args:
         name: Full logger name, or "root".
     """
-    return name == ROOT or name in logging.root.manager.loggerDict
+    return name == ROOT_LOGGER_NAME or name in logging.root.manager.loggerDict
 
 
 def set_level(name: str, level: str) -> None:
@@ -105,7 +105,7 @@ def unset_level(name: str) -> None:
 
 
 def _get_logger(name: str) -> logging.Logger:
-    return logging.getLogger(None if name == ROOT else name)
+    return logging.getLogger(None if name == ROOT_LOGGER_NAME else name)
 
 
 def _level_name(level: int) -> str:
@@ -132,7 +132,7 @@ class RecentLogHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
-        self._lines: deque[RecentLogEntry] = deque(maxlen=MAX_RECENT_LINES)
+        self._entries: deque[RecentLogEntry] = deque(maxlen=MAX_RECENT_ENTRIES)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Buffer a record. Called from any thread, under the handler's lock."""
@@ -142,14 +142,14 @@ class RecentLogHandler(logging.Handler):
             self.handleError(record)
             return
         text = text[:MAX_TEXT_LENGTH].translate(CONTROL_CHAR_ESCAPES)
-        line = RecentLogEntry(int(record.created * 1000), record.levelname, record.name, text)
-        if self._lines and self._lines[-1].is_repeat_of(line):
-            line = line._replace(times=self._lines.pop().times + 1)
-        self._lines.append(line)
+        entry = RecentLogEntry(int(record.created * 1000), record.levelname, record.name, text)
+        if self._entries and self._entries[-1].is_repeat_of(entry):
+            entry = entry._replace(times=self._entries.pop().times + 1)
+        self._entries.append(entry)
 
     def newest_first(self) -> tuple[RecentLogEntry, ...]:
         """Return the buffered entries, newest first."""
-        return tuple(reversed(self._lines.copy()))
+        return tuple(reversed(self._entries.copy()))
 
     def open(self) -> None:
         """Attach to the broker's loggers only, so that a host application's messages are not captured."""

@@ -15,7 +15,7 @@ from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.tasks import TaskOwner
 
 ITEMS_PER_YIELD = 64
-"""Number of items that metrics collection processes between checks of its time slice."""
+"""Number of items after which a metrics generator yields, so that its caller can check the time slice."""
 
 TIME_SLICE_NS = 1_000_000
 """How long a loop over many items may block the event loop before it yields."""
@@ -33,13 +33,13 @@ class TimeSlice:
 
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self._monotonic_ns = monotonic_ns
-        self._count = 0
+        self._item_count = 0
         self._deadline_ns = monotonic_ns() + TIME_SLICE_NS
 
-    async def tick(self) -> None:
+    async def count_item_and_maybe_yield(self) -> None:
         """Count one cheap item, and call `maybe_yield` every ITEMS_PER_CLOCK_CHECK items."""
-        self._count += 1
-        if self._count % ITEMS_PER_CLOCK_CHECK == 0:
+        self._item_count += 1
+        if self._item_count % ITEMS_PER_CLOCK_CHECK == 0:
             await self.maybe_yield()
 
     async def maybe_yield(self) -> None:

@@ -107,10 +107,11 @@ def start_inline(coro: Coroutine[Any, Any, Any]) -> tuple[bool, Any]:
         awaited = coro.send(None)
     except StopIteration as stop:
         return True, stop.value
-    return False, _continue(coro, awaited)
+    return False, _resume_as_coroutine(coro, awaited)
 
 
-async def _continue(coro: Coroutine[Any, Any, Any], awaited: Any) -> Any:
+async def _resume_as_coroutine(coro: Coroutine[Any, Any, Any], awaited: Any) -> Any:
+    """Wrap the `_resume` generator in a native coroutine, which asyncio can run as a task."""
     return await _resume(coro, awaited)
 
 

@@ -10,13 +10,18 @@ import logging
 from contextlib import nullcontext
 from functools import partial
 
-from odradek.broker.api.controller_listener import build_controller_table
+from odradek.broker.api.controller_listener import build_controller_handler_table
 from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.metadata.controller.brokers import build_registration
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
-from odradek.broker.metadata.loader import METADATA_LOG, build_snapshot_policy, build_topic_policy, open_metadata_log
+from odradek.broker.metadata.loader import (
+    METADATA_LOG_KIND,
+    build_snapshot_policy,
+    build_topic_policy,
+    open_metadata_log,
+)
 from odradek.broker.metadata.publishers import MetadataChangeLogger
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.server import MonitoringServer
@@ -36,7 +41,10 @@ from odradek.storage.errors import StorageFailure
 logger = logging.getLogger(__name__)
 
 METADATA_MAINTENANCE_INTERVAL_MS = 60_000
-"""Interval between metadata retention checks, as in Kafka. The snapshot interval is used if it is shorter."""
+"""Interval between checks for due metadata snapshots and retention, as in Kafka.
+
+`metadata.log.max.snapshot.interval.ms` is used instead if it is shorter.
+"""
 DRAIN_TIMEOUT_FRACTION = 0.5
 """Fraction of the shutdown timeout for draining connections. The rest is for flushing acknowledged data."""
 
@@ -54,10 +62,10 @@ class Broker:
 
     def __init__(self, resolver: ConfigResolver, open_files_limit: int, gc_guard: GcGuard = nullcontext) -> None:
         self._gc_guard = gc_guard
-        self._shutdown_requested: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._shutdown_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._exit_status = 0
         self.listeners: tuple[ListenerConfig, ...] = ()  # set when their ports are bound
-        self._runtime = runtime = RuntimeStage(resolver=resolver)
+        self._runtime = runtime = RuntimeStage(static_resolver=resolver)
         self._storage = storage = StorageStage(
             runtime=runtime, open_files_limit=open_files_limit, on_fatal_error=self._on_fatal_error
         )
@@ -69,7 +77,7 @@ class Broker:
             recovery=storage.recovery,
             socket_server=self._network.socket_server,
             log_dir_moves=self._maintenance.log_dir_moves,
-            metrics=build_metrics_config(resolver),
+            metrics_config=build_metrics_config(resolver),
         )
         self._fetch_api: FetchApi
         self._coordinators: CoordinatorStage | None = None
@@ -79,16 +87,16 @@ class Broker:
     def _lifecycle_steps(self) -> tuple[LifecycleStep, ...]:
         return (
             # 1. Start HTTP first, so that health probes can report liveness and startup progress.
-            LifecycleStep("http", self._open_http, self._close_http),
+            LifecycleStep("http", self._open_http, self._close_http_and_executors),
             # 2. Lock the directories before reading from them.
             LifecycleStep("log directories", self._storage.lock_dirs, self._close_logs),
             # 3. Fail on a port conflict before a potentially long recovery.
-            LifecycleStep("ports", self._bind, self._unbind),
+            LifecycleStep("ports", self._bind_ports, self._unbind_ports),
             # 4. Load the metadata before the partition logs, which need their topic configs.
             LifecycleStep("metadata log", self._load_metadata, self._close_metadata),
             # 5. Recover the logs before becoming their leader.
             LifecycleStep("log recovery", self._storage.load_logs, noop),
-            # 6. Publish the image, which defines the partitions and their leaders.
+            # 6. Publish the metadata image, which defines the partitions and their leaders.
             LifecycleStep("cluster metadata", self._start_controller, self._stop_tasks),
             # 7. Coordinators load their state from partitions.
             LifecycleStep("coordinators", self._start_coordinators, self._stop_coordinators),
@@ -117,7 +125,7 @@ class Broker:
 
     async def wait_for_shutdown_request(self) -> None:
         """Wait until shutdown is requested or a fatal error occurs."""
-        reason = await asyncio.shield(self._shutdown_requested)
+        reason = await asyncio.shield(self._shutdown_reason)
         logger.log(logging.ERROR if self._exit_status else logging.INFO, "stopping reason=%s", reason)
 
     def request_shutdown(self, reason: str) -> bool:
@@ -129,9 +137,9 @@ class Broker:
         Returns:
             False if shutdown had already been requested.
         """
-        if self._shutdown_requested.done():
+        if self._shutdown_reason.done():
             return False
-        self._shutdown_requested.set_result(reason)
+        self._shutdown_reason.set_result(reason)
         return True
 
     async def stop(self) -> int:
@@ -148,7 +156,7 @@ class Broker:
             async with asyncio.timeout(timeout_ms / 1000):
                 clean = await self.lifecycle.stop()
         except TimeoutError:
-            logger.error("shutdown timed out step=%r timeout_ms=%d", self.lifecycle.current, timeout_ms)
+            logger.error("shutdown timed out step=%r timeout_ms=%d", self.lifecycle.current_phase, timeout_ms)
             raise
         status = self._exit_status if clean else 1
         logger.info("stopped status=%d", status)
@@ -168,7 +176,7 @@ class Broker:
     def _on_metadata_failure(self, failure: BaseException) -> None:
         """Shut down, because without its metadata log the broker could only serve stale metadata."""
         if isinstance(failure, StorageFailure):
-            self._storage.log_dir_reporter.fail(self._storage.metadata_dir, failure)
+            self._storage.log_dir_reporter.fail_log_dir(self._storage.metadata_dir, failure)
         self._on_fatal_error(f"the cluster metadata failed: {failure}")
 
     # --- startup and shutdown steps ---
@@ -196,14 +204,18 @@ class Broker:
             client_metrics=network.client_metrics,
             client_quotas=network.quotas.clients,
             connection_quotas=network.quotas.connections,
-            coordinators=lambda: self._coordinators,
+            get_coordinators=lambda: self._coordinators,
         )
         self._monitoring = MonitoringServer(
-            components, runtime.executors, runtime.scheduler, lambda: self._config_publisher.metrics, self._gc_guard
+            components,
+            runtime.executors,
+            runtime.scheduler,
+            lambda: self._config_publisher.metrics_config,
+            self._gc_guard,
         )
         await self._monitoring.open()
 
-    async def _close_http(self) -> None:
+    async def _close_http_and_executors(self) -> None:
         await self._monitoring.close()
         self._runtime.executors.close()
 
@@ -214,10 +226,10 @@ class Broker:
             self._storage.metadata_dir.mark_clean_shutdown(-1)
             self._storage.metadata_dir.release()
 
-    async def _bind(self) -> None:
+    async def _bind_ports(self) -> None:
         self.listeners = self._network.socket_server.bind()
 
-    async def _unbind(self) -> None:
+    async def _unbind_ports(self) -> None:
         self._network.socket_server.stop_accepting()
 
     async def _load_metadata(self) -> None:
@@ -230,12 +242,12 @@ class Broker:
             cluster_id=storage.cluster_id,
             config=runtime.config,
             stats=storage.logs.stats,
-            has_logs=storage.logs.has_logs,
+            has_partition_logs=storage.logs.has_logs,
         )
         runtime.controller = Controller(
             log=log,
             topic_policy=build_topic_policy(
-                runtime.resolver,
+                runtime.static_resolver,
                 runtime.config,
                 runtime.dynamic_config.resolver,
                 self._config_publisher.accepts_replicas,
@@ -247,7 +259,7 @@ class Broker:
             tasks=TaskOwner("controller", self._on_metadata_failure),
         )
         storage.log_dir_reporter.attach(storage.partitions, runtime.controller)
-        storage.metadata_dir.mark_loaded(METADATA_LOG)
+        storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
         try:
             runtime.controller.load()
             self._config_publisher.apply(runtime.image())
@@ -258,7 +270,7 @@ class Broker:
 
     async def _start_controller(self) -> None:
         runtime, storage = self._runtime, self._storage
-        runtime.controller.subscribe(storage.partitions.publish, storage.prepare_logs)
+        runtime.controller.subscribe(storage.partitions.publish, storage.create_new_logs)
         runtime.controller.subscribe(self._config_publisher.publish)
         runtime.controller.subscribe(self._network.quotas.publish)
         runtime.controller.subscribe(self._maintenance.cleaner.publish)
@@ -330,7 +342,7 @@ class Broker:
             quotas=network.quotas.clients,
             monotonic_ns=runtime.clock.monotonic_ns,
         )
-        controller_routes = build_controller_table(routes, runtime.image, runtime.config.node_id)
+        controller_routes = build_controller_handler_table(routes, runtime.image, runtime.config.node_id)
         network.socket_server.open(
             create_dispatcher(routes),
             create_dispatcher(controller_routes) if network.socket_server.controller_listeners else None,

@@ -29,7 +29,7 @@ from odradek.config.builders import (
 )
 
 COORDINATOR_EXECUTOR = "coordinators"
-"""Executor that matches regexes against topics and transactional ids, and computes large group assignments."""
+"""Name of the thread pool for large group assignments and for regex matching in the coordinators."""
 
 
 class CoordinatorStage:
@@ -39,7 +39,7 @@ class CoordinatorStage:
         controller = runtime.controller
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
         self._controller = controller
-        self.markers = MarkerWriter(partitions)
+        self.marker_writer = MarkerWriter(partitions)
         internal_topics = InternalTopicCreator(
             lambda name: name in controller.image.topics_by_name, lambda name: controller.auto_create_topics([name])
         )
@@ -49,11 +49,11 @@ class CoordinatorStage:
             log=InternalTopicLog(TRANSACTION_STATE_TOPIC, partitions, runtime.executors.run_io),
             tasks=runtime.tasks,
             time_source=runtime.scheduler,
-            config=build_transaction_config(runtime.resolver),
+            config=build_transaction_config(runtime.static_resolver),
             internal_topics=internal_topics,
             producer_ids=self.producer_ids,
             markers=TransactionMarkerSender(
-                self.markers.write_marker,
+                self.marker_writer.write_marker,
                 lambda tp: controller.image.partition(tp) is not None,
                 lookup_error_code,
                 runtime.scheduler,
@@ -75,7 +75,7 @@ class CoordinatorStage:
             log=InternalTopicLog(GROUP_METADATA_TOPIC, partitions, runtime.executors.run_io),
             tasks=runtime.tasks,
             time_source=runtime.scheduler,
-            config=build_group_coordinator_config(runtime.resolver),
+            config=build_group_coordinator_config(runtime.static_resolver),
             internal_topics=internal_topics,
             verifier=self.verifier,
             now_ms=runtime.clock.now_ms,
@@ -85,7 +85,7 @@ class CoordinatorStage:
             consumer_config=DynamicConfigView(runtime.dynamic_config, runtime.image, build_consumer_group_config),
             run_in_executor=run_in_executor,
         )
-        self.markers.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
+        self.marker_writer.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
 
     @property
     def image(self) -> MetadataImage:

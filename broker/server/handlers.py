@@ -83,13 +83,13 @@ def build_routes(
         TransactionAdminApi(transactions),
         FindCoordinatorApi(groups, transactions, config.node_id),
         ClassicGroupApi(groups),
-        ConsumerGroupApi(groups, build_group_coordinator_config(runtime.resolver), image),
+        ConsumerGroupApi(groups, build_group_coordinator_config(runtime.static_resolver), image),
         GroupOffsetsApi(groups, image),
         TxnOffsetCommitApi(groups, image),
         OffsetDeleteApi(groups, image),
         GroupAdminApi(groups),
-        PartitionTransactionsApi(partitions, coordinators.markers),
-        ApiVersionsApi(lambda: table, image),
+        PartitionTransactionsApi(partitions, coordinators.marker_writer),
+        ApiVersionsApi(lambda: routes, image),
     )
-    table: dict[ApiKey, Route] = build_handler_table(handlers)
-    return table, fetch
+    routes: dict[ApiKey, Route] = build_handler_table(handlers)
+    return routes, fetch

@@ -40,7 +40,7 @@ class StartupListener(Protocol):
 
 
 class ConsoleStartupListener:
-    """The default listener, which reports a startup failure on standard error."""
+    """The default StartupListener, which reports a startup failure on standard error."""
 
     def on_starting(self, broker: Broker) -> None:
         """Do nothing; progress is already logged."""

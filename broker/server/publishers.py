@@ -1,7 +1,7 @@
 """Metadata publishers that apply dynamic broker configs and client quotas.
 
-Config changes are pushed only to components that cache their config. Other components use a getter, and logs are
-reconfigured by their partitions.
+Config changes are pushed only to components that cache their config. Other components read the current config whenever
+they need it, and PartitionManager updates the log configs.
 """
 
 from __future__ import annotations
@@ -67,22 +67,22 @@ class ClientQuotaPublisher:
             return
         self._applied_quotas = quotas
         self.clients.update_quotas(quotas)
-        for name in self.connections.update_quotas(quotas):
-            self._tasks.spawn("resolve", self._resolve(name))
+        for host in self.connections.update_quotas(quotas):
+            self._tasks.spawn("resolve", self._resolve_host(host))
 
     def expire_idle(self) -> None:
         """Drop the rate state of idle clients and addresses."""
         self.clients.expire_idle()
         self.connections.expire_idle()
 
-    async def _resolve(self, name: str) -> None:
+    async def _resolve_host(self, host: str) -> None:
         """Resolve the host name of an IP quota."""
         try:
-            addresses = await asyncio.get_running_loop().getaddrinfo(name, None)
+            addresses = await asyncio.get_running_loop().getaddrinfo(host, None)
         except (OSError, UnicodeError) as failure:
-            logger.warning("ignoring quota for unresolvable host host=%s reason=%s", name, failure)
+            logger.warning("ignoring quota for unresolvable host host=%s reason=%s", host, failure)
             return
-        self.connections.set_resolved_address(name, str(addresses[0][4][0]))
+        self.connections.set_resolved_address(host, str(addresses[0][4][0]))
 
 
 class DynamicConfigPublisher:
@@ -95,19 +95,19 @@ class DynamicConfigPublisher:
         recovery: LogRecoveryManager,
         socket_server: SocketServer,
         log_dir_moves: AlterLogDirsManager,
-        metrics: MetricsConfig,
+        metrics_config: MetricsConfig,
     ) -> None:
         self._dynamic_config = dynamic_config
         self._logs = logs
         self._recovery = recovery
         self._socket_server = socket_server
         self._log_dir_moves = log_dir_moves
-        self.metrics = metrics
+        self.metrics_config = metrics_config
         self._delivery_conflicts: dict[str, str] = {}  # scheduled topic -> last reported config conflict
 
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Reconfigure the components if the delta changes a broker config."""
-        if any(kind == BROKER_RESOURCE for kind, _ in delta.changed_configs):
+        if any(resource_type == BROKER_RESOURCE for resource_type, _ in delta.changed_configs):
             self.apply(image)
 
     def apply(self, image: MetadataImage) -> None:
@@ -115,8 +115,8 @@ class DynamicConfigPublisher:
         resolver = self._dynamic_config.resolver(image)
         self._socket_server.update_limits(build_connection_limits(resolver))
         self._log_dir_moves.reconfigure(build_alter_log_dirs_config(resolver))
-        self.metrics = build_metrics_config(resolver)
-        self._logs.cordoned = cordoned_log_dirs(resolver)
+        self.metrics_config = build_metrics_config(resolver)
+        self._logs.cordoned_paths = cordoned_log_dirs(resolver)
         self._logs.set_producer_id_expiration_ms(resolver.get("producer.id.expiration.ms"))
         self._recovery.thread_count = build_log_manager_config(resolver).recovery_threads_per_data_dir
         self._warn_about_delivery_conflicts(image, resolver)
@@ -127,14 +127,15 @@ class DynamicConfigPublisher:
         return any(log_dir.path not in cordoned for log_dir in self._logs.online_dirs())
 
     def _warn_about_delivery_conflicts(self, image: MetadataImage, resolver: ConfigResolver) -> None:
-        """Warn about topics that inherit a config that is incompatible with their `delivery.mode=scheduled`.
+        """Warn about `delivery.mode=scheduled` topics that inherit an incompatible broker config.
 
-        The controller rejects such dynamic changes, so only a change of the static config can cause this.
+        An example is `log.cleanup.policy=compact`. The controller rejects such dynamic changes, so only a change of the
+        static config can cause this.
         """
         conflicts = {
             name: conflict
-            for (kind, name), overrides in image.configs.items()
-            if kind == TOPIC_RESOURCE and (conflict := find_delivery_conflict(overrides, resolver)) is not None
+            for (resource_type, name), overrides in image.configs.items()
+            if resource_type == TOPIC_RESOURCE and (conflict := find_delivery_conflict(overrides, resolver)) is not None
         }
         for name, conflict in conflicts.items():
             if self._delivery_conflicts.get(name) != conflict:

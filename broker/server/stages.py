@@ -60,7 +60,7 @@ from odradek.storage.stats import StorageStats
 logger = logging.getLogger(__name__)
 
 CLEANER_EXECUTOR = "cleaner"
-"""Executor that waits for cleaner processes to exit."""
+"""Name of the thread pool that waits for log cleaner processes to exit."""
 
 
 class RuntimeStage:
@@ -69,10 +69,10 @@ class RuntimeStage:
     controller: Controller
     """Set when the metadata log is opened."""
 
-    def __init__(self, *, resolver: ConfigResolver) -> None:
-        self.resolver = resolver  # static config only; dynamic configs come from the metadata image
-        self.config = build_broker_config(resolver)
-        self.dynamic_config = DynamicBrokerConfig(resolver, self.config.node_id)
+    def __init__(self, *, static_resolver: ConfigResolver) -> None:
+        self.static_resolver = static_resolver  # dynamic configs come from the metadata image
+        self.config = build_broker_config(static_resolver)
+        self.dynamic_config = DynamicBrokerConfig(static_resolver, self.config.node_id)
         self.clock = SystemClock()
         self.rng = SystemRng()
         self.started_ns = self.clock.monotonic_ns()
@@ -98,9 +98,9 @@ class StorageStage:
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         self.fs = PosixFileSystem(self.fsync_stats.run)
-        log_manager_config = build_log_manager_config(runtime.resolver)
+        log_manager_config = build_log_manager_config(runtime.static_resolver)
         stats = StorageStats()
-        stats.on_batch_released = runtime.stats.deliveries.observe_lateness
+        stats.observe_delivery_lateness = runtime.stats.deliveries.observe_lateness
         page_cache = PageCacheBudget(default_page_cache_bytes())
         self.logs = LogManager(
             self.fs,
@@ -131,7 +131,7 @@ class StorageStage:
             timers=runtime.scheduler,
             clock=runtime.clock,
             run_io=runtime.executors.run_io,
-            uncertainty_ms=build_log_config(runtime.resolver, {}).delivery_clock_uncertainty_ms,
+            uncertainty_ms=build_log_config(runtime.static_resolver, {}).delivery_clock_uncertainty_ms,
             stats=runtime.stats.deliveries,
         )
         self.partitions = PartitionManager(
@@ -169,7 +169,7 @@ class StorageStage:
         if self.metadata_dir.failure is not None:
             raise self.metadata_dir.failure
 
-    async def prepare_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Create the logs of new partitions before their metadata is published."""
         create = self.partitions.plan_log_creation(delta, image)
         if create is not None:
@@ -182,8 +182,8 @@ class MaintenanceStage:
 
     def __init__(self, *, runtime: RuntimeStage, storage: StorageStage) -> None:
         logs, partitions, executors, clock = storage.logs, storage.partitions, runtime.executors, runtime.clock
-        log_manager_config = build_log_manager_config(runtime.resolver)
-        self._is_cleaner_enabled = build_cleaner_config(runtime.resolver).enable
+        log_manager_config = build_log_manager_config(runtime.static_resolver)
+        self._is_cleaner_enabled = build_cleaner_config(runtime.static_resolver).enable
         self.checkpoints = CheckpointScheduler(
             logs, partitions, storage.background_io.flusher, executors, clock, log_manager_config
         )
@@ -213,8 +213,8 @@ class MaintenanceStage:
             checkpoints=self.checkpoints,
             executors=executors,
             monotonic_ns=clock.monotonic_ns,
-            config=build_alter_log_dirs_config(runtime.resolver),
-            assign=lambda directories: runtime.controller.assign_directories(directories),
+            config=build_alter_log_dirs_config(runtime.static_resolver),
+            assign_directories=lambda directories: runtime.controller.assign_directories(directories),
         )
 
     async def start(self, scheduler: Scheduler) -> None:
@@ -235,7 +235,7 @@ class NetworkStage:
     """The listeners and the per-client state: quotas, fetch sessions and telemetry."""
 
     def __init__(self, *, runtime: RuntimeStage, storage: StorageStage, open_files_limit: int) -> None:
-        config = build_network_config(runtime.resolver)
+        config = build_network_config(runtime.static_resolver)
         self.client_metrics = ClientMetricsStore()
         self.fetch_sessions = FetchSessionCache(
             runtime.config.max_incremental_fetch_session_cache_slots,
@@ -243,15 +243,15 @@ class NetworkStage:
             runtime.scheduler.now_ms,
         )
         self.quotas = ClientQuotaPublisher(
-            build_quota_config(runtime.resolver), config, runtime.clock.monotonic_ns, runtime.tasks
+            build_quota_config(runtime.static_resolver), config, runtime.clock.monotonic_ns, runtime.tasks
         )
-        read_ahead_bytes = build_log_config(runtime.resolver, {}).read_ahead_max_bytes
+        read_ahead_bytes = build_log_config(runtime.static_resolver, {}).read_ahead_max_bytes
         self.socket_server = SocketServer(
             config,
             runtime.scheduler,
             ExecutorPageLoader(
                 runtime.executors, runtime.tasks, read_ahead_bytes, storage.partitions.handle_storage_failure
             ),
-            rates=self.quotas.connections,
+            rate_quotas=self.quotas.connections,
             first_reserved_fd=first_reserved_fd(open_files_limit),
         )

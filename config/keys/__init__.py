@@ -64,8 +64,8 @@ def find_broker_key(name: str) -> ConfigKey | None:
         return config_key
     if not name.startswith(LISTENER_PREFIX):
         return None
-    _, _, base = name.removeprefix(LISTENER_PREFIX).partition(".")
-    if (config_key := BROKER_KEYS.get(base)) is not None:
+    _, _, unprefixed_name = name.removeprefix(LISTENER_PREFIX).partition(".")
+    if (config_key := BROKER_KEYS.get(unprefixed_name)) is not None:
         return config_key
-    _, _, base = base.partition(".")
-    return BROKER_KEYS.get(base)
+    _, _, unprefixed_name = unprefixed_name.partition(".")
+    return BROKER_KEYS.get(unprefixed_name)

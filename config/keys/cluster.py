@@ -1,4 +1,8 @@
-"""Broker configs for the node's ID and roles, the metadata quorum and topic management."""
+"""Broker configs for the node's ID and roles, the metadata quorum and topic management.
+
+Some keys are accepted only for compatibility, and their descriptions say what they do in Kafka. They are listed in
+docs/reference/config-no-effect.md.
+"""
 
 from __future__ import annotations
 

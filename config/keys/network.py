@@ -1,4 +1,8 @@
-"""Broker configs for listeners, sockets, and request and fetch limits."""
+"""Broker configs for listeners, sockets, and request and fetch limits.
+
+Some keys, such as the thread counts, are accepted only for compatibility, and their descriptions say what they do in
+Kafka. They are listed in docs/reference/config-no-effect.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Broker configs for tiered storage."""
+"""Broker configs for tiered storage.
+
+Tiered storage is not implemented. The keys are accepted for compatibility, and their descriptions say what they do in
+Kafka.
+"""
 
 from __future__ import annotations
 

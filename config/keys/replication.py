@@ -1,4 +1,8 @@
-"""Broker configs for replication, quotas and metrics."""
+"""Broker configs for replication, quotas and metrics.
+
+Odradek runs as a single node, so many of these keys are accepted only for compatibility, and their descriptions say
+what they do in Kafka. They are listed in docs/reference/config-no-effect.md.
+"""
 
 from __future__ import annotations
 

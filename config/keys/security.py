@@ -1,4 +1,8 @@
-"""Broker configs for authorization, TLS, SASL and delegation tokens."""
+"""Broker configs for authorization, TLS, SASL and delegation tokens.
+
+Only authorizer.class.name has an effect. The other keys are accepted for compatibility, and their descriptions say what
+they do in Kafka. A listener that uses TLS or SASL is rejected at startup.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Broker configs for share groups and the share coordinator."""
+"""Broker configs for share groups and the share coordinator.
+
+Share groups are not implemented. The keys are accepted for compatibility, and their descriptions say what they do in
+Kafka.
+"""
 
 from __future__ import annotations
 

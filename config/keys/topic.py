@@ -307,7 +307,7 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         604_800_000,
         Range(-1),
-        "Maximum delivery delay on a scheduled topic. Records scheduled further ahead are rejected. -1 means no "
+        "Maximum delivery delay if delivery.mode=scheduled. Records scheduled further ahead are rejected. -1 means no "
         "limit, and 0 accepts only records that are already due. Odradek-specific.",
     ),
     topic_key(

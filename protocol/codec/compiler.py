@@ -6,8 +6,8 @@ are handled inline.
 
 In a generated decoder, `b` is the buffer, `p` is the read position and `n` is the end position. Decoders create
 instances without calling `__init__`. They do not bounds-check strings and bytes: Python truncates an overlong slice,
-the position moves past the end, and the next read or the final check fails. An array's length is checked before its
-elements are read, so a forged length causes no work.
+`p` moves past `n`, and the next read or the final check fails. An array's length is checked before its
+elements are read, so a forged length cannot cause a long loop or a large allocation.
 
 Encoders append to one bytearray. Tagged fields are encoded separately, and only if they differ from their defaults. A
 Blob (record data that is not in memory, such as a file region) ends the current bytearray and is emitted as a separate
@@ -80,7 +80,11 @@ def read_uvarint(buffer: Any, position: int) -> tuple[int, int]:
 
 
 def read_string_length(buffer: Any, position: int) -> tuple[int, int]:
-    """Read and bounds-check the multi-byte length prefix of a compact string."""
+    """Read a compact string's varint prefix and check it against MAX_STRING_BYTES.
+
+    Returns:
+        (string length + 1, next position).
+    """
     length, position = read_uvarint(buffer, position)
     if length > MAX_STRING_BYTES + 1:
         raise ProtocolError(f"string of {length - 1} bytes is too long")
@@ -121,13 +125,17 @@ def read_tags(buffer: Any, position: int, end: int) -> tuple[list[tuple[int, int
 
 
 class _SourceGenerator:
-    """The lines and globals of a generated function."""
+    """Collects the source lines and the globals (`scope`) of a generated function.
+
+    Fixed-size fields are not emitted immediately. They stay pending, as (format code, expression) pairs, until `flush`
+    emits one `struct` call for all of them.
+    """
 
     def __init__(self, **scope: Any) -> None:
         self.scope = scope
         self.lines: list[str] = []
         self._depth = 1
-        self._pending: list[tuple[str, str]] = []
+        self._pending_fixed_fields: list[tuple[str, str]] = []
         self._name_count = 0
 
     def new_name(self, prefix: str, value: Any = None) -> str:
@@ -170,20 +178,20 @@ class _DecoderGenerator(_SourceGenerator):
         self.flush()
         self._depth -= 1
 
-    def read_fixed(self, code: str, target: str) -> None:
+    def queue_fixed_read(self, format_code: str, target: str) -> None:
         """Queue a fixed-size read so that it can be merged with adjacent ones."""
-        self._pending.append((code, target))
+        self._pending_fixed_fields.append((format_code, target))
 
     def flush(self) -> None:
         """Emit the pending fixed-size reads as one call."""
-        pending, self._pending = self._pending, []
+        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
         if not pending:
             return
-        if [code for code, _ in pending] == ["B"]:
+        if [format_code for format_code, _ in pending] == ["B"]:
             self.emit(f"{pending[0][1]} = b[p]")
             self.emit("p += 1")
             return
-        layout = Struct(">" + "".join(code for code, _ in pending))
+        layout = Struct(">" + "".join(format_code for format_code, _ in pending))
         unpack = self.new_name("unpack", layout.unpack_from)
         targets = ", ".join(target for _, target in pending)
         self.emit(f"{targets}{',' if len(pending) == 1 else ''} = {unpack}(b, p)")
@@ -191,9 +199,9 @@ class _DecoderGenerator(_SourceGenerator):
 
     def read(self, subcon: Any, target: str) -> None:
         """Emit code that decodes a value and assigns it to `target`."""
-        code = _fixed_format_code(subcon)
-        if code is not None:
-            self.read_fixed(code, target)
+        format_code = _fixed_format_code(subcon)
+        if format_code is not None:
+            self.queue_fixed_read(format_code, target)
         elif isinstance(subcon, StringField):
             self._read_string(subcon, target)
         elif isinstance(subcon, BytesField):
@@ -210,15 +218,16 @@ class _DecoderGenerator(_SourceGenerator):
         """Emit code that reads a length (negative for null) and return the name of its variable."""
         length = self.new_name("l")
         if not subcon.compact:
-            self.read_fixed("h" if isinstance(subcon, StringField) else "i", length)
+            self.queue_fixed_read("h" if isinstance(subcon, StringField) else "i", length)
             return length
-        self.read_fixed("B", length)
+        self.queue_fixed_read("B", length)
         with self.block(f"if {length} > 127:"):
             self.emit(f"{length}, p = {multibyte_function}(b, p - 1)")
         self.emit(f"{length} -= 1")
         return length
 
-    def _read_null(self, subcon: Any, target: str) -> None:
+    def _emit_null_branch(self, subcon: Any, target: str) -> None:
+        """Emit the `else` branch for a negative length: assign None, or raise if the field is not nullable."""
         with self.block("else:"):
             self.emit(
                 f"{target} = None" if subcon.nullable else f"raise ProtocolError('{target}: null is not allowed')"
@@ -230,7 +239,7 @@ class _DecoderGenerator(_SourceGenerator):
             self.emit(f"q = p + {length}")
             self.emit(f"{target} = str(b[p:q], 'utf-8')")
             self.emit("p = q")
-        self._read_null(subcon, target)
+        self._emit_null_branch(subcon, target)
 
     def _read_bytes(self, subcon: BytesField, target: str) -> None:
         length = self._read_length(subcon)
@@ -238,7 +247,7 @@ class _DecoderGenerator(_SourceGenerator):
             self.emit(f"q = p + {length}")
             self.emit(f"{target} = view[p:q]" if subcon.is_records else f"{target} = bytes(b[p:q])")
             self.emit("p = q")
-        self._read_null(subcon, target)
+        self._emit_null_branch(subcon, target)
 
     def _read_array(self, subcon: ArrayField, target: str) -> None:
         count = self._read_length(subcon)
@@ -248,7 +257,7 @@ class _DecoderGenerator(_SourceGenerator):
             self._read_elements(subcon.element, count, target)
         with self.block(f"elif {count} == 0:"):
             self.emit(f"{target} = []")
-        self._read_null(subcon, target)
+        self._emit_null_branch(subcon, target)
 
     def _read_elements(self, element: Any, count: str, target: str) -> None:
         if isinstance(element, FormatField):
@@ -264,26 +273,26 @@ class _DecoderGenerator(_SourceGenerator):
 
     def _read_nullable_struct(self, subcon: NullableStruct, target: str) -> None:
         presence = self.new_name("l")
-        self.read_fixed("B", presence)
+        self.queue_fixed_read("B", presence)
         with self.block(f"if {presence}:" if subcon.is_tagged else f"if {presence} < 128:"):
             self._read_struct(subcon.struct, target)
         with self.block("else:"):
             self.emit(f"{target} = None")
 
     def _read_struct(self, struct: MessageStruct, target: str) -> None:
-        instance = self._new_instance(struct.message_type, target)
+        instance = self._emit_new_instance(struct.message_type, target)
         for subcon in struct.subcon.subcons:
             if not isinstance(subcon.subcon, TaggedSection):
                 self.read(subcon.subcon, f"{instance}.{subcon.name}")
-        present = set(struct.names)
+        fields_in_version = set(struct.untagged_field_names)
         if struct.tagged is not None:
-            present.update(field.name for field in struct.tagged.fields)
+            fields_in_version.update(field.name for field in struct.tagged.fields)
             self._read_tagged_section(struct.tagged, instance)
         for name, spec in field_specs(struct.message_type).items():
-            if name not in present:
-                self._set_default(f"{instance}.{name}", spec.make_default())
+            if name not in fields_in_version:
+                self._emit_default_assignment(f"{instance}.{name}", spec.make_default())
 
-    def _new_instance(self, message_type: type, target: str) -> str:
+    def _emit_new_instance(self, message_type: type, target: str) -> str:
         cls = self.new_name(message_type.__name__, message_type)
         if target.isidentifier():
             self.emit(f"{target} = new({cls})")
@@ -292,19 +301,19 @@ class _DecoderGenerator(_SourceGenerator):
         self.emit(f"{target} = {instance} = new({cls})")
         return instance
 
-    def _set_default(self, target: str, default: Any) -> None:
+    def _emit_default_assignment(self, target: str, default: Any) -> None:
         if default is None or isinstance(default, (int, float, str, bytes, list)):
             self.emit(f"{target} = {default!r}")
             return
-        instance = self._new_instance(type(default), target)
+        instance = self._emit_new_instance(type(default), target)
         for name, spec in field_specs(type(default)).items():
-            self._set_default(f"{instance}.{name}", spec.make_default())
+            self._emit_default_assignment(f"{instance}.{name}", spec.make_default())
 
     def _read_tagged_section(self, section: TaggedSection, instance: str) -> None:
         count = self.new_name("t")
-        self.read_fixed("B", count)
+        self.queue_fixed_read("B", count)
         for field in section.fields:
-            self._set_default(f"{instance}.{field.name}", field.make_default())
+            self._emit_default_assignment(f"{instance}.{field.name}", field.make_default())
         with self.block(f"if {count}:"):
             found, after, tag, end = map(self.new_name, ("found", "after", "tag", "end"))
             self.emit(f"{found}, {after} = read_tags(b, p - 1, n)")
@@ -323,14 +332,14 @@ class _DecoderGenerator(_SourceGenerator):
 
 def compile_decoder(struct: MessageStruct) -> Any:
     """Generate `decode(b, p, n, view)`, which takes a buffer, start, end and a memoryview of the buffer."""
-    source = _DecoderGenerator()
-    source.read(struct, "message")
-    with source.block("if p > n:"):
-        source.emit("raise ProtocolError('truncated message')")
-    source.emit("return message")
-    text = "def decode(b, p, n, view):\n" + "\n".join(source.lines) + "\n"
-    exec(compile(text, f"<decoder of {struct.message_type.__name__}>", "exec"), source.scope)
-    return source.scope["decode"]
+    generator = _DecoderGenerator()
+    generator.read(struct, "message")
+    with generator.block("if p > n:"):
+        generator.emit("raise ProtocolError('truncated message')")
+    generator.emit("return message")
+    text = "def decode(b, p, n, view):\n" + "\n".join(generator.lines) + "\n"
+    exec(compile(text, f"<decoder of {struct.message_type.__name__}>", "exec"), generator.scope)
+    return generator.scope["decode"]
 
 
 def encode_compact_string_length(length: int) -> bytes:
@@ -364,43 +373,45 @@ class _EncoderGenerator(_SourceGenerator):
             encode_compact_string_length=encode_compact_string_length,
             encode_tagged_fields=encode_tagged_fields,
         )
-        self.functions: list[str] = []
+        self.tag_encoder_sources: list[str] = []
 
     @contextmanager
     def block(self, header: str) -> Iterator[None]:
         """Emit an indented block, flushing its own writes on exit. Earlier writes remain pending."""
         self.emit(header)
-        outer, self._pending = self._pending, []
+        outer_pending, self._pending_fixed_fields = self._pending_fixed_fields, []
         self._depth += 1
         yield
-        assert not (outer and self._pending), "writes inside the block would precede earlier pending writes"
+        assert not (outer_pending and self._pending_fixed_fields), (
+            "writes inside the block would precede earlier pending writes"
+        )
         self.flush()
         self._depth -= 1
-        self._pending = outer
+        self._pending_fixed_fields = outer_pending
 
-    def write_fixed(self, code: str, expression: str) -> None:
+    def queue_fixed_write(self, format_code: str, expression: str) -> None:
         """Queue a fixed-size write so that it can be merged with adjacent ones."""
-        self._pending.append((code, expression))
+        self._pending_fixed_fields.append((format_code, expression))
 
     def flush(self) -> None:
         """Emit the pending fixed-size writes as one call."""
-        pending, self._pending = self._pending, []
-        self._pack(pending)
+        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
+        self._emit_pack(pending)
 
-    def _pack(self, pending: list[tuple[str, str]]) -> None:
+    def _emit_pack(self, pending: list[tuple[str, str]]) -> None:
         if not pending:
             return
-        if [code for code, _ in pending] == ["B"]:
+        if [format_code for format_code, _ in pending] == ["B"]:
             self.emit(f"out.append({pending[0][1]})")
             return
-        packer = self.new_name("pack", Struct(">" + "".join(code for code, _ in pending)).pack)
+        packer = self.new_name("pack", Struct(">" + "".join(format_code for format_code, _ in pending)).pack)
         self.emit(f"out += {packer}({', '.join(expression for _, expression in pending)})")
 
     def write(self, subcon: Any, value: str) -> None:
         """Emit code that encodes `value`, which must be an expression without side effects."""
-        code = _fixed_format_code(subcon)
-        if code is not None:
-            self.write_fixed(code, value)
+        format_code = _fixed_format_code(subcon)
+        if format_code is not None:
+            self.queue_fixed_write(format_code, value)
         elif isinstance(subcon, StringField):
             self._write_string(subcon, value)
         elif isinstance(subcon, BytesField):
@@ -416,14 +427,14 @@ class _EncoderGenerator(_SourceGenerator):
     def _write_length(self, subcon: Any, length: str, multibyte_function: str = "encode_compact_length") -> None:
         """Emit the pending writes followed by a length prefix (-1 for null)."""
         if not subcon.compact:
-            self.write_fixed("h" if isinstance(subcon, StringField) else "i", length)
+            self.queue_fixed_write("h" if isinstance(subcon, StringField) else "i", length)
             self.flush()
             return
-        pending, self._pending = self._pending, []
+        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
         with self.block(f"if {length} < 127:"):
-            self._pack([*pending, ("B", f"{length} + 1")])
+            self._emit_pack([*pending, ("B", f"{length} + 1")])
         with self.block("else:"):
-            self._pack(pending)
+            self._emit_pack(pending)
             self.emit(f"out += {multibyte_function}({length})")
 
     def _write_string(self, subcon: StringField, value: str) -> None:
@@ -442,8 +453,10 @@ class _EncoderGenerator(_SourceGenerator):
         self._write_length(subcon, length, "encode_compact_string_length")
         self.emit(f"out += {data}")
 
-    def _write_length_prefix(self, subcon: Any, value: str) -> tuple[str, str]:
-        """Emit a value's length prefix and return the names of the value and length variables."""
+    def _bind_value_and_write_length(self, subcon: Any, value: str) -> tuple[str, str]:
+        """Emit code that stores a value and its length in variables and writes the length. Return
+        both variable names.
+        """
         data, length = self.new_name("v"), self.new_name("l")
         self.emit(f"{data} = {value}")
         self.emit(f"{length} = len({data})" + (f" if {data} is not None else -1" if subcon.nullable else ""))
@@ -451,7 +464,7 @@ class _EncoderGenerator(_SourceGenerator):
         return data, length
 
     def _write_bytes(self, subcon: BytesField, value: str) -> None:
-        data, length = self._write_length_prefix(subcon, value)
+        data, length = self._bind_value_and_write_length(subcon, value)
         with self.block(f"if {length} > 0:"):
             if not subcon.is_records:
                 self.emit(f"out += {data}")
@@ -464,11 +477,11 @@ class _EncoderGenerator(_SourceGenerator):
                 self.emit("out = bytearray()")
 
     def _write_array(self, subcon: ArrayField, value: str) -> None:
-        items, length = self._write_length_prefix(subcon, value)
-        code = _fixed_format_code(subcon.element)
+        items, length = self._bind_value_and_write_length(subcon, value)
+        format_code = _fixed_format_code(subcon.element)
         with self.block(f"if {length} > 0:"):
-            if code is not None and len(code) == 1:
-                self.emit(f"out += pack(f'>{{{length}}}{code}', *{items})")
+            if format_code is not None and len(format_code) == 1:
+                self.emit(f"out += pack(f'>{{{length}}}{format_code}', *{items})")
                 return
             item = self.new_name("item")
             with self.block(f"for {item} in {items}:"):
@@ -477,7 +490,7 @@ class _EncoderGenerator(_SourceGenerator):
     def _write_nullable_struct(self, subcon: NullableStruct, value: str) -> None:
         struct = self.new_name("o")
         self.emit(f"{struct} = {value}")
-        self.write_fixed("b", f"{0 if subcon.is_tagged else -1} if {struct} is None else 1")
+        self.queue_fixed_write("b", f"{0 if subcon.is_tagged else -1} if {struct} is None else 1")
         self.flush()
         with self.block(f"if {struct} is not None:"):
             self._write_struct(subcon.struct, struct)
@@ -495,34 +508,34 @@ class _EncoderGenerator(_SourceGenerator):
 
     def _write_tagged_section(self, section: TaggedSection, instance: str) -> None:
         if not section.fields:
-            self.write_fixed("B", "0")
+            self.queue_fixed_write("B", "0")
             return
         tags = []
         for field in section.fields:
             value = self.new_name("v")
             self.emit(f"{value} = {instance}.{field.name}")
             tags.append((field, value, _non_default_condition(value, field.subcon, field.make_default())))
-        pending, self._pending = self._pending, []
+        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
         with self.block(f"if {' or '.join(condition for _, _, condition in tags)}:"):
-            self._pack(pending)
+            self._emit_pack(pending)
             self.emit("tags = []")
             for field, value, condition in tags:
                 with self.block(f"if {condition}:"):
                     self.emit(f"tags.append(({field.tag}, {self._emit_tag_encoder(field)}({value})))")
             self.emit("out += encode_tagged_fields(tags)")
         with self.block("else:"):
-            self._pack([*pending, ("B", "0")])
+            self._emit_pack([*pending, ("B", "0")])
 
     def _emit_tag_encoder(self, field: TaggedField) -> str:
         """Emit a function that encodes one tagged field's payload and return its name."""
         name = self.new_name("tag")
-        saved = self.lines, self._depth, self._pending
-        self.lines, self._depth, self._pending = [], 1, []
+        saved = self.lines, self._depth, self._pending_fixed_fields
+        self.lines, self._depth, self._pending_fixed_fields = [], 1, []
         self.write(field.subcon, "value")
         self.flush()
         body = "\n".join(self.lines)
-        self.functions.append(f"def {name}(value):\n    out = bytearray()\n{body}\n    return out\n")
-        self.lines, self._depth, self._pending = saved
+        self.tag_encoder_sources.append(f"def {name}(value):\n    out = bytearray()\n{body}\n    return out\n")
+        self.lines, self._depth, self._pending_fixed_fields = saved
         return name
 
 
@@ -548,11 +561,15 @@ def _non_default_condition(value: str, subcon: Any, default: Any) -> str:
 
 
 def compile_encoder(struct: MessageStruct) -> Any:
-    """Generate `encode(message, out, chunks)`, which appends to `out` and returns the last bytearray."""
-    source = _EncoderGenerator()
-    source.write(struct, "message")
-    source.flush()
-    body = "\n".join(source.lines)
-    text = "\n".join([*source.functions, f"def encode(message, out, chunks):\n{body}\n    return out\n"])
-    exec(compile(text, f"<encoder of {struct.message_type.__name__}>", "exec"), source.scope)
-    return source.scope["encode"]
+    """Generate `encode(message, out, chunks)`, which appends the encoded message to the bytearray `out`.
+
+    At each Blob, the encoder appends the current bytearray and the Blob to `chunks` and starts a new bytearray. It
+    returns the final bytearray, which is not in `chunks`.
+    """
+    generator = _EncoderGenerator()
+    generator.write(struct, "message")
+    generator.flush()
+    body = "\n".join(generator.lines)
+    text = "\n".join([*generator.tag_encoder_sources, f"def encode(message, out, chunks):\n{body}\n    return out\n"])
+    exec(compile(text, f"<encoder of {struct.message_type.__name__}>", "exec"), generator.scope)
+    return generator.scope["encode"]

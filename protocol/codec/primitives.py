@@ -200,8 +200,8 @@ class NullableStruct(Construct):  # type: ignore[misc]  # construct is untyped
         return self.struct._parsereport(stream, context, path)
 
     def _build(self, obj: Any, stream: Any, context: Any, path: str) -> Any:
-        absent = 0 if self.is_tagged else -1
-        INT8_FIELD._build(absent if obj is None else 1, stream, context, path)
+        null_marker = 0 if self.is_tagged else -1
+        INT8_FIELD._build(null_marker if obj is None else 1, stream, context, path)
         if obj is not None:
             self.struct._build(obj, stream, context, path)
         return obj
@@ -231,15 +231,15 @@ class TaggedSection(Construct):  # type: ignore[misc]  # construct is untyped
         if count > MAX_TAGGED_FIELDS:
             raise ProtocolError(f"too many tagged fields ({count}): {path}")
         values = {field.name: field.make_default() for field in self.fields}
-        previous = -1
+        previous_tag = -1
         for _ in range(count):
-            previous = self._parse_field(values, previous, stream, context, path)
+            previous_tag = self._parse_field(values, previous_tag, stream, context, path)
         return values
 
-    def _parse_field(self, values: dict[str, Any], previous: int, stream: Any, context: Any, path: str) -> int:
+    def _parse_field(self, values: dict[str, Any], previous_tag: int, stream: Any, context: Any, path: str) -> int:
         tag = int(UVARINT._parse(stream, context, path))
-        if tag <= previous:
-            raise ProtocolError(f"tagged fields are out of order: tag {tag} follows tag {previous}: {path}")
+        if tag <= previous_tag:
+            raise ProtocolError(f"tagged fields are out of order: tag {tag} follows tag {previous_tag}: {path}")
         size = UVARINT._parse(stream, context, path)
         if size > remaining_bytes(stream):
             raise ProtocolError(f"tag {tag} declares {size} bytes, but only {remaining_bytes(stream)} remain: {path}")
@@ -254,11 +254,11 @@ class TaggedSection(Construct):  # type: ignore[misc]  # construct is untyped
         return tag
 
     def _build(self, obj: dict[str, Any], stream: Any, context: Any, path: str) -> dict[str, Any]:
-        present = [
+        non_default_fields = [
             (field.tag, payload) for field in self.fields if (payload := self._encode_payload(field, obj)) is not None
         ]
-        UVARINT._build(len(present), stream, context, path)
-        for tag, payload in present:
+        UVARINT._build(len(non_default_fields), stream, context, path)
+        for tag, payload in non_default_fields:
             UVARINT._build(tag, stream, context, path)
             UVARINT._build(len(payload), stream, context, path)
             stream_write(stream, payload, len(payload), path)
@@ -276,7 +276,7 @@ class TaggedSection(Construct):  # type: ignore[misc]  # construct is untyped
 
 @dataclass(frozen=True, slots=True)
 class WireType:
-    """A version-independent field type, with a construct factory that takes (flexible, nullable)."""
+    """A version-independent field type. `make_construct(flexible, nullable)` returns its construct for one version."""
 
     name: str
     default: Any

@@ -31,8 +31,8 @@ from odradek.protocol.codec.primitives import (
 T = TypeVar("T")
 
 
-TAGGED_SECTION = "tagged_section"
-SPEC = "spec"
+TAGGED_SECTION_NAME = "tagged_section"
+SPEC_METADATA_KEY = "spec"
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def field(
     Args:
         codec: A WireType, an array type or a nested message class.
         since: First version that has the field.
-        until: Last version that has the field, inclusive.
+        until: Last version that has the field, inclusive. The default is above every version.
         nullable: Whether null is allowed in every version.
         nullable_since: First version that allows null; overrides `nullable`.
         tag: Tag number, or None for an untagged field.
@@ -92,7 +92,7 @@ def field(
     if nullable_since is None:
         nullable_since = 0 if nullable else NEVER_FLEXIBLE
     spec = FieldSpec(codec, since, until, nullable_since, tag, default)
-    return dataclasses.field(default_factory=spec.make_default, metadata={SPEC: spec, "doc": doc})
+    return dataclasses.field(default_factory=spec.make_default, metadata={SPEC_METADATA_KEY: spec, "doc": doc})
 
 
 @dataclass_transform()
@@ -120,7 +120,7 @@ def field_specs(message_type: type) -> dict[str, FieldSpec]:
     Args:
         message_type: A class declared with @message.
     """
-    return {entry.name: entry.metadata[SPEC] for entry in dataclasses.fields(message_type)}
+    return {entry.name: entry.metadata[SPEC_METADATA_KEY] for entry in dataclasses.fields(message_type)}
 
 
 def _init_on_first_use(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -147,7 +147,7 @@ def _compile_init(cls: type) -> Any:
     return scope["__init__"]
 
 
-def _values(instance: Any) -> tuple[Any, ...]:
+def _field_values(instance: Any) -> tuple[Any, ...]:
     return tuple(getattr(instance, name) for name in type(instance).__slots__)
 
 
@@ -157,7 +157,7 @@ def _repr(self: Any) -> str:
 
 
 def _eq(self: Any, other: object) -> bool:
-    return _values(self) == _values(other) if type(self) is type(other) else NotImplemented
+    return _field_values(self) == _field_values(other) if type(self) is type(other) else NotImplemented
 
 
 class MessageStruct(Adapter):  # type: ignore[misc]  # construct is untyped
@@ -167,18 +167,18 @@ class MessageStruct(Adapter):  # type: ignore[misc]  # construct is untyped
         super().__init__(struct)
         self.message_type = message_type
         self.tagged = tagged
-        self.names = [subcon.name for subcon in struct.subcons if subcon.name != TAGGED_SECTION]
+        self.untagged_field_names = [subcon.name for subcon in struct.subcons if subcon.name != TAGGED_SECTION_NAME]
 
     def _decode(self, obj: Any, context: Any, path: str) -> Any:
-        values = {name: obj[name] for name in self.names}
+        values = {name: obj[name] for name in self.untagged_field_names}
         if self.tagged is not None:
-            values.update(obj[TAGGED_SECTION])
+            values.update(obj[TAGGED_SECTION_NAME])
         return self.message_type(**values)
 
     def _encode(self, obj: Any, context: Any, path: str) -> Any:
-        values = Container({name: getattr(obj, name) for name in self.names})
+        values = Container({name: getattr(obj, name) for name in self.untagged_field_names})
         if self.tagged is not None:
-            values[TAGGED_SECTION] = {entry.name: getattr(obj, entry.name) for entry in self.tagged.fields}
+            values[TAGGED_SECTION_NAME] = {entry.name: getattr(obj, entry.name) for entry in self.tagged.fields}
         return values
 
 
@@ -201,7 +201,7 @@ def build_struct(message_type: type, version: int, flexible_since: int | None = 
         assert not tagged, "tags exist in flexible versions only"
         return MessageStruct(message_type, Struct(*untagged), None)
     section = TaggedSection(tagged)
-    return MessageStruct(message_type, Struct(*untagged, TAGGED_SECTION / section), section)
+    return MessageStruct(message_type, Struct(*untagged, TAGGED_SECTION_NAME / section), section)
 
 
 def _build_field_construct(

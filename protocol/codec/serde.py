@@ -40,7 +40,7 @@ def decode(message_type: type[M], version: int, data: bytes | bytearray | memory
         ProtocolError: The data is malformed.
         ValueError: The message type has no such version.
     """
-    decoder = _decoders.get((message_type, version)) or _add_decoder(message_type, version)
+    decoder = _decoders.get((message_type, version)) or _compile_and_cache_decoder(message_type, version)
     view = memoryview(data)
     end = len(view)
     try:
@@ -62,7 +62,7 @@ def encode(message: Any, version: int, prefix: bytes = b"") -> list[bytes | byte
         Chunks in wire order. A Blob in a records field is passed through as a separate chunk.
     """
     message_type = type(message)
-    encoder = _encoders.get((message_type, version)) or _add_encoder(message_type, version)
+    encoder = _encoders.get((message_type, version)) or _compile_and_cache_encoder(message_type, version)
     chunks: list[bytes | bytearray | Blob] = []
     out = encoder(message, bytearray(prefix), chunks)
     if out or not chunks:
@@ -81,24 +81,25 @@ def encode_bytes(message: Any, version: int) -> bytes:
         The message body, without a size prefix or header.
     """
     message_type = type(message)
-    encoder = _encoders.get((message_type, version)) or _add_encoder(message_type, version)
+    encoder = _encoders.get((message_type, version)) or _compile_and_cache_encoder(message_type, version)
     chunks: list[Any] = []
     out = encoder(message, bytearray(), chunks)
     assert not chunks, "a message that contains a Blob cannot be encoded as bytes"
     return bytes(out)
 
 
-def _add_decoder(message_type: type, version: int) -> Any:
+def _compile_and_cache_decoder(message_type: type, version: int) -> Any:
     decoder = _decoders[message_type, version] = compile_decoder(_build_checked_struct(message_type, version))
     return decoder
 
 
-def _add_encoder(message_type: type, version: int) -> Any:
+def _compile_and_cache_encoder(message_type: type, version: int) -> Any:
     encoder = _encoders[message_type, version] = compile_encoder(_build_checked_struct(message_type, version))
     return encoder
 
 
 def _build_checked_struct(message_type: Any, version: int) -> Any:
+    """Build the construct for one message version, raising ValueError if the message has no such version."""
     if not message_type.MIN_VERSION <= version <= message_type.MAX_VERSION:
         raise ValueError(f"{message_type.__name__} has no version {version}")
     return build_struct(message_type, version)

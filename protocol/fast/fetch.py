@@ -20,9 +20,10 @@ TopicKey = str | bytes
 FastFetchPartition = tuple[int, int, int, int, int]
 """(partition, current leader epoch, fetch offset, last fetched epoch, max bytes)."""
 FastFetchResult = tuple[TopicKey, int, int, int, int, list[tuple[int, int]] | None, Any]
-"""(topic, partition, high watermark, last stable offset, log start offset, aborted, region).
+"""(topic, partition, high watermark, last stable offset, log start offset, aborted transactions, file region).
 
-The aborted transactions are None if not requested; the file region is None if there are no records.
+The aborted transactions are (producer ID, first offset) pairs, or None if they were not requested. The file region
+locates the records in a segment file, and is None if there are no records.
 """
 
 FIRST_VERSION_WITH_LOG_START = 5
@@ -49,10 +50,10 @@ _RESPONSE_PREFIX_V7 = Struct(">iiihi")  # adds error code and session id
 _RESPONSE_PREFIX_V12 = Struct(">iibihi")
 _RESPONSE_PARTITION_V4 = Struct(">ihqq")
 _RESPONSE_PARTITION_V5 = Struct(">ihqqq")
-_RESPONSE_PARTITION_V12 = Struct(">ihqqqBi")  # adds an empty aborted list and the preferred read replica
-_ABORTED = Struct(">qq")
-_ABORTED_V12 = Struct(">qqB")
-_NO_REPLICA = _INT32.pack(-1)
+_RESPONSE_PARTITION_V12 = Struct(">ihqqqBi")  # adds the aborted transaction count and the preferred read replica
+_ABORTED_TRANSACTION = Struct(">qq")
+_ABORTED_TRANSACTION_V12 = Struct(">qqB")
+_NO_PREFERRED_READ_REPLICA = _INT32.pack(-1)
 
 
 class _FallbackRequired(Exception):
@@ -135,7 +136,7 @@ def _read_request(data: bytes, position: int, version: int) -> FastFetchRequest 
         position += _REPLICA_AND_LIMITS.size
     request = FastFetchRequest(max_wait_ms, min_bytes, max_bytes, isolation, session_id, session_epoch)
     is_flexible = version >= FIRST_FLEXIBLE_VERSION
-    count, position = _read_count(data, position, is_flexible)
+    count, position = _read_length(data, position, is_flexible)
     for _ in range(count):
         topic, position = _read_topic(data, position, version)
         fetch_partitions, position = _read_partitions(data, position, version)
@@ -143,10 +144,10 @@ def _read_request(data: bytes, position: int, version: int) -> FastFetchRequest 
         if is_flexible:
             position = _skip_empty_tags(data, position)
     if version >= FIRST_VERSION_WITH_SESSIONS:
-        count, position = _read_count(data, position, is_flexible)
+        count, position = _read_length(data, position, is_flexible)
         for _ in range(count):
             topic, position = _read_topic(data, position, version)
-            partition_count, position = _read_count(data, position, is_flexible)
+            partition_count, position = _read_length(data, position, is_flexible)
             for _ in range(partition_count):
                 request.forgotten.append((topic, _INT32.unpack_from(data, position)[0]))
                 position += _INT32.size
@@ -159,12 +160,12 @@ def _read_request(data: bytes, position: int, version: int) -> FastFetchRequest 
     return request if position <= len(data) else None
 
 
-def _read_count(data: bytes, position: int, is_flexible: bool) -> tuple[int, int]:
+def _read_length(data: bytes, position: int, is_flexible: bool) -> tuple[int, int]:
     if is_flexible:
         count: int = data[position]
         if count > 127:
             high_byte: int = data[position + 1]
-            if not 0 < high_byte <= 127:  # more than two bytes, or a non-minimal varint, which may encode null
+            if not 0 < high_byte <= 127:  # over 127: a third byte follows; 0: a padded varint, possibly null
                 raise _FallbackRequired
             return (count & 127 | high_byte << 7) - 1, position + 2
         if not count:
@@ -185,7 +186,7 @@ def _read_topic(data: bytes, position: int, version: int) -> tuple[TopicKey, int
 
 def _read_string(data: bytes, position: int, is_flexible: bool) -> tuple[str, int]:
     if is_flexible:
-        length, position = _read_count(data, position, True)
+        length, position = _read_length(data, position, True)
     else:
         length = _INT16.unpack_from(data, position)[0]
         position += _INT16.size
@@ -197,28 +198,28 @@ def _read_string(data: bytes, position: int, is_flexible: bool) -> tuple[str, in
 
 def _read_partitions(data: bytes, position: int, version: int) -> tuple[list[FastFetchPartition], int]:
     fetch_partitions: list[FastFetchPartition] = []
-    count, position = _read_count(data, position, version >= FIRST_FLEXIBLE_VERSION)
+    count, position = _read_length(data, position, version >= FIRST_FLEXIBLE_VERSION)
     for _ in range(count):
         if version >= FIRST_FLEXIBLE_VERSION:
-            index, leader_epoch, offset, last_epoch, _, max_bytes, tags = _REQUEST_PARTITION_V12.unpack_from(
-                data, position
+            partition_index, leader_epoch, offset, last_fetched_epoch, _, max_bytes, tag_count = (
+                _REQUEST_PARTITION_V12.unpack_from(data, position)
             )
             position += _REQUEST_PARTITION_V12.size
-            if tags:
+            if tag_count:
                 raise _FallbackRequired
-            fetch_partitions.append((index, leader_epoch, offset, last_epoch, max_bytes))
+            fetch_partitions.append((partition_index, leader_epoch, offset, last_fetched_epoch, max_bytes))
         elif version >= FIRST_VERSION_WITH_LEADER_EPOCH:
-            index, leader_epoch, offset, _, max_bytes = _REQUEST_PARTITION_V9.unpack_from(data, position)
+            partition_index, leader_epoch, offset, _, max_bytes = _REQUEST_PARTITION_V9.unpack_from(data, position)
             position += _REQUEST_PARTITION_V9.size
-            fetch_partitions.append((index, leader_epoch, offset, -1, max_bytes))
+            fetch_partitions.append((partition_index, leader_epoch, offset, -1, max_bytes))
         elif version >= FIRST_VERSION_WITH_LOG_START:
-            index, offset, _, max_bytes = _REQUEST_PARTITION_V5.unpack_from(data, position)
+            partition_index, offset, _, max_bytes = _REQUEST_PARTITION_V5.unpack_from(data, position)
             position += _REQUEST_PARTITION_V5.size
-            fetch_partitions.append((index, -1, offset, -1, max_bytes))
+            fetch_partitions.append((partition_index, -1, offset, -1, max_bytes))
         else:
-            index, offset, max_bytes = _REQUEST_PARTITION_V4.unpack_from(data, position)
+            partition_index, offset, max_bytes = _REQUEST_PARTITION_V4.unpack_from(data, position)
             position += _REQUEST_PARTITION_V4.size
-            fetch_partitions.append((index, -1, offset, -1, max_bytes))
+            fetch_partitions.append((partition_index, -1, offset, -1, max_bytes))
     return fetch_partitions, position
 
 
@@ -249,23 +250,23 @@ def encode_fetch_response(
         out = bytearray(_RESPONSE_PREFIX_V7.pack(0, correlation_id, 0, 0, session_id))
     else:
         out = bytearray(_RESPONSE_PREFIX_V4.pack(0, correlation_id, 0))
-    counts = _count_partitions(results)
-    out += _pack_count(len(counts), is_flexible)
+    partition_counts = _count_partitions_per_topic(results)
+    out += _pack_length(len(partition_counts), is_flexible)
     chunks: list[Any] = [out]
-    size, topic_count = 0, 0
+    completed_chunk_bytes, topic_count = 0, 0
     topic: TopicKey | None = None
     for result in results:
         if result[0] != topic:
             if is_flexible and topic_count:
                 out.append(0)
             topic = result[0]
-            out += _pack_topic(topic, is_flexible) + _pack_count(counts[topic_count], is_flexible)
+            out += _pack_topic(topic, is_flexible) + _pack_length(partition_counts[topic_count], is_flexible)
             topic_count += 1
         region = result[6]
         region_bytes = len(region) if region is not None else 0
-        out += _pack_partition(result, version) + _pack_count(region_bytes, is_flexible)
+        out += _pack_partition(result, version) + _pack_length(region_bytes, is_flexible)
         if region_bytes:
-            size += len(out) + region_bytes
+            completed_chunk_bytes += len(out) + region_bytes
             chunks.append(region)
             out = bytearray()
             chunks.append(out)
@@ -275,11 +276,11 @@ def encode_fetch_response(
         out += b"\0\0" if topic_count else b"\0"
     if not out:
         chunks.pop()
-    pack_size_into(chunks[0], 0, size + len(out) - SIZE_PREFIX_BYTES)
+    pack_size_into(chunks[0], 0, completed_chunk_bytes + len(out) - SIZE_PREFIX_BYTES)
     return chunks
 
 
-def _count_partitions(results: list[FastFetchResult]) -> list[int]:
+def _count_partitions_per_topic(results: list[FastFetchResult]) -> list[int]:
     counts: list[int] = []
     topic: TopicKey | None = None
     for result in results:
@@ -290,7 +291,7 @@ def _count_partitions(results: list[FastFetchResult]) -> list[int]:
     return counts
 
 
-def _pack_count(count: int, is_flexible: bool) -> bytes:
+def _pack_length(count: int, is_flexible: bool) -> bytes:
     return encode_uvarint(count + 1) if is_flexible else _INT32.pack(count)
 
 
@@ -303,21 +304,31 @@ def _pack_topic(topic: TopicKey, is_flexible: bool) -> bytes:
 
 def _pack_partition(result: FastFetchResult, version: int) -> bytes:
     """Encode the partition fields that precede the records length."""
-    _, index, high_watermark, last_stable_offset, log_start_offset, aborted, _ = result
+    _, partition_index, high_watermark, last_stable_offset, log_start_offset, aborted_transactions, _ = result
     if version >= FIRST_FLEXIBLE_VERSION:
-        if not aborted:
+        if not aborted_transactions:
             return _RESPONSE_PARTITION_V12.pack(
-                index, 0, high_watermark, last_stable_offset, log_start_offset, 0 if aborted is None else 1, -1
+                partition_index,
+                0,
+                high_watermark,
+                last_stable_offset,
+                log_start_offset,
+                0 if aborted_transactions is None else 1,
+                -1,
             )
-        packed = _RESPONSE_PARTITION_V5.pack(index, 0, high_watermark, last_stable_offset, log_start_offset)
-        packed += encode_uvarint(len(aborted) + 1)
-        packed += b"".join([_ABORTED_V12.pack(producer_id, offset, 0) for producer_id, offset in aborted])
-        return packed + _NO_REPLICA
+        packed = _RESPONSE_PARTITION_V5.pack(partition_index, 0, high_watermark, last_stable_offset, log_start_offset)
+        packed += encode_uvarint(len(aborted_transactions) + 1)
+        packed += b"".join(
+            [_ABORTED_TRANSACTION_V12.pack(producer_id, offset, 0) for producer_id, offset in aborted_transactions]
+        )
+        return packed + _NO_PREFERRED_READ_REPLICA
     if version >= FIRST_VERSION_WITH_LOG_START:
-        packed = _RESPONSE_PARTITION_V5.pack(index, 0, high_watermark, last_stable_offset, log_start_offset)
+        packed = _RESPONSE_PARTITION_V5.pack(partition_index, 0, high_watermark, last_stable_offset, log_start_offset)
     else:
-        packed = _RESPONSE_PARTITION_V4.pack(index, 0, high_watermark, last_stable_offset)
-    packed += _INT32.pack(len(aborted) if aborted is not None else -1)
-    if aborted:
-        packed += b"".join([_ABORTED.pack(producer_id, offset) for producer_id, offset in aborted])
-    return packed + _NO_REPLICA if version >= FIRST_VERSION_WITH_RACK_ID else packed
+        packed = _RESPONSE_PARTITION_V4.pack(partition_index, 0, high_watermark, last_stable_offset)
+    packed += _INT32.pack(len(aborted_transactions) if aborted_transactions is not None else -1)
+    if aborted_transactions:
+        packed += b"".join(
+            [_ABORTED_TRANSACTION.pack(producer_id, offset) for producer_id, offset in aborted_transactions]
+        )
+    return packed + _NO_PREFERRED_READ_REPLICA if version >= FIRST_VERSION_WITH_RACK_ID else packed

@@ -10,7 +10,7 @@ from typing import Any
 from odradek.protocol.api_keys import VERSIONS, ApiKey
 
 
-class _LazyClasses(Mapping[ApiKey, Any]):
+class _LazyMessageClasses(Mapping[ApiKey, Any]):
     """ApiKey to message class; the module of a key is imported when the key is first looked up."""
 
     def __init__(self, suffix: str) -> None:
@@ -35,5 +35,5 @@ class _LazyClasses(Mapping[ApiKey, Any]):
         return len(VERSIONS)
 
 
-REQUESTS: Mapping[ApiKey, Any] = _LazyClasses("Request")
-RESPONSES: Mapping[ApiKey, Any] = _LazyClasses("Response")
+REQUESTS: Mapping[ApiKey, Any] = _LazyMessageClasses("Request")
+RESPONSES: Mapping[ApiKey, Any] = _LazyMessageClasses("Response")

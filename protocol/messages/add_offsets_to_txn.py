@@ -1,7 +1,9 @@
 """AddOffsetsToTxn (key 25), versions 0 to 4, flexible since 3.
 
+- v1: same layout as v0.
+- v2: same layout as v1.
 - v3: flexible.
-- Same layout as the version before: v1, v2, v4.
+- v4: same layout as v3.
 """
 
 from typing import ClassVar

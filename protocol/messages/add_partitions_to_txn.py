@@ -1,10 +1,12 @@
 """AddPartitionsToTxn (key 24), versions 0 to 5, flexible since 3.
 
+- v1: same layout as v0.
+- v2: same layout as v1.
 - v3: flexible.
 - v4: request adds transactions and drops v3_and_below_transactional_id, v3_and_below_producer_id,
   v3_and_below_producer_epoch, v3_and_below_topics; response adds error_code, results_by_transaction and drops
   results_by_topic_v3_and_below.
-- Same layout as the version before: v1, v2, v5.
+- v5: same layout as v4.
 """
 
 from typing import ClassVar
@@ -59,7 +61,7 @@ class AddPartitionsToTxnPartitionResult:
 
 @message
 class AddPartitionsToTxnTopicResult:
-    """An element of AddPartitionsToTxnResult.topic_results and others."""
+    """The results for one topic, in `topic_results` (v4 and later) or `results_by_topic_v3_and_below`."""
 
     name: str = field(STRING)
     results_by_partition: list[AddPartitionsToTxnPartitionResult] = field(array(AddPartitionsToTxnPartitionResult))

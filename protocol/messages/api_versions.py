@@ -1,9 +1,10 @@
 """ApiVersions (key 18), versions 0 to 4, flexible since 3.
 
 - v1: response adds throttle_time_ms.
+- v2: same layout as v1.
 - v3: request adds client_software_name, client_software_version; response adds supported_features,
   finalized_features_epoch, finalized_features, zk_migration_ready; flexible.
-- Same layout as the version before: v2, v4.
+- v4: same layout as v3.
 """
 
 from typing import ClassVar

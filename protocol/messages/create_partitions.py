@@ -1,7 +1,8 @@
 """CreatePartitions (key 37), versions 0 to 3, flexible since 2.
 
+- v1: same layout as v0.
 - v2: flexible.
-- Same layout as the version before: v1, v3.
+- v3: same layout as v2.
 """
 
 from typing import ClassVar

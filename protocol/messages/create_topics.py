@@ -1,8 +1,10 @@
 """CreateTopics (key 19), versions 2 to 7, flexible since 5.
 
+- v3: same layout as v2.
+- v4: same layout as v3.
 - v5: response adds topic_config_error_code, num_partitions, replication_factor, configs; flexible.
+- v6: same layout as v5.
 - v7: response adds topic_id.
-- Same layout as the version before: v3, v4, v6.
 """
 
 from typing import ClassVar

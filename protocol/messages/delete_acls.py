@@ -1,7 +1,7 @@
 """DeleteAcls (key 31), versions 1 to 3, flexible since 2.
 
 - v2: flexible.
-- Same layout as the version before: v3.
+- v3: same layout as v2.
 """
 
 from typing import ClassVar

@@ -1,7 +1,7 @@
 """DeleteGroups (key 42), versions 0 to 2, flexible since 2.
 
+- v1: same layout as v0.
 - v2: flexible.
-- Same layout as the version before: v1.
 """
 
 from typing import ClassVar

@@ -1,9 +1,10 @@
 """DeleteTopics (key 20), versions 1 to 6, flexible since 4.
 
+- v2: same layout as v1.
+- v3: same layout as v2.
 - v4: flexible.
 - v5: response adds error_message.
 - v6: request adds topics and drops topic_names; response adds topic_id and allows null for name.
-- Same layout as the version before: v2, v3.
 """
 
 from typing import ClassVar

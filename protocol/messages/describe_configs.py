@@ -1,8 +1,8 @@
 """DescribeConfigs (key 32), versions 1 to 4, flexible since 4.
 
+- v2: same layout as v1.
 - v3: request adds include_documentation; response adds config_type, documentation.
 - v4: flexible.
-- Same layout as the version before: v2.
 """
 
 from typing import ClassVar

@@ -1,11 +1,11 @@
 """DescribeGroups (key 15), versions 0 to 6, flexible since 5.
 
 - v1: response adds throttle_time_ms.
+- v2: same layout as v1.
 - v3: request adds include_authorized_operations; response adds authorized_operations.
 - v4: response adds group_instance_id.
 - v5: flexible.
 - v6: response adds error_message.
-- Same layout as the version before: v2.
 """
 
 from typing import ClassVar

@@ -1,8 +1,10 @@
 """EndTxn (key 26), versions 0 to 5, flexible since 3.
 
+- v1: same layout as v0.
+- v2: same layout as v1.
 - v3: flexible.
+- v4: same layout as v3.
 - v5: response adds producer_id, producer_epoch.
-- Same layout as the version before: v1, v2, v4.
 """
 
 from typing import ClassVar

@@ -1,17 +1,20 @@
 """Fetch (key 1), versions 4 to 18, flexible since 12.
 
 - v5: request adds log_start_offset; response adds log_start_offset.
+- v6: same layout as v5.
 - v7: request adds session_id, session_epoch, forgotten_topics_data; response adds error_code, session_id.
+- v8: same layout as v7.
 - v9: request adds current_leader_epoch.
+- v10: same layout as v9.
 - v11: request adds rack_id; response adds preferred_read_replica.
 - v12: request adds cluster_id, last_fetched_epoch; response adds diverging_epoch, current_leader, snapshot_id;
   flexible.
 - v13: request adds topic_id and drops topic; response adds topic_id and drops topic.
+- v14: same layout as v13.
 - v15: request adds replica_state and drops replica_id.
 - v16: response adds node_endpoints.
 - v17: request adds replica_directory_id.
 - v18: request adds high_watermark.
-- Same layout as the version before: v6, v8, v10, v14.
 """
 
 from typing import ClassVar

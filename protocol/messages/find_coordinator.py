@@ -1,10 +1,12 @@
 """FindCoordinator (key 10), versions 0 to 6, flexible since 3.
 
 - v1: request adds key_type; response adds throttle_time_ms, error_message.
+- v2: same layout as v1.
 - v3: flexible.
 - v4: request adds coordinator_keys and drops key; response adds coordinators and drops error_code, error_message,
   node_id, host, port.
-- Same layout as the version before: v2, v5, v6.
+- v5: same layout as v4.
+- v6: same layout as v5.
 """
 
 from typing import ClassVar

@@ -1,9 +1,9 @@
 """Heartbeat (key 12), versions 0 to 4, flexible since 4.
 
 - v1: response adds throttle_time_ms.
+- v2: same layout as v1.
 - v3: request adds group_instance_id.
 - v4: flexible.
-- Same layout as the version before: v2.
 """
 
 from typing import ClassVar

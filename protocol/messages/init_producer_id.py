@@ -1,9 +1,11 @@
 """InitProducerId (key 22), versions 0 to 6, flexible since 2.
 
+- v1: same layout as v0.
 - v2: flexible.
 - v3: request adds producer_id, producer_epoch.
+- v4: same layout as v3.
+- v5: same layout as v4.
 - v6: request adds enable2_pc, keep_prepared_txn; response adds ongoing_txn_producer_id, ongoing_txn_producer_epoch.
-- Same layout as the version before: v1, v4, v5.
 """
 
 from typing import ClassVar

@@ -2,12 +2,13 @@
 
 - v1: request adds rebalance_timeout_ms.
 - v2: response adds throttle_time_ms.
+- v3: same layout as v2.
+- v4: same layout as v3.
 - v5: request adds group_instance_id; response adds group_instance_id.
 - v6: flexible.
 - v7: response adds protocol_type and allows null for protocol_name.
 - v8: request adds reason.
 - v9: response adds skip_assignment.
-- Same layout as the version before: v3, v4.
 """
 
 from typing import ClassVar

@@ -1,10 +1,10 @@
 """LeaveGroup (key 13), versions 0 to 5, flexible since 4.
 
 - v1: response adds throttle_time_ms.
+- v2: same layout as v1.
 - v3: request adds members and drops member_id; response adds members.
 - v4: flexible.
 - v5: request adds reason.
-- Same layout as the version before: v2.
 """
 
 from typing import ClassVar

@@ -1,10 +1,10 @@
 """ListGroups (key 16), versions 0 to 5, flexible since 3.
 
 - v1: response adds throttle_time_ms.
+- v2: same layout as v1.
 - v3: flexible.
 - v4: request adds states_filter; response adds group_state.
 - v5: request adds types_filter; response adds group_type.
-- Same layout as the version before: v2.
 """
 
 from typing import ClassVar

@@ -1,10 +1,15 @@
 """ListOffsets (key 2), versions 1 to 11, flexible since 6.
 
 - v2: request adds isolation_level; response adds throttle_time_ms.
+- v3: same layout as v2.
 - v4: request adds current_leader_epoch; response adds leader_epoch.
+- v5: same layout as v4.
 - v6: flexible.
+- v7: same layout as v6.
+- v8: same layout as v7.
+- v9: same layout as v8.
 - v10: request adds timeout_ms.
-- Same layout as the version before: v3, v5, v7, v8, v9, v11.
+- v11: same layout as v10.
 """
 
 from typing import ClassVar

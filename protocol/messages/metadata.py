@@ -5,6 +5,7 @@
 - v3: response adds throttle_time_ms.
 - v4: request adds allow_auto_topic_creation.
 - v5: response adds offline_replicas.
+- v6: same layout as v5.
 - v7: response adds leader_epoch.
 - v8: request adds include_cluster_authorized_operations, include_topic_authorized_operations; response adds
   cluster_authorized_operations, topic_authorized_operations.
@@ -13,7 +14,6 @@
 - v11: request drops include_cluster_authorized_operations; response drops cluster_authorized_operations.
 - v12: response allows null for name.
 - v13: response adds error_code.
-- Same layout as the version before: v6.
 """
 
 from typing import ClassVar

@@ -1,12 +1,13 @@
 """OffsetCommit (key 8), versions 2 to 10, flexible since 8.
 
 - v3: response adds throttle_time_ms.
+- v4: same layout as v3.
 - v5: request drops retention_time_ms.
 - v6: request adds committed_leader_epoch.
 - v7: request adds group_instance_id.
 - v8: flexible.
+- v9: same layout as v8.
 - v10: request adds topic_id and drops name; response adds topic_id and drops name.
-- Same layout as the version before: v4, v9.
 """
 
 from typing import ClassVar

@@ -2,13 +2,13 @@
 
 - v2: request allows null for topics; response adds error_code.
 - v3: response adds throttle_time_ms.
+- v4: same layout as v3.
 - v5: response adds committed_leader_epoch.
 - v6: flexible.
 - v7: request adds require_stable.
 - v8: request adds groups and drops group_id, topics; response adds groups and drops topics, error_code.
 - v9: request adds member_id, member_epoch.
 - v10: request adds topic_id and drops name; response adds topic_id and drops name.
-- Same layout as the version before: v4.
 """
 
 from typing import ClassVar

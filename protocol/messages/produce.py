@@ -1,11 +1,15 @@
 """Produce (key 0), versions 3 to 13, flexible since 9.
 
+- v4: same layout as v3.
 - v5: response adds log_start_offset.
+- v6: same layout as v5.
+- v7: same layout as v6.
 - v8: response adds record_errors, error_message.
 - v9: flexible.
 - v10: response adds node_endpoints, current_leader.
+- v11: same layout as v10.
+- v12: same layout as v11.
 - v13: request adds topic_id and drops name; response adds topic_id and drops name.
-- Same layout as the version before: v4, v6, v7, v11, v12.
 """
 
 from typing import ClassVar

@@ -1,6 +1,6 @@
 """SaslHandshake (key 17), versions 0 to 1, never flexible.
 
-- Same layout as the version before: v1.
+- v1: same layout as v0.
 """
 
 from typing import ClassVar

@@ -1,10 +1,10 @@
 """SyncGroup (key 14), versions 0 to 5, flexible since 4.
 
 - v1: response adds throttle_time_ms.
+- v2: same layout as v1.
 - v3: request adds group_instance_id.
 - v4: flexible.
 - v5: request adds protocol_type, protocol_name; response adds protocol_type, protocol_name.
-- Same layout as the version before: v2.
 """
 
 from typing import ClassVar

@@ -1,8 +1,10 @@
 """TxnOffsetCommit (key 28), versions 0 to 5, flexible since 3.
 
+- v1: same layout as v0.
 - v2: request adds committed_leader_epoch.
 - v3: request adds generation_id, member_id, group_instance_id; flexible.
-- Same layout as the version before: v1, v4, v5.
+- v4: same layout as v3.
+- v5: same layout as v4.
 """
 
 from typing import ClassVar

@@ -1,7 +1,7 @@
 """Parsing, validation and in-place updates of v2 record batch headers.
 
 The layout is that of Kafka's DefaultRecordBatch. The CRC does not cover the base offset or the leader epoch, so the
-leader can assign them cheaply. Changing the attributes or the max timestamp requires a new CRC.
+leader can assign them without recomputing it. Changing the attributes or the max timestamp requires a new CRC.
 """
 
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ NO_SEQUENCE: Final = -1
 NO_LEADER_EPOCH: Final = -1
 MAX_SEQUENCE: Final = 0x7FFFFFFF
 
-CRC_START: Final = 21
+CRC_DATA_START: Final = 21
 _LEADER_EPOCH_OFFSET: Final = 12
 MAGIC_OFFSET: Final = 16
 CRC_OFFSET: Final = 17
@@ -44,7 +44,10 @@ _MAX_TIMESTAMP_OFFSET: Final = 35
 
 HEADER: Final = Struct(">qiibIhiqqqhii")
 PARTIAL_HEADER: Final = Struct(">qiibIhi8xqq")
-"""Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer id."""
+"""The header fields up to and including the producer ID, except the base timestamp.
+
+Unpacks to (base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer ID).
+"""
 _PREFIX: Final = Struct(">qiib")
 _INT64: Final = Struct(">q")
 _INT32: Final = Struct(">i")
@@ -118,7 +121,7 @@ class BatchHeader(NamedTuple):
 
     @property
     def last_sequence(self) -> int:
-        """Sequence of the last record, wrapping from 2^31-1 to 0; -1 when the batch has none."""
+        """Sequence number of the last record, wrapping from 2^31-1 to 0, or -1 if there is no base sequence."""
         if self.base_sequence == NO_SEQUENCE:
             return NO_SEQUENCE
         return (self.base_sequence + self.last_offset_delta) & MAX_SEQUENCE
@@ -199,7 +202,7 @@ def compute_crc(buffer: Buffer, position: int, size_bytes: int) -> int:
         position: Position of the batch in `buffer`.
         size_bytes: Total size of the batch.
     """
-    return crc32c(memoryview(buffer)[position + CRC_START : position + size_bytes])
+    return crc32c(memoryview(buffer)[position + CRC_DATA_START : position + size_bytes])
 
 
 def has_valid_crc(buffer: Buffer, position: int, header: BatchHeader) -> bool:
@@ -211,7 +214,7 @@ def has_valid_crc(buffer: Buffer, position: int, header: BatchHeader) -> bool:
         header: The batch's parsed header.
     """
     end = position + header.batch_length + LOG_OVERHEAD
-    return end <= len(buffer) and crc32c(memoryview(buffer)[position + CRC_START : end]) == header.crc
+    return end <= len(buffer) and crc32c(memoryview(buffer)[position + CRC_DATA_START : end]) == header.crc
 
 
 def iter_batches(buffer: Buffer, position: int = 0) -> Iterator[tuple[int, BatchHeader]]:

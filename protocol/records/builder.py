@@ -6,8 +6,8 @@ from struct import Struct
 
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
+    CRC_DATA_START,
     CRC_OFFSET,
-    CRC_START,
     HEADER,
     HEADER_SIZE,
     LOG_APPEND_TIME_BIT,
@@ -35,7 +35,7 @@ RecordTuple = (
 """(key, value[, headers[, timestamp]]). The defaults are no headers and the batch's timestamp."""
 
 _UINT32 = Struct(">I")
-_NULL = encode_varint(-1)
+_NULL_LENGTH = encode_varint(-1)
 
 
 def build_batch(
@@ -107,7 +107,7 @@ def build_batch(
 
 
 def build_key_value_batch(
-    pairs: Sequence[tuple[bytes | None, bytes | None, object]],
+    records: Sequence[tuple[bytes | None, bytes | None, object]],
     *,
     timestamp: int,
     leader_epoch: int = NO_LEADER_EPOCH,
@@ -119,7 +119,7 @@ def build_key_value_batch(
     """Build an uncompressed batch without record headers, several times faster than build_batch.
 
     Args:
-        pairs: At least one (key, value, ignored) tuple. Keys and values may be None.
+        records: One or more 3-tuples of a key, a value and an item that is ignored. Keys and values may be None.
         timestamp: Epoch milliseconds for all records.
         leader_epoch: Partition leader epoch, or -1.
         producer_id: Producer ID, or -1.
@@ -130,36 +130,53 @@ def build_key_value_batch(
     Returns:
         A writable batch with base offset 0.
     """
-    assert pairs, "a batch holds at least one record"
+    assert records, "a batch holds at least one record"
     parts = [_HEADER_PLACEHOLDER]
-    for delta, (key, value, _) in enumerate(pairs):
-        offset_delta = _cached_varint(delta)
+    for delta, (key, value, _) in enumerate(records):
+        encoded_offset_delta = _cached_varint(delta)
         if key is None:
-            key, key_size = b"", _NULL
+            key, encoded_key_length = b"", _NULL_LENGTH
         else:
-            key_size = _cached_varint(len(key))
+            encoded_key_length = _cached_varint(len(key))
         # The attributes, timestamp delta and header count are one zero byte each.
-        size = 3 + len(offset_delta) + len(key_size) + len(key)
+        size = 3 + len(encoded_offset_delta) + len(encoded_key_length) + len(key)
         if value is None:
-            parts += (_cached_varint(size + 1), b"\0\0", offset_delta, key_size, key, _NULL, b"\0")
+            parts += (
+                _cached_varint(size + 1),
+                b"\0\0",
+                encoded_offset_delta,
+                encoded_key_length,
+                key,
+                _NULL_LENGTH,
+                b"\0",
+            )
         else:
-            value_size = _cached_varint(len(value))
-            size += len(value_size) + len(value)
-            parts += (_cached_varint(size), b"\0\0", offset_delta, key_size, key, value_size, value, b"\0")
+            encoded_value_length = _cached_varint(len(value))
+            size += len(encoded_value_length) + len(value)
+            parts += (
+                _cached_varint(size),
+                b"\0\0",
+                encoded_offset_delta,
+                encoded_key_length,
+                key,
+                encoded_value_length,
+                value,
+                b"\0",
+            )
     batch = bytearray().join(parts)
     attributes = TRANSACTIONAL_BIT if is_transactional else 0
     header_fields = (
         attributes,
-        len(pairs) - 1,
+        len(records) - 1,
         timestamp,
         timestamp,
         producer_id,
         producer_epoch,
         base_sequence,
-        len(pairs),
+        len(records),
     )
     HEADER.pack_into(batch, 0, 0, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *header_fields)
-    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
+    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
     return batch
 
 
@@ -181,7 +198,7 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     batch = bytearray(size)
     HEADER.pack_into(batch, 0, *header._replace(batch_length=size - LOG_OVERHEAD, crc=0))
     batch[HEADER_SIZE:] = payload
-    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_START:]))
+    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
     return batch
 
 
@@ -202,20 +219,20 @@ def encode_record(
         headers: (name, value) pairs, if any.
     """
     parts = [b"\x00", encode_varint(timestamp_delta), encode_varint(offset_delta)]
-    _add_nullable(parts, key)
-    _add_nullable(parts, value)
+    _append_nullable_bytes(parts, key)
+    _append_nullable_bytes(parts, value)
     pairs = list(headers) if headers else []
     parts.append(encode_varint(len(pairs)))
     for name, content in pairs:
-        _add_nullable(parts, name.encode("utf-8", "surrogateescape"))
-        _add_nullable(parts, content)
+        _append_nullable_bytes(parts, name.encode("utf-8", "surrogateescape"))
+        _append_nullable_bytes(parts, content)
     body = b"".join(parts)
     return encode_varint(len(body)) + body
 
 
-def _add_nullable(parts: list[bytes], content: bytes | None) -> None:
+def _append_nullable_bytes(parts: list[bytes], content: bytes | None) -> None:
     if content is None:
-        parts.append(_NULL)
+        parts.append(_NULL_LENGTH)
     else:
         parts.append(encode_varint(len(content)))
         parts.append(content)

@@ -21,11 +21,14 @@ from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
 MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
 
-_MAX_BOUNDED_BLOCKS = 64
+_BOUNDED_DECOMPRESSOR_MAX_BLOCKS = 64
 """BoundedDecompressor gives up after this many snappy or zstd blocks, because each block costs CPU time."""
 _ZSTD_MIN_OUTPUT_SIZE = 1024
 _LZ4_MAX_BLOCK_DESCRIPTOR = 0x5F
-"""Allows blocks of up to 256 KiB. LZ4 decompresses a whole block regardless of the output limit."""
+"""Largest block descriptor byte that BoundedDecompressor accepts, which means blocks of up to 256 KiB.
+
+The block size must be limited because LZ4 decompresses a whole block regardless of the output limit.
+"""
 
 
 class CompressionType(IntEnum):
@@ -48,21 +51,21 @@ _LZ4_LOWEST_HC_LEVEL = 3
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _LZ4_MIN_HEADER_SIZE = 7
 _LZ4_FLAGS_MASK = 0xE3  # version, block independence, reserved bit, dictionary
-_LZ4_FLAGS = 0x60  # version 1, independent blocks
-_LZ4_BLOCK_DESCRIPTOR_MASK = 0x8F  # every bit but the block size id
+_LZ4_REQUIRED_FLAGS = 0x60  # version 1, independent blocks
+_LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS = 0x8F  # every bit but the block size id
 _LZ4_HAS_CONTENT_SIZE = 0x08
 
 _GZIP_INPUT_CHUNK_SIZE = 64 * 1024
 """Input is fed in chunks because zlib copies all unused input at the end of every gzip member."""
 
 _SNAPPY_MAX_RATIO = 22
-"""A snappy element expands at most from 3 bytes to 64."""
+"""Upper bound on snappy's compression ratio: at best, a 3-byte copy instruction produces 64 bytes."""
 
 _ZSTD_MAX_HEADER_SIZE = 18
-_ZSTD_BLOCK_HEADER = 3
+_ZSTD_BLOCK_HEADER_SIZE = 3
 ZSTD_MAX_BLOCK_SIZE = 128 * 1024
-_ZSTD_CHECKSUM = 4
-_ZSTD_RLE = 1
+_ZSTD_CHECKSUM_SIZE = 4
+_ZSTD_RLE_BLOCK_TYPE = 1
 _ZSTD_STREAMING_THRESHOLD = 8 * 1024 * 1024
 """Frames that could decompress to more than this many bytes are streamed."""
 
@@ -269,8 +272,8 @@ def _is_supported_lz4_frame(view: bytes | memoryview) -> bool:
     return (
         len(view) >= _LZ4_MIN_HEADER_SIZE
         and view[:4] == _LZ4_MAGIC
-        and view[4] & _LZ4_FLAGS_MASK == _LZ4_FLAGS
-        and not view[5] & _LZ4_BLOCK_DESCRIPTOR_MASK
+        and view[4] & _LZ4_FLAGS_MASK == _LZ4_REQUIRED_FLAGS
+        and not view[5] & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS
     )
 
 
@@ -288,9 +291,9 @@ def fix_lz4_header_checksum(data: Buffer) -> bytes:
     """
     frame = bytearray(data)
     if len(frame) >= _LZ4_MIN_HEADER_SIZE and frame[:4] == _LZ4_MAGIC:
-        end = 6 + (8 if frame[4] & _LZ4_HAS_CONTENT_SIZE else 0)
-        if end < len(frame):
-            frame[end] = _xxh32_short(bytes(frame[4:end])) >> 8 & 0xFF
+        checksum_position = 6 + (8 if frame[4] & _LZ4_HAS_CONTENT_SIZE else 0)
+        if checksum_position < len(frame):
+            frame[checksum_position] = _xxh32_short(bytes(frame[4:checksum_position])) >> 8 & 0xFF
     return bytes(frame)
 
 
@@ -323,10 +326,10 @@ def _decompress_zstd(data: Buffer, max_size: int) -> Iterator[bytes]:
 
     decoder = zstandard.ZstdDecompressor()
     try:
-        for frame, blocks in _iter_zstd_frames(memoryview(data)):
+        for frame, block_count in _iter_zstd_frames(memoryview(data)):
             if zstandard.frame_content_size(frame) > max_size:
                 raise DecompressedTooLarge(max_size)
-            max_output_size = blocks * ZSTD_MAX_BLOCK_SIZE
+            max_output_size = block_count * ZSTD_MAX_BLOCK_SIZE
             if max_output_size <= _ZSTD_STREAMING_THRESHOLD:
                 yield decoder.decompress(frame, max_output_size=max_output_size, allow_extra_data=False)
                 continue
@@ -341,8 +344,8 @@ def _iter_zstd_frames(view: memoryview) -> Iterator[tuple[memoryview, int]]:
     """Yield (frame, block count) for each frame in the payload."""
     position = 0
     while True:
-        end, blocks = _scan_zstd_frame(view, position)
-        yield view[position:end], blocks
+        end, block_count = _scan_zstd_frame(view, position)
+        yield view[position:end], block_count
         if end == len(view):
             return
         position = end
@@ -371,20 +374,22 @@ def _scan_zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) 
         remaining = view[start:]
     has_checksum = zstandard.get_frame_parameters(remaining).has_checksum
     position = start + zstandard.frame_header_size(remaining)
-    blocks, is_last = 0, False
+    block_count, is_last = 0, False
     while not is_last:
-        if position + _ZSTD_BLOCK_HEADER > end:
+        if position + _ZSTD_BLOCK_HEADER_SIZE > end:
             raise CorruptBatch("zstd payload is truncated")
-        if blocks == max_blocks:
-            return -1, blocks
+        if block_count == max_blocks:
+            return -1, block_count
         block_header = view[position] | view[position + 1] << 8 | view[position + 2] << 16
         is_last = bool(block_header & 1)
-        position += _ZSTD_BLOCK_HEADER + (1 if block_header >> 1 & 3 == _ZSTD_RLE else block_header >> 3)
-        blocks += 1
-    position += _ZSTD_CHECKSUM if has_checksum else 0
+        position += _ZSTD_BLOCK_HEADER_SIZE + (
+            1 if block_header >> 1 & 3 == _ZSTD_RLE_BLOCK_TYPE else block_header >> 3
+        )
+        block_count += 1
+    position += _ZSTD_CHECKSUM_SIZE if has_checksum else 0
     if position > end:
         raise CorruptBatch("zstd payload is truncated")
-    return position, blocks
+    return position, block_count
 
 
 _ENCODERS: dict[int, Callable[[Buffer, int | None], bytes]] = {
@@ -434,8 +439,9 @@ class BoundedDecompressor:
             max_size: Limit in bytes on both the input and the output.
 
         Returns:
-            The records, or None if the payload is too large, is corrupt, or has too many members, frames or blocks. The
-            caller should then use `decompress`, which also reports errors.
+            The records, or None if the payload is too large, is corrupt, has too many blocks, or consists of several
+            gzip members or several frames. After None, the caller should use `decompress`, which handles every valid
+            payload and raises for an invalid one.
         """
         method = self._methods.get(codec)
         if method is None or len(data) > max_size:
@@ -456,7 +462,7 @@ class BoundedDecompressor:
         remaining_bytes = max_size
         try:
             for block in _iter_snappy_blocks(data):
-                if len(chunks) == _MAX_BOUNDED_BLOCKS:
+                if len(chunks) == _BOUNDED_DECOMPRESSOR_MAX_BLOCKS:
                     return None
                 chunk = _decompress_snappy_block(block, remaining_bytes)
                 remaining_bytes -= len(chunk)
@@ -476,13 +482,13 @@ class BoundedDecompressor:
         context = self._lz4_context or self._lz4.create_decompression_context()
         self._lz4_context = None  # the context is reusable only after a complete frame
         try:
-            decompressed, size, is_complete = self._lz4.decompress_chunk(context, data, max_size + 1)
+            decompressed, consumed_bytes, is_complete = self._lz4.decompress_chunk(context, data, max_size + 1)
         except RuntimeError:
             return None
         if not is_complete:
             return None
         self._lz4_context = context
-        return decompressed if size == len(data) else None
+        return decompressed if consumed_bytes == len(data) else None
 
     def _try_zstd(self, data: memoryview, max_size: int) -> bytes | None:
         if self._zstd is None:
@@ -491,11 +497,13 @@ class BoundedDecompressor:
             self._zstd = zstandard
             self._zstd_decoder = zstandard.ZstdDecompressor()
         try:
-            end, blocks = _scan_zstd_frame(data, 0, _MAX_BOUNDED_BLOCKS)
+            end, block_count = _scan_zstd_frame(data, 0, _BOUNDED_DECOMPRESSOR_MAX_BLOCKS)
             if end != len(data) or self._zstd.frame_content_size(data) > max_size:
                 return None
-            size = max(min(blocks * ZSTD_MAX_BLOCK_SIZE, max_size), _ZSTD_MIN_OUTPUT_SIZE)
-            decompressed: bytes = self._zstd_decoder.decompress(data, max_output_size=size, allow_extra_data=False)
+            max_output_size = max(min(block_count * ZSTD_MAX_BLOCK_SIZE, max_size), _ZSTD_MIN_OUTPUT_SIZE)
+            decompressed: bytes = self._zstd_decoder.decompress(
+                data, max_output_size=max_output_size, allow_extra_data=False
+            )
         except (self._zstd.ZstdError, CorruptBatch):
             return None
         return decompressed

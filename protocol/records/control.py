@@ -75,7 +75,7 @@ def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None =
         header: The batch's header, or None to parse it.
 
     Returns:
-        The marker, or None if compaction emptied the batch or it has another control type.
+        The marker, or None if compaction emptied the batch or its record is neither COMMIT nor ABORT.
 
     Raises:
         InvalidBatch: The record is malformed.

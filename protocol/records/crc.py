@@ -1,6 +1,7 @@
 """Loads the crc32c C extension without importing its package.
 
-The package scans installed distributions for its version and imports a benchmark CLI, which takes about 10% of the
+On import, the package scans installed distributions for its version and imports a benchmark CLI, which takes about
+10% of the
 broker's startup time.
 """
 

@@ -10,7 +10,7 @@ class CorruptBatch(RecordsError):
 
 
 class InvalidBatch(RecordsError):
-    """A batch is intact but contains malformed records."""
+    """A batch contains malformed records, although its size, CRC and compression may be valid."""
 
 
 class RecordBodyTooLarge(RecordsError):

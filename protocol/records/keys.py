@@ -16,7 +16,7 @@ KEY: Final = 5
 HAS_VALUE: Final = 6
 
 
-def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[KeyedRecord]:
+def scan_record_keys(data: bytes, record_count: int, position: int, end: int) -> list[KeyedRecord]:
     """Extract the key and position of each record. Takes about 1 microsecond per record.
 
     Args:
@@ -34,7 +34,7 @@ def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[K
     records: list[KeyedRecord] = []
     append = records.append
     try:
-        for _ in range(count):
+        for _ in range(record_count):
             start = position
             raw = data[position]
             position += 1
@@ -43,14 +43,14 @@ def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[K
                 if byte < 0x80:
                     raw = raw & 0x7F | byte << 7
                     position += 1
-                    length = (raw >> 1) ^ -(raw & 1)
+                    record_length = (raw >> 1) ^ -(raw & 1)
                 else:
-                    length, position = read_varint(data, start)
+                    record_length, position = read_varint(data, start)
             else:
-                length = (raw >> 1) ^ -(raw & 1)
-            next_position = position + length
-            if length < 0 or next_position > end:
-                raise InvalidBatch(f"invalid record size {length} with {end - position} bytes remaining")
+                record_length = (raw >> 1) ^ -(raw & 1)
+            next_position = position + record_length
+            if record_length < 0 or next_position > end:
+                raise InvalidBatch(f"invalid record size {record_length} with {end - position} bytes remaining")
 
             position += 1  # attributes: reserved
             raw = data[position]
@@ -78,17 +78,18 @@ def scan_record_keys(data: bytes, count: int, position: int, end: int) -> list[K
 
             raw = data[position]
             if raw < 0x80:
-                size = (raw >> 1) ^ -(raw & 1)
+                key_length = (raw >> 1) ^ -(raw & 1)
                 position += 1
             else:
-                size, position = read_varint(data, position)
-            if size >= 0:
-                key_end = position + size
+                key_length, position = read_varint(data, position)
+            if key_length >= 0:
+                key_end = position + key_length
                 key = data[position:key_end]
                 position = key_end
             else:
                 key = None
-            # Only whether the value is null matters. The sign of its length is the lowest bit of the first byte.
+            # Only whether the value is null matters. A null value has length -1, and zigzag encoding puts the sign in
+            # the lowest bit of the first byte.
             if position >= next_position:
                 raise InvalidBatch("record ends before its value")
             raw = data[position]

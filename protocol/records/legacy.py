@@ -3,10 +3,10 @@
 Layout: offset i64, size i32, crc u32, magic i8, attributes i8, timestamp i64 (v1 only), then key and value with i32
 lengths.
 
-A compressed wrapper message contains a nested message set. Inner offsets are absolute in v0. In v1 they are relative
-and the wrapper has the offset of the last inner message, except that old librdkafka versions wrote wrapper offset 0, in
-which case inner offsets are used unchanged. With LogAppendTime (bit 3) the wrapper's timestamp applies to all inner
-messages.
+A compressed wrapper message contains a set of inner messages. In v0, their offsets are absolute. In v1, their offsets
+are relative, and the wrapper has the absolute offset of the last inner message. Old librdkafka versions wrote 0 as the
+wrapper's offset; in that case the inner offsets are used unchanged. With LogAppendTime (attribute bit 3), the wrapper's
+timestamp applies to all inner messages.
 
 Source: Kafka's AbstractLegacyRecordBatch.
 """
@@ -62,7 +62,7 @@ def decode_legacy_records(message: bytes) -> list[Record]:
         CorruptBatch: The message is malformed.
         DecompressedTooLarge: The inner messages exceed MAX_NESTED_BYTES.
     """
-    return _unpack(message).records
+    return _decode_message_set_checked(message).records
 
 
 def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
@@ -74,7 +74,7 @@ def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
     Returns:
         Each record with its stored CRC and whether that CRC matches.
     """
-    records, data, starts = _unpack(message)
+    records, data, starts = _decode_message_set_checked(message)
     messages = []
     for record, start, end in zip(records, starts, [*starts[1:], len(data)], strict=True):
         crc = _UINT32.unpack_from(data, start + _CRC_OFFSET)[0]
@@ -82,7 +82,8 @@ def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
     return messages
 
 
-def _unpack(message: bytes) -> _MessageSet:
+def _decode_message_set_checked(message: bytes) -> _MessageSet:
+    """Call `_decode_message_set`, reporting truncated data as CorruptBatch."""
     try:
         return _decode_message_set(message)
     except StructError as error:
@@ -99,24 +100,24 @@ def _decode_message_set(message: bytes) -> _MessageSet:
             f"a compressed legacy message at offset {wrapper.offset} has a null value or an unsupported codec ({codec})"
         )
     compressed = fix_lz4_header_checksum(wrapper.value) if not magic and codec == CompressionType.LZ4 else wrapper.value
-    nested = bytes(decompress(codec, compressed, max_size=MAX_NESTED_BYTES))
+    inner_data = bytes(decompress(codec, compressed, max_size=MAX_NESTED_BYTES))
     records, starts, position = [], [], 0
-    while position < len(nested):
+    while position < len(inner_data):
         starts.append(position)
-        record, _, inner_attributes, position = _decode_message(nested, position)
+        record, _, inner_attributes, position = _decode_message(inner_data, position)
         if inner_attributes & CODEC_MASK:
             raise CorruptBatch(f"an inner message of the wrapper at offset {wrapper.offset} is compressed too")
         records.append(record)
     if not records:
         raise CorruptBatch(f"a compressed legacy message at offset {wrapper.offset} is empty")
     if magic == 1:
-        shift = wrapper.offset - records[-1].offset if wrapper.offset else 0
-        if shift < 0:
+        base_offset = wrapper.offset - records[-1].offset if wrapper.offset else 0
+        if base_offset < 0:
             raise CorruptBatch(f"a compressed legacy message at offset {wrapper.offset} has a larger inner offset")
-        records = [record._replace(offset=record.offset + shift) for record in records]
+        records = [record._replace(offset=record.offset + base_offset) for record in records]
         if attributes & LOG_APPEND_TIME_BIT:
             records = [record._replace(timestamp=wrapper.timestamp) for record in records]
-    return _MessageSet(records, nested, starts)
+    return _MessageSet(records, inner_data, starts)
 
 
 def _decode_message(data: bytes, position: int) -> tuple[Record, int, int, int]:

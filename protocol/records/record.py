@@ -110,7 +110,7 @@ def iter_uncompressed_records(header: BatchHeader, record_data: Buffer) -> Itera
 def find_by_timestamp(
     header: BatchHeader, record_data: Buffer, timestamp: int, start_offset: int, *, max_body_bytes: int = MAX_INT32
 ) -> tuple[int, int] | None:
-    """Find the first record at or after both a timestamp and an offset.
+    """Find the first record whose timestamp is at least `timestamp` and whose offset is at least `start_offset`.
 
     Skips keys, values and headers, so it is several times faster than iter_records.
 
@@ -119,14 +119,14 @@ def find_by_timestamp(
         record_data: The batch's uncompressed records.
         timestamp: Minimum timestamp, in epoch milliseconds.
         start_offset: Minimum offset.
-        max_body_bytes: Size limit for each record.
+        max_body_bytes: Size limit for each record, excluding its length prefix.
 
     Returns:
         The record's (timestamp, offset), or None if no record matches.
 
     Raises:
         InvalidBatch: A record is malformed.
-        RecordBodyTooLarge: A record up to and including the match exceeds `max_body_bytes`.
+        RecordBodyTooLarge: The matching record or an earlier one exceeds `max_body_bytes`.
     """
     data = record_data if isinstance(record_data, bytes) else bytes(record_data)
     size = len(data)
@@ -188,8 +188,8 @@ def _read_record(data: bytes, position: int, base_offset: int, base_timestamp: i
         position += 1
     else:
         offset_delta, position = read_varint(data, position)
-    key, position = _read_nullable(data, position, end)
-    value, position = _read_nullable(data, position, end)
+    key, position = _read_nullable_bytes(data, position, end)
+    value, position = _read_nullable_bytes(data, position, end)
     headers: Headers = ()
     if data[position]:
         headers, position = _read_headers(data, position, end)
@@ -207,15 +207,15 @@ def _read_headers(data: bytes, position: int, end: int) -> tuple[Headers, int]:
         raise InvalidBatch(f"record declares {count} headers in {end - position} bytes")
     headers: list[tuple[str, bytes | None]] = []
     for _ in range(count):
-        name, position = _read_nullable(data, position, end)
+        name, position = _read_nullable_bytes(data, position, end)
         if name is None:
             raise InvalidBatch("record header has no key")
-        content, position = _read_nullable(data, position, end)
+        content, position = _read_nullable_bytes(data, position, end)
         headers.append((name.decode("utf-8", "surrogateescape"), content))
     return tuple(headers), position
 
 
-def _read_nullable(data: bytes, position: int, end: int) -> tuple[bytes | None, int]:
+def _read_nullable_bytes(data: bytes, position: int, end: int) -> tuple[bytes | None, int]:
     raw = data[position]
     if raw < 0x80:
         size = (raw >> 1) ^ -(raw & 1)

@@ -1,12 +1,13 @@
 """Structural validation of the records in a produced batch, optimized for speed.
 
-The general path parses one record at a time. The fast path exploits the fact that records in a batch often have the
-same layout. It takes the last parsed record as a template, treats the data after it as a table with one record per row,
-and checks whole columns with strided slices, each a single C call. Length bytes must equal the template's, offset
-deltas must match a precomputed sequence, and timestamp deltas must have the same width.
+The general path parses one record at a time. The fast path relies on records in a batch often having the same layout,
+meaning the same size for every field. It takes the last parsed record as a template and treats the data after it as a
+table, with one row per record and one column per byte. A strided slice, `data[position::record_size]`, extracts a whole
+column in a single C call. The length fields must equal the template's, the offset deltas must match a precomputed
+sequence, and the timestamp deltas must occupy as many bytes as the template's.
 
-If all columns match for n rows, then by induction each of those records ends exactly where the next begins, which is
-all that parsing would establish. The general path resumes at the first mismatch.
+A row whose length fields match the template's is a well-formed record of the same size, so the next row also starts at
+a record boundary. Matching rows therefore need no parsing. The general path resumes at the first mismatch.
 """
 
 from struct import unpack
@@ -23,7 +24,10 @@ A NamedTuple would add about 10% to the cost of validating a small batch.
 """
 
 _COPY_THRESHOLD_BYTES_PER_RECORD: Final = 4096
-"""Bytes are faster to index than a memoryview, but above this average record size copying costs more."""
+"""Records are copied to `bytes`, which is faster to index than a memoryview, if their average size is below this.
+
+For larger records, the copy costs more time than it saves.
+"""
 _MIN_RECORD_SIZE: Final = 7
 _MIN_RUN_LENGTH: Final = 4
 """Minimum number of consecutive records with the same layout (a run) for which the fast path is faster."""
@@ -34,9 +38,9 @@ _INT64_MAX: Final = (1 << 63) - 1
 # The expected bytes of the offset deltas 0, 1, 2, ... as zigzag varints, with one column per byte of the varint. Deltas
 # below 64 take one byte, and deltas below 8192 take two. In three-byte varints, the first two bytes repeat every 8192
 # deltas, and the third byte increases by one each time they do.
-_ONE_BYTE_LIMIT: Final = 64
-_PERIOD: Final = 8192
-_THREE_BYTE_LIMIT: Final = 1 << 20
+_ONE_BYTE_DELTA_LIMIT: Final = 64
+_TWO_BYTE_DELTA_LIMIT: Final = 8192
+_THREE_BYTE_DELTA_LIMIT: Final = 1 << 20
 _SINGLE_BYTE_COLUMN: Final = bytes(range(0, 128, 2))
 _FIRST_BYTE_COLUMN: Final = bytes(range(128, 256, 2)) * 128
 _SECOND_BYTE_FINAL_COLUMN: Final = b"".join([bytes((value,)) * 64 for value in range(128)])
@@ -94,9 +98,9 @@ def _scan_single(data: Buffer, position: int, size: int) -> RecordScan | None:
         return None  # wrong length, or a non-zero timestamp or offset delta
     raw = data[position + 3]
     position += 4
-    first_null_key = -1
+    first_null_key_index = -1
     if raw == 1:
-        first_null_key = 0
+        first_null_key_index = 0
     elif raw & 0x81:
         return None
     else:
@@ -116,14 +120,14 @@ def _scan_single(data: Buffer, position: int, size: int) -> RecordScan | None:
     position += raw >> 1
     if position + 1 != size or data[position]:
         return None
-    return 0, 0, first_null_key
+    return 0, 0, first_null_key_index
 
 
-def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: bool) -> RecordScan:
+def _scan(data: Buffer, count: int, position: int, size: int, allow_fast_path: bool) -> RecordScan:
     index = 0
-    min_delta, max_delta = _INT64_MAX, _INT64_MIN
-    first_null_key = -1
-    next_attempt_index, backoff = 1 if allow_strided else count, 1
+    min_timestamp_delta, max_timestamp_delta = _INT64_MAX, _INT64_MIN
+    first_null_key_index = -1
+    next_fast_path_index, backoff_records = 1 if allow_fast_path else count, 1
     while index < count:
         start = position
         raw = data[position]
@@ -147,21 +151,21 @@ def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: boo
         timestamp_position = position
         position += 1
         if raw < 0x80:
-            delta = (raw >> 1) ^ -(raw & 1)
+            timestamp_delta = (raw >> 1) ^ -(raw & 1)
         else:
             byte = data[position]
             if byte < 0x80:
                 raw = raw & 0x7F | byte << 7
                 position += 1
-                delta = (raw >> 1) ^ -(raw & 1)
+                timestamp_delta = (raw >> 1) ^ -(raw & 1)
             else:
-                delta, position = read_varlong(data, timestamp_position)
-        if delta > max_delta:
-            max_delta = delta
-        if delta < min_delta:
-            min_delta = delta
+                timestamp_delta, position = read_varlong(data, timestamp_position)
+        if timestamp_delta > max_timestamp_delta:
+            max_timestamp_delta = timestamp_delta
+        if timestamp_delta < min_timestamp_delta:
+            min_timestamp_delta = timestamp_delta
 
-        offset_position = position
+        offset_delta_position = position
         raw = data[position]
         position += 1
         if raw >= 0x80:
@@ -170,7 +174,7 @@ def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: boo
                 raw = raw & 0x7F | byte << 7
                 position += 1
             else:
-                raw, position = _to_zigzag(read_varint(data, offset_position))
+                raw, position = _to_zigzag(read_varint(data, offset_delta_position))
         if raw != index << 1:
             raise InvalidBatch(f"record {index} has offset delta {(raw >> 1) ^ -(raw & 1)}")
 
@@ -183,8 +187,8 @@ def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: boo
         if not raw & 1:
             position += raw >> 1
         elif raw == 1:
-            if first_null_key < 0:
-                first_null_key = index
+            if first_null_key_index < 0:
+                first_null_key_index = index
         else:
             raise InvalidBatch(f"record {index} has a key of negative length")
 
@@ -213,114 +217,135 @@ def _scan(data: Buffer, count: int, position: int, size: int, allow_strided: boo
             raise InvalidBatch(f"record {index} does not match its declared length")
         index += 1
 
-        if index >= next_attempt_index and index + _MIN_RUN_LENGTH <= count and data[end] == data[start]:
-            columns = [
+        if index >= next_fast_path_index and index + _MIN_RUN_LENGTH <= count and data[end] == data[start]:
+            length_byte_positions = [
                 *range(start, length_end),
                 *range(key_position, key_length_end),
                 *range(value_position, value_length_end),
             ]
             if end - headers_position == 1:
-                columns.append(headers_position)
+                length_byte_positions.append(headers_position)
             else:
-                columns += _header_length_positions(data, headers_position)
+                length_byte_positions += _header_length_positions(data, headers_position)
             assert isinstance(data, bytes), "only bytes are sliced with a stride"
-            rows, run_min, run_max = _scan_uniform_run(
-                data, end - start, columns, timestamp_position, offset_position, key_position, index, count
+            row_count, run_min, run_max = _scan_uniform_run(
+                data,
+                end - start,
+                length_byte_positions,
+                timestamp_position,
+                offset_delta_position,
+                key_position,
+                index,
+                count,
             )
-            if rows:
-                index += rows
-                position = end + rows * (end - start)
-                min_delta = min(min_delta, run_min)
-                max_delta = max(max_delta, run_max)
-                backoff = 1
+            if row_count:
+                index += row_count
+                position = end + row_count * (end - start)
+                min_timestamp_delta = min(min_timestamp_delta, run_min)
+                max_timestamp_delta = max(max_timestamp_delta, run_max)
+                backoff_records = 1
             else:
-                backoff = min(backoff * 2, _MAX_FAST_PATH_BACKOFF_RECORDS)
-                next_attempt_index = index + backoff
+                backoff_records = min(backoff_records * 2, _MAX_FAST_PATH_BACKOFF_RECORDS)
+                next_fast_path_index = index + backoff_records
     if position != size:
         raise InvalidBatch(f"{size - position} bytes follow the last record")
-    return min_delta, max_delta, first_null_key
+    return min_timestamp_delta, max_timestamp_delta, first_null_key_index
 
 
 def _scan_uniform_run(
     data: bytes,
-    stride: int,
-    columns: list[int],
+    record_size: int,
+    length_byte_positions: list[int],
     timestamp_position: int,
-    offset_position: int,
-    offset_end: int,
+    offset_delta_position: int,
+    offset_delta_end: int,
     index: int,
     count: int,
 ) -> tuple[int, int, int]:
     """Count the records after the template record that have the same layout.
 
-    All positions refer to the template. `columns` lists those whose bytes must be equal in every record.
+    Args:
+        data: The batch's uncompressed records.
+        record_size: Size of the template, including its length prefix.
+        length_byte_positions: Positions of the template's length bytes, which must be the same in every record.
+        timestamp_position: Position of the template's timestamp delta.
+        offset_delta_position: Position of the template's offset delta.
+        offset_delta_end: Position after the template's offset delta.
+        index: Index in the batch of the first record after the template.
+        count: Number of records in the batch.
 
     Returns:
         (record count, min timestamp delta, max timestamp delta). The count is 0 if the run is too short.
     """
-    rows = min(count - index, (len(data) - columns[0]) // stride - 1)
-    width = offset_end - offset_position
+    row_count = min(count - index, (len(data) - length_byte_positions[0]) // record_size - 1)
+    width = offset_delta_end - offset_delta_position
     if width == 1:
-        rows = min(rows, _ONE_BYTE_LIMIT - index)
+        row_count = min(row_count, _ONE_BYTE_DELTA_LIMIT - index)
     elif width == 2:
-        rows = min(rows, _PERIOD - index)
-    elif width == 3 and index < _THREE_BYTE_LIMIT:
-        rows = min(rows, _PERIOD - index % _PERIOD)
+        row_count = min(row_count, _TWO_BYTE_DELTA_LIMIT - index)
+    elif width == 3 and index < _THREE_BYTE_DELTA_LIMIT:
+        row_count = min(row_count, _TWO_BYTE_DELTA_LIMIT - index % _TWO_BYTE_DELTA_LIMIT)
     else:
         return 0, 0, 0
-    if rows < _MIN_RUN_LENGTH:
+    if row_count < _MIN_RUN_LENGTH:
         return 0, 0, 0
 
-    span = (rows + 1) * stride
-    for position in columns:
-        column = data[position : position + span : stride]  # the template's byte, then one byte per row
+    span = (row_count + 1) * record_size
+    for position in length_byte_positions:
+        column = data[position : position + span : record_size]  # the template's byte, then one byte per row
         template_byte = column[:1]
         if column != template_byte * len(column):
-            rows = min(rows, len(column) - len(column.lstrip(template_byte)) - 1)
-            if rows < _MIN_RUN_LENGTH:
+            row_count = min(row_count, len(column) - len(column.lstrip(template_byte)) - 1)
+            if row_count < _MIN_RUN_LENGTH:
                 return 0, 0, 0
-            span = (rows + 1) * stride
-    for byte_index, expected in enumerate(_offset_columns(width, index, rows)):
-        position = offset_position + byte_index + stride
-        column = data[position : position + rows * stride : stride]
-        if column != expected[:rows]:
-            rows = _common_prefix_length(column, expected)
-            if rows < _MIN_RUN_LENGTH:
+            span = (row_count + 1) * record_size
+    for byte_index, expected in enumerate(_expected_offset_delta_columns(width, index, row_count)):
+        position = offset_delta_position + byte_index + record_size
+        column = data[position : position + row_count * record_size : record_size]
+        if column != expected[:row_count]:
+            row_count = _common_prefix_length(column, expected)
+            if row_count < _MIN_RUN_LENGTH:
                 return 0, 0, 0
-    return _scan_timestamp_deltas(data, timestamp_position + stride, offset_position - timestamp_position, stride, rows)
+    return _scan_timestamp_deltas(
+        data, timestamp_position + record_size, offset_delta_position - timestamp_position, record_size, row_count
+    )
 
 
-def _scan_timestamp_deltas(data: bytes, position: int, width: int, stride: int, rows: int) -> tuple[int, int, int]:
-    """Return (count, min, max) for the leading rows whose timestamp delta has the expected width."""
+def _scan_timestamp_deltas(
+    data: bytes, position: int, width: int, record_size: int, row_count: int
+) -> tuple[int, int, int]:
+    """Return (row count, min delta, max delta) for the leading rows whose timestamp delta is `width` bytes long."""
     columns = [
-        data[position + byte_index : position + byte_index + rows * stride : stride] for byte_index in range(width)
+        data[position + byte_index : position + byte_index + row_count * record_size : record_size]
+        for byte_index in range(width)
     ]
     for column in columns[:-1]:
-        rows = min(rows, len(column) - len(column.lstrip(_CONTINUATION_BYTES)))
-    last = columns[-1]
-    if not last.isascii():
-        rows = min(rows, len(last) - len(last.lstrip(_FINAL_BYTES)))
-    if rows < _MIN_RUN_LENGTH:
+        row_count = min(row_count, len(column) - len(column.lstrip(_CONTINUATION_BYTES)))
+    last_column = columns[-1]
+    if not last_column.isascii():
+        row_count = min(row_count, len(last_column) - len(last_column.lstrip(_FINAL_BYTES)))
+    if row_count < _MIN_RUN_LENGTH:
         return 0, 0, 0
     zigzag_values: set[int]
     if width == 1:
-        last = last[:rows]
-        zigzag_values = {last[0]} if last == last[:1] * rows else set(last)
+        last_column = last_column[:row_count]
+        zigzag_values = {last_column[0]} if last_column == last_column[:1] * row_count else set(last_column)
     elif width == 2:
         # Every low byte has the continuation bit set, so (high, low) pairs sort like the zigzag values.
-        pairs = bytearray(2 * rows)
-        pairs[0::2] = last[:rows]
-        pairs[1::2] = columns[0][:rows]
-        words = unpack(f">{rows}H", pairs)
-        if not columns[0][:rows].translate(None, _EVEN_BYTES):
+        pairs = bytearray(2 * row_count)
+        pairs[0::2] = last_column[:row_count]
+        pairs[1::2] = columns[0][:row_count]
+        words = unpack(f">{row_count}H", pairs)
+        if not columns[0][:row_count].translate(None, _EVEN_BYTES):
             words = (min(words), max(words))  # zigzag preserves the order of non-negative deltas
         zigzag_values = {word >> 8 << 7 | word & 0x7F for word in words}
     else:
         zigzag_values = {
-            _combine_varint_bytes(digits) for digits in set(zip(*[column[:rows] for column in columns], strict=True))
+            _combine_varint_bytes(digits)
+            for digits in set(zip(*[column[:row_count] for column in columns], strict=True))
         }
     deltas = [(raw >> 1) ^ -(raw & 1) for raw in zigzag_values]
-    return rows, min(deltas), max(deltas)
+    return row_count, min(deltas), max(deltas)
 
 
 def _combine_varint_bytes(digits: tuple[int, ...]) -> int:
@@ -332,15 +357,19 @@ def _combine_varint_bytes(digits: tuple[int, ...]) -> int:
     return raw
 
 
-def _offset_columns(width: int, index: int, rows: int) -> tuple[bytes, ...]:
+def _expected_offset_delta_columns(width: int, index: int, row_count: int) -> tuple[bytes, ...]:
     """Return the expected varint byte columns for consecutive offset deltas starting at `index`."""
     if width == 1:
-        return (_SINGLE_BYTE_COLUMN[index : index + rows],)
-    phase = index % _PERIOD
-    low = _FIRST_BYTE_COLUMN[phase : phase + rows]
+        return (_SINGLE_BYTE_COLUMN[index : index + row_count],)
+    column_start = index % _TWO_BYTE_DELTA_LIMIT
+    low = _FIRST_BYTE_COLUMN[column_start : column_start + row_count]
     if width == 2:
-        return low, _SECOND_BYTE_FINAL_COLUMN[phase : phase + rows]
-    return low, _SECOND_BYTE_CONTINUED_COLUMN[phase : phase + rows], bytes((index // _PERIOD,)) * rows
+        return low, _SECOND_BYTE_FINAL_COLUMN[column_start : column_start + row_count]
+    return (
+        low,
+        _SECOND_BYTE_CONTINUED_COLUMN[column_start : column_start + row_count],
+        bytes((index // _TWO_BYTE_DELTA_LIMIT,)) * row_count,
+    )
 
 
 def _common_prefix_length(left: bytes, right: bytes) -> int:

@@ -54,7 +54,7 @@ def _read_unsigned(buffer: Buffer, position: int, max_size: int) -> tuple[int, i
 
 
 def encode_varint(value: int) -> bytes:
-    """Encode a value of up to 64 bits in zig-zag form.
+    """Encode a value of up to 64 bits in zigzag form.
 
     Args:
         value: A signed integer in the int64 range.

@@ -9,7 +9,7 @@ from odradek.protocol.codec.schema import field, message
 
 @message
 class ConsumerGroupCurrentMemberAssignmentKey:
-    """Key of the consumer group current member assignment record. Version 0, never flexible."""
+    """Key of the record for a member's current assignment. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 8
     MIN_VERSION: ClassVar[int] = 0
@@ -22,7 +22,7 @@ class ConsumerGroupCurrentMemberAssignmentKey:
 
 @message
 class TopicPartitions:
-    """An element of ConsumerGroupCurrentMemberAssignmentValue.assigned_partitions and others."""
+    """One topic's partitions in a member's `assigned_partitions` or `partitions_pending_revocation`."""
 
     topic_id: bytes = field(UUID)
     partitions: list[int] = field(array(INT32))
@@ -31,7 +31,7 @@ class TopicPartitions:
 
 @message
 class ConsumerGroupCurrentMemberAssignmentValue:
-    """Value of the consumer group current member assignment record. Version 0, flexible."""
+    """A member's epoch, reconciliation state and current assignment. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 8
     MIN_VERSION: ClassVar[int] = 0
@@ -47,7 +47,7 @@ class ConsumerGroupCurrentMemberAssignmentValue:
 
 @message
 class ConsumerGroupMemberMetadataKey:
-    """Key of the consumer group member metadata record. Version 0, never flexible."""
+    """Key of the record for a member's client details and subscription. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 5
     MIN_VERSION: ClassVar[int] = 0
@@ -76,7 +76,7 @@ class ClassicMemberMetadata:
 
 @message
 class ConsumerGroupMemberMetadataValue:
-    """Value of the consumer group member metadata record. Version 0, flexible."""
+    """A member's client details and subscription. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 5
     MIN_VERSION: ClassVar[int] = 0
@@ -96,7 +96,7 @@ class ConsumerGroupMemberMetadataValue:
 
 @message
 class ConsumerGroupMetadataKey:
-    """Key of the consumer group metadata record. Version 0, never flexible."""
+    """Key of the record for a group's epoch. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 3
     MIN_VERSION: ClassVar[int] = 0
@@ -108,7 +108,7 @@ class ConsumerGroupMetadataKey:
 
 @message
 class ConsumerGroupMetadataValue:
-    """Value of the consumer group metadata record. Version 0, flexible."""
+    """A group's epoch and a hash of the metadata of its subscribed topics. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 3
     MIN_VERSION: ClassVar[int] = 0
@@ -121,7 +121,7 @@ class ConsumerGroupMetadataValue:
 
 @message
 class ConsumerGroupPartitionMetadataKey:
-    """Key of the consumer group partition metadata record. Version 0, never flexible."""
+    """Key of the record that describes a group's subscribed topics. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 4
     MIN_VERSION: ClassVar[int] = 0
@@ -151,7 +151,7 @@ class TopicMetadata:
 
 @message
 class ConsumerGroupPartitionMetadataValue:
-    """Value of the consumer group partition metadata record. Version 0, flexible."""
+    """The IDs, names and partition counts of a group's subscribed topics. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 4
     MIN_VERSION: ClassVar[int] = 0
@@ -163,7 +163,7 @@ class ConsumerGroupPartitionMetadataValue:
 
 @message
 class ConsumerGroupRegularExpressionKey:
-    """Key of the consumer group regular expression record. Version 0, never flexible."""
+    """Key of the record for the topics that match a subscription regex. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 16
     MIN_VERSION: ClassVar[int] = 0
@@ -176,7 +176,7 @@ class ConsumerGroupRegularExpressionKey:
 
 @message
 class ConsumerGroupRegularExpressionValue:
-    """Value of the consumer group regular expression record. Version 0, flexible."""
+    """The topics that matched a subscription regex when it was last resolved. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 16
     MIN_VERSION: ClassVar[int] = 0
@@ -190,7 +190,7 @@ class ConsumerGroupRegularExpressionValue:
 
 @message
 class ConsumerGroupTargetAssignmentMemberKey:
-    """Key of the consumer group target assignment member record. Version 0, never flexible."""
+    """Key of the record for a member's target assignment. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 7
     MIN_VERSION: ClassVar[int] = 0
@@ -211,7 +211,7 @@ class TopicPartition:
 
 @message
 class ConsumerGroupTargetAssignmentMemberValue:
-    """Value of the consumer group target assignment member record. Version 0, flexible."""
+    """A member's target assignment. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 7
     MIN_VERSION: ClassVar[int] = 0
@@ -223,7 +223,7 @@ class ConsumerGroupTargetAssignmentMemberValue:
 
 @message
 class ConsumerGroupTargetAssignmentMetadataKey:
-    """Key of the consumer group target assignment metadata record. Version 0, never flexible."""
+    """Key of the record for the epoch of a group's target assignment. Version 0, never flexible."""
 
     RECORD_TYPE: ClassVar[int] = 6
     MIN_VERSION: ClassVar[int] = 0
@@ -235,7 +235,7 @@ class ConsumerGroupTargetAssignmentMetadataKey:
 
 @message
 class ConsumerGroupTargetAssignmentMetadataValue:
-    """Value of the consumer group target assignment metadata record. Version 0, flexible."""
+    """The epoch of a group's target assignment and the time when it was computed. Version 0, flexible."""
 
     RECORD_TYPE: ClassVar[int] = 6
     MIN_VERSION: ClassVar[int] = 0

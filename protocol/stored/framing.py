@@ -107,12 +107,12 @@ def encode_metadata_record(record: Any, version: int | None = None) -> bytes:
     return header + encode_bytes(record, version)
 
 
-def decode_metadata_record(data: bytes | memoryview, records: Mapping[int, Any] = RECORDS) -> tuple[Any, int]:
+def decode_metadata_record(data: bytes | memoryview, record_classes: Mapping[int, Any] = RECORDS) -> tuple[Any, int]:
     """Decode a `__cluster_metadata` record value.
 
     Args:
         data: Encoded value.
-        records: Record classes by type ID.
+        record_classes: Record classes by type ID.
 
     Returns:
         (record, version).
@@ -127,10 +127,10 @@ def decode_metadata_record(data: bytes | memoryview, records: Mapping[int, Any] 
         version, position = read_uvarint(data, position)
     except IndexError as error:
         raise ProtocolError("truncated metadata record header") from error
-    if frame_version != METADATA_FRAME_VERSION or record_type not in records:
+    if frame_version != METADATA_FRAME_VERSION or record_type not in record_classes:
         raise UnknownRecord(f"unsupported metadata record: frame version {frame_version}, type {record_type}")
-    _check_version(records[record_type], version)
-    return decode(records[record_type], version, data, position), version
+    _check_version(record_classes[record_type], version)
+    return decode(record_classes[record_type], version, data, position), version
 
 
 def _read_int16(data: bytes | memoryview) -> int:

@@ -86,7 +86,7 @@ class KRaftVersionFeature:
 
 @message
 class VotersVoter:
-    """An element of VotersRecord.voters."""
+    """An element of VotersRecord.voters. Kafka's name is VotersRecord.Voter."""
 
     voter_id: int = field(INT32)
     voter_directory_id: bytes = field(UUID)

@@ -71,13 +71,13 @@ MODULES = (
 )
 """The modules on the Produce and Fetch paths, and the inner loop of compaction."""
 
-PURE_VARIABLE = "ODRADEK_PURE"
+PURE_ENV_VAR = "ODRADEK_PURE"
 LIBRARY = "odradek__mypyc"
 """The shared library with the code of all modules; each module's own extension is a shim that imports it."""
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 """The directory that contains the odradek package."""
 NATIVE_DIR = os.path.join(ROOT, "odradek", "_native")
-SUFFIX = EXTENSION_SUFFIXES[0]
+EXTENSION_SUFFIX = EXTENSION_SUFFIXES[0]
 
 
 @cache
@@ -88,7 +88,7 @@ def activate() -> str | None:
         None if the compiled modules are in use, otherwise the reason why they are not.
     """
     if is_disabled():
-        return f"{PURE_VARIABLE} is set"
+        return f"{PURE_ENV_VAR} is set"
     try:
         with open(os.path.join(NATIVE_DIR, "stamp")) as file:
             if file.read() != compute_stamp():
@@ -107,7 +107,7 @@ def activate() -> str | None:
 
 def is_disabled() -> bool:
     """Return whether the environment selects pure Python."""
-    return os.environ.get(PURE_VARIABLE, "0") not in ("", "0")
+    return os.environ.get(PURE_ENV_VAR, "0") not in ("", "0")
 
 
 def is_compiled() -> bool:
@@ -134,7 +134,7 @@ def compute_stamp(root: str = ROOT) -> str:
     Raises:
         OSError: A source file cannot be read.
     """
-    lines = [SUFFIX]
+    lines = [EXTENSION_SUFFIX]
     for module in MODULES:
         with open(source_path(module, root), "rb") as file:
             lines.append(f"{module} {source_hash(file.read()).hex()}")
@@ -154,4 +154,4 @@ class _ExtensionFinder:
     ) -> ModuleSpec | None:
         if name != LIBRARY and name not in MODULES:
             return None
-        return spec_from_file_location(name, os.path.join(NATIVE_DIR, name.replace(".", os.sep) + SUFFIX))
+        return spec_from_file_location(name, os.path.join(NATIVE_DIR, name.replace(".", os.sep) + EXTENSION_SUFFIX))

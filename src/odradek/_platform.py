@@ -91,8 +91,8 @@ _WHOLE_FILE_LOCK = _LINUX_FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 def lock_file(fd: int) -> None:
     """Lock a file exclusively until the descriptor is closed, even against other descriptors of this process.
 
-    Kafka uses a POSIX record lock. On macOS that conflicts with flock. On Linux the two are independent, so an open
-    file description lock is taken as well.
+    The lock must also keep out Apache Kafka, which uses an `fcntl` lock. On macOS, `flock` is enough, because the two
+    kinds of lock conflict. On Linux they are independent, so this function also takes an `fcntl` lock (F_OFD_SETLK).
 
     Args:
         fd: A descriptor open for writing. The caller must close it on failure.
@@ -192,11 +192,25 @@ if sys.platform == "linux":
 else:
 
     def is_resident(fd: int, position: int, size: int) -> bool:
-        """Return False, so that the caller loads the range in an executor instead of blocking the event loop."""
+        """Return False, because this platform cannot check whether a range is in the page cache.
+
+        The caller then loads the range in an executor, which never blocks the event loop.
+
+        Args:
+            fd: Descriptor open for reading.
+            position: Byte position at which the range starts.
+            size: Length of the range in bytes.
+        """
         return False
 
     def read_resident(fd: int, position: int, size: int) -> bytes | None:
-        """Return None, because any read may block."""
+        """Return None, because this platform cannot read a file without the risk of blocking.
+
+        Args:
+            fd: Descriptor open for reading.
+            position: Byte position at which the range starts.
+            size: Length of the range in bytes.
+        """
         return None
 
 
@@ -252,31 +266,31 @@ def _linux_function(name: str) -> Any:
 
 
 def reserve_blocks(fd: int, size: int) -> None:
-    """Allocate disk blocks for a file without changing its size. Blocks on disk I/O.
+    """Allocate disk space for a file without changing its size. Blocks on disk I/O.
 
-    Free space is checked first, because a failing fallocate on ext4 consumes all free blocks and keeps them, which
-    makes other writes fail.
+    Free space is checked first, because a failing fallocate on ext4 takes all free space and keeps it, which makes
+    other writes fail.
 
     Args:
         fd: Descriptor open for writing.
         size: Number of bytes to allocate, counted from the start of the file.
 
     Raises:
-        OSError: The allocation failed or is unsupported (ENOSYS on macOS). No blocks remain reserved.
+        OSError: The allocation failed or is unsupported (ENOSYS on macOS). No space remains reserved.
     """
     fallocate = _linux_function("fallocate64") or _linux_function("fallocate")
     if fallocate is None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     import ctypes
 
-    status, space = os.fstat(fd), os.fstatvfs(fd)
-    if space.f_blocks and size - status.st_blocks * _STAT_BLOCK_BYTES > space.f_bavail * space.f_frsize:
+    file_stat, fs_stat = os.fstat(fd), os.fstatvfs(fd)
+    if fs_stat.f_blocks and size - file_stat.st_blocks * _STAT_BLOCK_BYTES > fs_stat.f_bavail * fs_stat.f_frsize:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     while fallocate(fd, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(size)):
         code = ctypes.get_errno()
         if code != errno.EINTR:
             with suppress(OSError):
-                os.ftruncate(fd, status.st_size)
+                os.ftruncate(fd, file_stat.st_size)
             raise OSError(code, os.strerror(code))
 
 
@@ -371,7 +385,11 @@ def memory_limit_bytes(read: Callable[[str], str] = _read_text, physical_bytes: 
 
 
 def _iter_cgroup_limit_files(memberships: str) -> Iterator[str]:
-    """Yield the memory limit files (v2 or v1) of the cgroups and their ancestors, including a container's root."""
+    """Yield the paths of the memory limit files of this process's cgroups and all their ancestors.
+
+    `memberships` is the content of /proc/self/cgroup, for cgroup v1 or v2. The root is included, because inside a
+    container it holds the container's limit.
+    """
     for line in memberships.splitlines():
         controllers, _, group = line.partition(":")[2].partition(":")
         parts = [part for part in group.split("/") if part]

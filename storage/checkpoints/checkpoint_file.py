@@ -23,7 +23,10 @@ VERSION = "0"
 TMP_SUFFIX = ".tmp"
 
 FLUSH_TMP_SUFFIX = ".save" + TMP_SUFFIX
-"""Temporary file suffix for the leader epoch checkpoint that a flush writes from its own thread."""
+"""Suffix of the temporary file when a flush writes the leader epoch checkpoint.
+
+It differs from TMP_SUFFIX because another thread may be writing the same checkpoint.
+"""
 
 
 def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
@@ -101,7 +104,7 @@ def write_leader_epochs(
     path: str,
     entries: Iterable[tuple[int, int]],
     *,
-    suffix: str = TMP_SUFFIX,
+    tmp_suffix: str = TMP_SUFFIX,
     should_commit: Callable[[], bool] = lambda: True,
 ) -> None:
     """Atomically replace a leader epoch checkpoint without syncing its directory. Blocks on disk I/O.
@@ -110,10 +113,10 @@ def write_leader_epochs(
         fs: File system to write to.
         path: Checkpoint file path.
         entries: Ascending (epoch, start offset) pairs.
-        suffix: Temporary file suffix. Concurrent writers must use different suffixes.
+        tmp_suffix: Temporary file suffix. Concurrent writers must use different suffixes.
         should_commit: Called just before the rename; if it returns False, the write is discarded.
     """
-    tmp_path = path + suffix
+    tmp_path = path + tmp_suffix
     fs.write_file(tmp_path, _format_checkpoint(f"{epoch} {start_offset}" for epoch, start_offset in entries))
     if should_commit():
         fs.rename(tmp_path, path)

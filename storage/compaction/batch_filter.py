@@ -1,9 +1,12 @@
 """Rules for which batches, records and transaction markers compaction retains. Performs no I/O.
 
-A record is retained unless a later record has the same key. Tombstones and markers of transactions without remaining
-data are retained until the batch's delete horizon (KIP-534), which is set by the first cleaning pass that encounters
-them. Aborted data is removed immediately. An empty batch is retained if it carries a producer's last sequence number or
-latest epoch, or is the last batch of the cleanable range.
+- A record is retained unless a later record has the same key.
+- A tombstone is retained until its batch's delete horizon (KIP-534). The first cleaning pass that encounters the
+  tombstone sets the horizon.
+- A transaction marker is treated like a tombstone once all data of its transaction has been removed.
+- Aborted data is removed immediately.
+- An empty batch is retained if it carries a producer's last sequence number or latest epoch, or is the last batch of
+  the cleanable range.
 
 Mirrors Kafka's Cleaner, CleanedTransactionMetadata and MemoryRecords.filterTo.
 """
@@ -36,7 +39,7 @@ class BatchRetentionResult(NamedTuple):
 
     retention: BatchRetention
     retain_empty: bool  # keep the header even if all records are removed
-    needs_delete_horizon: bool  # a marker whose transaction has no data left
+    needs_delete_horizon: bool  # the batch is a marker without a horizon, and its transaction has no data left
     retain_tombstones: bool
 
 
@@ -44,7 +47,7 @@ class CleanedTransactionMetadata:
     """Tracks transactions during a pass to identify aborted data and discardable markers."""
 
     __slots__ = (
-        "_aborted",
+        "_aborted_txns",
         "_next_aborted_index",
         "_ongoing_aborted",
         "_ongoing_committed",
@@ -52,8 +55,8 @@ class CleanedTransactionMetadata:
         "retained_aborted_txns",
     )
 
-    def __init__(self, aborted: Iterable[AbortedTxn]) -> None:
-        self._aborted = sorted(set(aborted), key=lambda txn: (txn.first_offset, txn.last_offset))
+    def __init__(self, aborted_txns: Iterable[AbortedTxn]) -> None:
+        self._aborted_txns = sorted(set(aborted_txns), key=lambda txn: (txn.first_offset, txn.last_offset))
         self._next_aborted_index = 0  # first aborted transaction that the scan has not reached
         self._ongoing_aborted: dict[int, AbortedTxn] = {}  # by producer ID, until the abort marker is read
         self._producers_with_aborted_data: set[int] = set()  # producers with aborted data since their last marker
@@ -64,7 +67,7 @@ class CleanedTransactionMetadata:
 
     def on_batch_read(self, header: BatchHeader) -> bool:
         """Track a data batch and return whether its transaction was aborted."""
-        if self._next_aborted_index < len(self._aborted):
+        if self._next_aborted_index < len(self._aborted_txns):
             self._consume_aborted_up_to(header.last_offset)
         if header.magic < MAGIC_V2 or not header.attributes & TRANSACTIONAL_BIT:
             return False
@@ -97,10 +100,10 @@ class CleanedTransactionMetadata:
 
     def _consume_aborted_up_to(self, offset: int) -> None:
         while (
-            self._next_aborted_index < len(self._aborted)
-            and self._aborted[self._next_aborted_index].first_offset <= offset
+            self._next_aborted_index < len(self._aborted_txns)
+            and self._aborted_txns[self._next_aborted_index].first_offset <= offset
         ):
-            txn = self._aborted[self._next_aborted_index]
+            txn = self._aborted_txns[self._next_aborted_index]
             self._ongoing_aborted.setdefault(txn.producer_id, txn)
             self._next_aborted_index += 1
 

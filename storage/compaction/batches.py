@@ -46,7 +46,7 @@ def rebuild_batch(
     retained: Sequence[KeyedRecord],
     *,
     new_horizon_ms: int | None,
-    level: int | None,
+    compression_level: int | None,
 ) -> bytearray:
     """Build a batch that contains only the retained records. CPU-bound.
 
@@ -55,20 +55,20 @@ def rebuild_batch(
         records_buffer: Its uncompressed records.
         retained: The records to keep, as positions in `records_buffer`; must not be empty.
         new_horizon_ms: Delete horizon to set, or None to leave it unchanged.
-        level: Compression level, or None for the codec's default.
+        compression_level: Compression level, or None for the codec's default.
     """
-    has_append_time = header.attributes & LOG_APPEND_TIME_BIT != 0
+    uses_log_append_time = header.attributes & LOG_APPEND_TIME_BIT != 0
     attributes = header.attributes
     if new_horizon_ms is not None:
         base_timestamp = new_horizon_ms
         attributes |= DELETE_HORIZON_BIT
     elif attributes & DELETE_HORIZON_BIT:
         base_timestamp = header.base_timestamp
-    elif has_append_time:
+    elif uses_log_append_time:
         base_timestamp = header.max_timestamp
     else:
         base_timestamp = header.base_timestamp + retained[0][TIMESTAMP_DELTA]
-    if has_append_time:
+    if uses_log_append_time:
         max_timestamp = header.max_timestamp
         payload = _join_with_fixed_delta(records_buffer, retained, max_timestamp - base_timestamp)
     else:
@@ -88,7 +88,7 @@ def rebuild_batch(
             max_timestamp=max_timestamp,
             record_count=len(retained),
         ),
-        compress(codec, payload, level) if codec else payload,
+        compress(codec, payload, compression_level) if codec else payload,
     )
 
 

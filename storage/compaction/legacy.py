@@ -24,7 +24,7 @@ _MAGIC_AND_ATTRIBUTES = Struct(">bb")
 _INT64 = Struct(">q")
 _INT32 = Struct(">i")
 _CRC_SIZE = 4
-_NULL = _INT32.pack(-1)
+_NULL_LENGTH = _INT32.pack(-1)
 
 
 def read_legacy_keys(message: bytes) -> list[tuple[int, bytes | None]]:
@@ -77,6 +77,6 @@ def _encode_message(record: Record, magic: int, attributes: int) -> bytes:
     if magic:
         parts.append(_INT64.pack(record.timestamp))
     for field in (record.key, record.value):
-        parts += (_NULL,) if field is None else (_INT32.pack(len(field)), field)
+        parts += (_NULL_LENGTH,) if field is None else (_INT32.pack(len(field)), field)
     body = b"".join(parts)
     return _HEADER.pack(record.offset, len(body) + _CRC_SIZE, crc32(body)) + body

@@ -24,7 +24,7 @@ NOT_FOUND: Final = -1
 
 _SLOT: Final = Struct("16sq")
 _PROBE: Final = Struct(">I")
-_EMPTY: Final = bytes(16)
+_EMPTY_HASH: Final = bytes(16)
 _HASH_PROBES: Final = 13  # number of overlapping four-byte slices in a sixteen-byte hash
 
 _read_slot: Final = _SLOT.unpack_from
@@ -35,51 +35,52 @@ _read_probe: Final = _PROBE.unpack_from
 class OffsetMap:
     """Maps keys to offsets. `latest_offset` is the highest offset that the map covers, initially -1."""
 
-    __slots__ = ("_table", "entries", "latest_offset", "slots")
+    __slots__ = ("_table", "entry_count", "latest_offset", "slot_count")
 
     def __init__(self, memory_bytes: int) -> None:
-        self.slots = memory_bytes // SLOT_BYTES
-        assert self.slots > 0, memory_bytes
-        self._table = mmap.mmap(-1, self.slots * SLOT_BYTES)
-        self.entries = 0  # written by put_all
-        self.latest_offset = NOT_FOUND  # advanced by put_all, and by the caller across offsets without keys
+        self.slot_count = memory_bytes // SLOT_BYTES
+        assert self.slot_count > 0, memory_bytes
+        self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES)
+        self.entry_count = 0
+        self.latest_offset = NOT_FOUND  # advanced by put_until_full; the caller advances it past skipped batches
 
-    def put_all(self, keys: Sequence[tuple[int, bytes]], max_entries: int) -> bool:
-        """Insert (offset, key) pairs in order; return True if `max_entries` was reached before the end.
+    def put_until_full(self, keys: Sequence[tuple[int, bytes]], max_entries: int) -> bool:
+        """Insert (offset, key) pairs in order until the map holds `max_entries`, which must not exceed `slot_count`.
 
-        `max_entries` must not exceed the number of slots.
+        Returns:
+            True if the map became full before all pairs were inserted.
         """
-        table, slots = self._table, self.slots
-        entries, latest_offset = self.entries, self.latest_offset
+        table, slot_count = self._table, self.slot_count
+        entry_count, latest_offset = self.entry_count, self.latest_offset
         try:
             for offset, key in keys:
-                if entries >= max_entries:
+                if entry_count >= max_entries:
                     return True
                 digest = md5(key, usedforsecurity=False).digest()
                 hash_prefix: int = _read_probe(digest)[0]
-                position = hash_prefix % slots * SLOT_BYTES
+                position = hash_prefix % slot_count * SLOT_BYTES
                 slot_hash = _read_slot(table, position)[0]
                 if slot_hash != digest:
-                    if slot_hash != _EMPTY:
+                    if slot_hash != _EMPTY_HASH:
                         position, slot_hash = self._probe(digest)
                     if slot_hash != digest:
-                        assert slot_hash == _EMPTY, "the offset map is full"
-                        entries += 1
+                        assert slot_hash == _EMPTY_HASH, "the offset map is full"
+                        entry_count += 1
                 _write_slot(table, position, digest, offset)
                 latest_offset = offset
         finally:
-            self.entries, self.latest_offset = entries, latest_offset
+            self.entry_count, self.latest_offset = entry_count, latest_offset
         return False
 
     def get(self, key: bytes) -> int:
         """Return the latest offset of a key, or -1 if it is not in the map."""
         digest = md5(key, usedforsecurity=False).digest()
         hash_prefix: int = _read_probe(digest)[0]
-        slot_hash, offset = _read_slot(self._table, hash_prefix % self.slots * SLOT_BYTES)
+        slot_hash, offset = _read_slot(self._table, hash_prefix % self.slot_count * SLOT_BYTES)
         if slot_hash == digest:
             result: int = offset
             return result
-        if slot_hash == _EMPTY:
+        if slot_hash == _EMPTY_HASH:
             return NOT_FOUND
         position, slot_hash = self._probe(digest)
         return _read_slot(self._table, position)[1] if slot_hash == digest else NOT_FOUND
@@ -89,12 +90,12 @@ class OffsetMap:
 
         If the table is full and has no match, return the last slot probed.
         """
-        slot, slot_hash = 0, _EMPTY
-        for attempt in range(_HASH_PROBES + self.slots):
+        slot, slot_hash = 0, _EMPTY_HASH
+        for attempt in range(_HASH_PROBES + self.slot_count):
             slot = _read_probe(digest, attempt)[0] if attempt < _HASH_PROBES else slot + 1
-            slot %= self.slots
+            slot %= self.slot_count
             slot_hash = _read_slot(self._table, slot * SLOT_BYTES)[0]
-            if slot_hash in (digest, _EMPTY):
+            if slot_hash in (digest, _EMPTY_HASH):
                 break
         return slot * SLOT_BYTES, slot_hash
 

@@ -1,7 +1,7 @@
 """Writes the `.cleaned` files of a compacted segment, which are durable once `finish` returns.
 
-Consecutive unchanged batches are written directly from the read buffer. The offset and time indexes are built in memory
-by the same rule as for appends and written at the end.
+Consecutive unchanged batches are written directly from the read buffer. The offset and time indexes are built in
+memory, with an entry every index.interval.bytes, and written at the end.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from odradek.storage.segment.txn_index import ENTRY as TXN_ENTRY
 from odradek.storage.segment.txn_index import VERSION as TXN_VERSION
 from odradek.storage.segment.txn_index import AbortedTxn
 
-MAX_LOG_BYTES: Final = (1 << 31) - 1  # positions in an index are 32 bits
+MAX_SEGMENT_BYTES: Final = (1 << 31) - 1  # positions in an index are 32 bits
 _MAX_PENDING_BUFFERS: Final = 512
 _MAX_PENDING_BYTES: Final = 1 << 20
 
@@ -36,18 +36,18 @@ class CleanedSegmentWriter:
     """Writes one `.cleaned` segment and its indexes."""
 
     __slots__ = (
-        "_bytes_since_index",
+        "_bytes_since_last_index_entry",
         "_copy_end",
         "_copy_start",
         "_directory",
         "_file",
         "_fs",
-        "_index",
         "_index_interval_bytes",
-        "_largest_timestamp",
         "_last_indexed_timestamp",
-        "_max_index_entries",
-        "_max_time_entries",
+        "_max_offset_index_entries",
+        "_max_time_index_entries",
+        "_max_timestamp",
+        "_offset_index",
         "_offset_of_max_timestamp",
         "_pending",
         "_pending_bytes",
@@ -65,9 +65,9 @@ class CleanedSegmentWriter:
         self._directory = task.directory
         self.base_offset = base_offset
         self._index_interval_bytes = task.index_interval_bytes
-        self._max_index_entries = task.segment_index_bytes // OFFSET_ENTRY.size
+        self._max_offset_index_entries = task.segment_index_bytes // OFFSET_ENTRY.size
         # One entry is reserved for the largest timestamp, which `finish` appends.
-        self._max_time_entries = task.segment_index_bytes // TIME_ENTRY.size - 1
+        self._max_time_index_entries = task.segment_index_bytes // TIME_ENTRY.size - 1
         for extension in SEGMENT_SUFFIXES:
             fs.unlink(self._path(extension))
         self._file = fs.open(self._path(LOG_SUFFIX), create=True)
@@ -79,25 +79,25 @@ class CleanedSegmentWriter:
         # [_copy_start, _copy_end) of this buffer holds unchanged batches that are not yet queued for writing.
         self._read_buffer = b""
         self._copy_start = self._copy_end = 0
-        self._index = bytearray()
+        self._offset_index = bytearray()
         self._time_index = bytearray()
         self._txn_index = bytearray()
-        self._bytes_since_index = 0
-        self._largest_timestamp = self._last_indexed_timestamp = NO_TIMESTAMP
+        self._bytes_since_last_index_entry = 0
+        self._max_timestamp = self._last_indexed_timestamp = NO_TIMESTAMP
         self._offset_of_max_timestamp = base_offset
 
     def can_append(self, size: int, last_offset: int) -> bool:
         """Return whether a batch's position and relative offset would fit in the 32-bit index fields."""
-        return self.size + size <= MAX_LOG_BYTES and last_offset - self.base_offset <= MAX_RELATIVE_OFFSET
+        return self.size + size <= MAX_SEGMENT_BYTES and last_offset - self.base_offset <= MAX_RELATIVE_OFFSET
 
     def next_base_offset(self, last_offset: int) -> int:
-        """Return the base offset for a new segment whose first batch ends at `last_offset`.
+        """Return the base offset of the next segment, whose first batch ends at `last_offset`.
 
-        v0 and v1 batches do not store their first offset; it is only known to follow the previous batch.
+        That batch's first offset is not used, because v0 and v1 batches do not store it.
         """
         return max(self.next_offset, self.base_offset + 1, last_offset - MAX_RELATIVE_OFFSET)
 
-    def copy(self, buffer: bytes, start: int, end: int, *, last_offset: int, max_timestamp: int) -> None:
+    def append_unchanged(self, buffer: bytes, start: int, end: int, *, last_offset: int, max_timestamp: int) -> None:
         """Append the batch `buffer[start:end]` unchanged."""
         self._update_indexes(end - start, last_offset, max_timestamp)
         if buffer is self._read_buffer and start == self._copy_end:
@@ -109,8 +109,8 @@ class CleanedSegmentWriter:
             self._queue_copy_range()
         self._read_buffer, self._copy_start, self._copy_end = buffer, start, end
 
-    def add(self, batch: bytes | bytearray, *, last_offset: int, max_timestamp: int) -> None:
-        """Add a rewritten batch."""
+    def append_rebuilt(self, batch: bytes | bytearray, *, last_offset: int, max_timestamp: int) -> None:
+        """Append a batch that compaction has rebuilt."""
         self._update_indexes(len(batch), last_offset, max_timestamp)
         self._queue_copy_range()
         self._pending.append(batch)
@@ -118,31 +118,29 @@ class CleanedSegmentWriter:
         if len(self._pending) >= _MAX_PENDING_BUFFERS or self._pending_bytes >= _MAX_PENDING_BYTES:
             self._write_pending()
 
-    def add_aborted(self, txn: AbortedTxn) -> None:
+    def append_aborted_txn(self, txn: AbortedTxn) -> None:
         """Index an aborted transaction whose marker is in this segment."""
         self._txn_index += TXN_ENTRY.pack(TXN_VERSION, *txn)
 
     def _update_indexes(self, size: int, last_offset: int, max_timestamp: int) -> None:
-        if max_timestamp > self._largest_timestamp:
-            self._largest_timestamp, self._offset_of_max_timestamp = max_timestamp, last_offset
+        if max_timestamp > self._max_timestamp:
+            self._max_timestamp, self._offset_of_max_timestamp = max_timestamp, last_offset
         if (
-            self._bytes_since_index > self._index_interval_bytes
-            and len(self._index) < self._max_index_entries * OFFSET_ENTRY.size
+            self._bytes_since_last_index_entry > self._index_interval_bytes
+            and len(self._offset_index) < self._max_offset_index_entries * OFFSET_ENTRY.size
         ):
-            self._index += OFFSET_ENTRY.pack(last_offset - self.base_offset, self.size)
-            if len(self._time_index) < self._max_time_entries * TIME_ENTRY.size:
-                self._add_time_entry()
-            self._bytes_since_index = 0
-        self._bytes_since_index += size
+            self._offset_index += OFFSET_ENTRY.pack(last_offset - self.base_offset, self.size)
+            if len(self._time_index) < self._max_time_index_entries * TIME_ENTRY.size:
+                self._maybe_append_time_entry()
+            self._bytes_since_last_index_entry = 0
+        self._bytes_since_last_index_entry += size
         self.next_offset = last_offset + 1
         self.size += size
 
-    def _add_time_entry(self) -> None:
-        if self._largest_timestamp > self._last_indexed_timestamp:
-            self._time_index += TIME_ENTRY.pack(
-                self._largest_timestamp, self._offset_of_max_timestamp - self.base_offset
-            )
-            self._last_indexed_timestamp = self._largest_timestamp
+    def _maybe_append_time_entry(self) -> None:
+        if self._max_timestamp > self._last_indexed_timestamp:
+            self._time_index += TIME_ENTRY.pack(self._max_timestamp, self._offset_of_max_timestamp - self.base_offset)
+            self._last_indexed_timestamp = self._max_timestamp
 
     def _queue_copy_range(self) -> None:
         if self._copy_start < self._copy_end:
@@ -159,19 +157,21 @@ class CleanedSegmentWriter:
         self._read_buffer, self._copy_start, self._copy_end = b"", 0, 0
 
     def finish(self, mtime_ms: int) -> CleanedSegment:
-        """Write and fsync all files, and set their modification time to that of the newest source segment."""
+        """Write and fsync all files. `mtime_ms` is the modification time to set, taken from the
+        newest source segment.
+        """
         self._write_pending()
-        self._add_time_entry()
+        self._maybe_append_time_entry()
         self._file.sync()
         self._file.close()
-        self._fs.write_file(self._path(INDEX_SUFFIX), bytes(self._index))
+        self._fs.write_file(self._path(INDEX_SUFFIX), bytes(self._offset_index))
         self._fs.write_file(self._path(TIME_INDEX_SUFFIX), bytes(self._time_index))
         if self._txn_index:
             self._fs.write_file(self._path(TXN_INDEX_SUFFIX), bytes(self._txn_index))
         for extension in (LOG_SUFFIX, INDEX_SUFFIX, TIME_INDEX_SUFFIX):
             self._fs.set_mtime_ms(self._path(extension), mtime_ms)
         return CleanedSegment(
-            self.base_offset, self.size, len(self._index), len(self._time_index), len(self._txn_index)
+            self.base_offset, self.size, len(self._offset_index), len(self._time_index), len(self._txn_index)
         )
 
     def discard(self) -> None:

@@ -35,7 +35,7 @@ class DirtyRange(NamedTuple):
     first_uncleanable_offset: int
     clean_bytes: int
     cleanable_bytes: int
-    is_forced: bool  # the oldest dirty segment exceeds max.compaction.lag.ms
+    exceeds_max_compaction_lag: bool  # if so, the log is cleaned regardless of its dirty ratio
     compaction_delay_ms: int  # time beyond max.compaction.lag.ms, or 0
     needs_checkpoint_reset: bool  # the checkpoint is out of range; replace it with first_dirty_offset
 
@@ -62,23 +62,28 @@ def compute_dirty_range(log: LocalLog, checkpoint: int | None, now_ms: int) -> D
     config = log.config
     first_dirty_offset, needs_checkpoint_reset = _first_dirty_offset(log, checkpoint)
     active = log.segments.active
-    sealed = [segment for segment in log.segments if segment is not active]
-    dirty = _segments_from(sealed, first_dirty_offset) if first_dirty_offset < active.base_offset else []
-    bound = min(log.offsets.last_stable_offset, active.base_offset, _first_offset_within_min_lag(log, dirty, now_ms))
-    bound = max(bound, first_dirty_offset)
+    inactive_segments = [segment for segment in log.segments if segment is not active]
+    dirty_segments = (
+        _segments_from(inactive_segments, first_dirty_offset) if first_dirty_offset < active.base_offset else []
+    )
+    uncleanable_bound_offset = min(
+        log.offsets.last_stable_offset, active.base_offset, _first_offset_within_min_lag(log, dirty_segments, now_ms)
+    )
+    uncleanable_bound_offset = max(uncleanable_bound_offset, first_dirty_offset)
     first_uncleanable_offset = active.base_offset
-    if bound < active.base_offset:
+    if uncleanable_bound_offset < active.base_offset:
         first_uncleanable_offset = next(
-            (candidate.base_offset for candidate in _segments_from(sealed, bound)), active.base_offset
+            (candidate.base_offset for candidate in _segments_from(inactive_segments, uncleanable_bound_offset)),
+            active.base_offset,
         )
     start = min(first_dirty_offset, first_uncleanable_offset)
-    cleanable = _segments_from(sealed, start) if start < first_uncleanable_offset else []
-    compaction_delay_ms = _compaction_delay_ms(dirty, config, now_ms)
+    cleanable_segments = _segments_from(inactive_segments, start) if start < first_uncleanable_offset else []
+    compaction_delay_ms = _compaction_delay_ms(dirty_segments, config, now_ms)
     return DirtyRange(
         first_dirty_offset,
         first_uncleanable_offset,
-        sum(candidate.log.size for candidate in sealed if candidate.base_offset < first_dirty_offset),
-        sum(candidate.log.size for candidate in cleanable if candidate.base_offset < first_uncleanable_offset),
+        sum(candidate.log.size for candidate in inactive_segments if candidate.base_offset < first_dirty_offset),
+        sum(candidate.log.size for candidate in cleanable_segments if candidate.base_offset < first_uncleanable_offset),
         compaction_delay_ms > 0,
         compaction_delay_ms,
         needs_checkpoint_reset,
@@ -141,7 +146,7 @@ def is_cleanable(dirty_range: DirtyRange, config: LogConfig) -> bool:
         config: The log's config.
     """
     return dirty_range.cleanable_bytes > 0 and (
-        dirty_range.is_forced or dirty_range.ratio > config.min_cleanable_dirty_ratio
+        dirty_range.exceeds_max_compaction_lag or dirty_range.ratio > config.min_cleanable_dirty_ratio
     )
 
 
@@ -220,21 +225,21 @@ def group_segments(
     `end_offset` is the base offset of the segment that follows the last one in `segments`.
     """
     groups: list[list[SourceSegment]] = []
-    log_bytes = index_bytes = time_index_bytes = 0
+    group_log_bytes = group_index_bytes = group_time_index_bytes = 0
     for index, (source, index_size, time_index_size) in enumerate(segments):
         next_base_offset = segments[index + 1].source.base_offset if index + 1 < len(segments) else end_offset
         fits = (
             bool(groups)
-            and log_bytes + source.log_bytes <= segment_bytes
-            and index_bytes + index_size <= segment_index_bytes
-            and time_index_bytes + time_index_size <= segment_index_bytes
+            and group_log_bytes + source.log_bytes <= segment_bytes
+            and group_index_bytes + index_size <= segment_index_bytes
+            and group_time_index_bytes + time_index_size <= segment_index_bytes
             and (not source.log_bytes or next_base_offset - 1 - groups[-1][0].base_offset <= MAX_RELATIVE_OFFSET)
         )
         if not fits:
             groups.append([])
-            log_bytes = index_bytes = time_index_bytes = 0
+            group_log_bytes = group_index_bytes = group_time_index_bytes = 0
         groups[-1].append(source)
-        log_bytes += source.log_bytes
-        index_bytes += index_size
-        time_index_bytes += time_index_size
+        group_log_bytes += source.log_bytes
+        group_index_bytes += index_size
+        group_time_index_bytes += time_index_size
     return groups

@@ -75,14 +75,14 @@ def clean_segments(
 ) -> CleaningResult:
     """Run one cleaning pass. Blocks on disk I/O and is CPU-bound.
 
-    On failure the files of the unfinished group are removed. The caller owns the groups already reported as finished
+    On failure the files of the unfinished group are removed. The caller owns the groups already reported as completed
     and must install them or call `remove_cleaned`.
 
     Args:
         task: The segments to clean and the config to use.
         fs: File system that holds the segments.
         clock: Time source for the statistics.
-        report: Called after each buffer read and each finished group. It may sleep to throttle the pass.
+        report: Called after each buffer read and each completed group. It may sleep to throttle the pass.
 
     Returns:
         The cleaned groups, the new cleaner checkpoint and statistics.
@@ -116,33 +116,33 @@ class _Cleaner:
         self._compression_levels = dict(task.compression_levels)
         base_offsets = [source.base_offset for source in task.sources]
         self._end_offsets = dict(zip(base_offsets, [*base_offsets[1:], task.first_uncleanable_offset], strict=True))
-        self._aborted = list(self._read_aborted_transactions())
-        # Computed up front, because the caller may rename a finished group's sources during the pass.
-        self._legacy_horizon_ms = self._find_legacy_horizon_ms()
+        self._aborted_txns = list(self._read_aborted_transactions())
+        # Computed up front, because it reads a source file that the caller may rename during the pass.
+        self._legacy_delete_horizon_ms = self._compute_legacy_delete_horizon_ms()
         self._started_ns = clock.monotonic_ns()
-        dirty_offsets = task.first_uncleanable_offset - task.first_dirty_offset
+        dirty_offset_count = task.first_uncleanable_offset - task.first_dirty_offset
         # There is at most one key per dirty offset, so the map never needs more slots than this.
-        slots = int(dirty_offsets * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2
-        self._buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
-        self._offset_map = OffsetMap(SLOT_BYTES * min(self._buffer_slots, slots))
+        max_needed_slots = int(dirty_offset_count * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2
+        self._dedupe_buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
+        self._offset_map = OffsetMap(SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots))
         # Statistics, updated while building the offset map and while copying the segments.
         self._map_bytes_read = 0
-        self._bytes_read = 0
+        self._copy_bytes_read = 0
         self._bytes_to_read = 0
         self._bytes_written = 0
         self._records_read = 0
         self._records_written = 0
-        self._invalid_records = 0
+        self._keyless_records = 0
 
     def run(self) -> CleaningResult:
         task = self._task
         with closing(self._offset_map):
             self._build_offset_map()
-            map_ns = self._clock.monotonic_ns() - self._started_ns
+            map_build_ns = self._clock.monotonic_ns() - self._started_ns
             end_offset = self._offset_map.latest_offset + 1
             sources = [source for source in task.sources if source.base_offset < end_offset]
             self._bytes_to_read = self._map_bytes_read + sum(source.log_bytes for source in sources)
-            transactions = CleanedTransactionMetadata(self._aborted)
+            transactions = CleanedTransactionMetadata(self._aborted_txns)
             batch_filter = BatchFilter(
                 transactions,
                 task.active_producers,
@@ -156,22 +156,22 @@ class _Cleaner:
                 self._report_progress(group)
             stats = CleaningStats(
                 map_bytes_read=self._map_bytes_read,
-                map_entries=self._offset_map.entries,
-                map_slots=self._buffer_slots,
-                bytes_read=self._bytes_read,
+                map_entries=self._offset_map.entry_count,
+                map_slots=self._dedupe_buffer_slots,
+                copy_bytes_read=self._copy_bytes_read,
                 bytes_written=self._bytes_written,
                 records_read=self._records_read,
                 records_written=self._records_written,
-                invalid_records=self._invalid_records,
-                map_ns=map_ns,
+                keyless_records=self._keyless_records,
+                map_build_ns=map_build_ns,
                 total_ns=self._clock.monotonic_ns() - self._started_ns,
             )
         return CleaningResult(task.tp, task.truncation_count, tuple(groups), end_offset, stats)
 
-    def _report_progress(self, finished: CleanedGroup | None = None) -> None:
+    def _report_progress(self, completed_group: CleanedGroup | None = None) -> None:
         self._report(
             CleaningProgress(
-                self._map_bytes_read + self._bytes_read, self._bytes_to_read, self._bytes_written, finished
+                self._map_bytes_read + self._copy_bytes_read, self._bytes_to_read, self._bytes_written, completed_group
             )
         )
 
@@ -199,15 +199,17 @@ class _Cleaner:
 
     def _build_offset_map(self) -> None:
         task = self._task
-        max_entries = int(self._offset_map.slots * task.load_factor)
+        max_entries = int(self._offset_map.slot_count * task.load_factor)
         if max_entries < 1:
             raise UncleanableLog(f"offset map of {task.dedupe_buffer_bytes} bytes cannot hold one key")
         start_offset = task.first_dirty_offset
-        transactions = CleanedTransactionMetadata([txn for txn in self._aborted if txn.last_offset >= start_offset])
-        dirty = [source for source in task.sources if self._end_offsets[source.base_offset] > start_offset]
+        transactions = CleanedTransactionMetadata(
+            [txn for txn in self._aborted_txns if txn.last_offset >= start_offset]
+        )
+        dirty_sources = [source for source in task.sources if self._end_offsets[source.base_offset] > start_offset]
         # Dirty segments are read twice: once to build the offset map and once to copy them.
-        self._bytes_to_read = sum(source.log_bytes for source in (*dirty, *task.sources))
-        for source in dirty:
+        self._bytes_to_read = sum(source.log_bytes for source in (*dirty_sources, *task.sources))
+        for source in dirty_sources:
             position = self._lookup_position(start_offset, source) if source.base_offset < start_offset else 0
             self._bytes_to_read -= position
             if self._build_offset_map_for_segment(source, position, max_entries, transactions):
@@ -243,7 +245,7 @@ class _Cleaner:
                     )
                 elif not transactions.on_batch_read(header) and last_offset >= start_offset:
                     keys = self._read_keys(header, buffer, batch_start, batch_end, start_offset)
-                    if offset_map.put_all(keys, max_entries):
+                    if offset_map.put_until_full(keys, max_entries):
                         return True
                 if last_offset >= start_offset:
                     offset_map.latest_offset = last_offset
@@ -302,47 +304,49 @@ class _Cleaner:
     ) -> CleanedGroup:
         task = self._task
         mtime_ms = self._fs.mtime_ms(self._path(group_sources[-1].base_offset, LOG_SUFFIX))
-        outputs = [CleanedSegmentWriter(self._fs, task, group_sources[0].base_offset)]
+        writers = [CleanedSegmentWriter(self._fs, task, group_sources[0].base_offset)]
         try:
             for source in group_sources:
                 retain_legacy_tombstones = (
-                    self._fs.mtime_ms(self._path(source.base_offset, LOG_SUFFIX)) > self._legacy_horizon_ms
+                    self._fs.mtime_ms(self._path(source.base_offset, LOG_SUFFIX)) > self._legacy_delete_horizon_ms
                 )
-                self._clean_segment(source, batch_filter, transactions, outputs, retain_legacy_tombstones)
-            segments = tuple(output.finish(mtime_ms) for output in outputs)
+                self._clean_segment(source, batch_filter, transactions, writers, retain_legacy_tombstones)
+            segments = tuple(writer.finish(mtime_ms) for writer in writers)
         except BaseException:
-            for output in outputs:
-                output.discard()
+            for writer in writers:
+                writer.discard()
             raise
         self._fs.sync_dir(task.directory)
         return CleanedGroup(tuple(group_sources), segments)
 
-    def _find_legacy_horizon_ms(self) -> int:
-        """Return the legacy delete horizon; v0 and v1 tombstones survive in segments modified after it."""
-        clean = [source for source in self._task.sources if source.base_offset < self._task.first_dirty_offset]
-        if not clean:
+    def _compute_legacy_delete_horizon_ms(self) -> int:
+        """Return the delete horizon for v0 and v1 tombstones. They are retained in segments
+        modified after that time.
+        """
+        clean_sources = [source for source in self._task.sources if source.base_offset < self._task.first_dirty_offset]
+        if not clean_sources:
             return 0
-        return self._fs.mtime_ms(self._path(clean[-1].base_offset, LOG_SUFFIX)) - self._task.delete_retention_ms
+        return self._fs.mtime_ms(self._path(clean_sources[-1].base_offset, LOG_SUFFIX)) - self._task.delete_retention_ms
 
     def _clean_segment(
         self,
         source: SourceSegment,
         batch_filter: BatchFilter,
         transactions: CleanedTransactionMetadata,
-        outputs: list[CleanedSegmentWriter],
+        writers: list[CleanedSegmentWriter],
         retain_legacy_tombstones: bool,
     ) -> None:
-        with closing(self._open(source, self._on_bytes_read)) as reader:
+        with closing(self._open(source, self._on_copy_bytes_read)) as reader:
             for buffer, batch_start, batch_end, header in reader.batches():
                 is_control = header.magic >= MAGIC_V2 and header.attributes & CONTROL_BIT
                 control_type = self._control_type(header, buffer, batch_start, batch_end) if is_control else None
                 decision = batch_filter.check_batch_retention(
                     header, control_type, retain_legacy_tombstones=retain_legacy_tombstones
                 )
-                self._clean_batch(header, buffer, batch_start, batch_end, decision, outputs)
+                self._clean_batch(header, buffer, batch_start, batch_end, decision, writers)
                 if transactions.retained_aborted_txns:
                     for txn in transactions.retained_aborted_txns:
-                        outputs[-1].add_aborted(txn)
+                        writers[-1].append_aborted_txn(txn)
                     transactions.retained_aborted_txns.clear()
 
     def _clean_batch(
@@ -352,7 +356,7 @@ class _Cleaner:
         batch_start: int,
         batch_end: int,
         decision: BatchRetentionResult,
-        outputs: list[CleanedSegmentWriter],
+        writers: list[CleanedSegmentWriter],
     ) -> None:
         """Filter one batch and write the retained part."""
         self._records_read += header.record_count
@@ -367,26 +371,26 @@ class _Cleaner:
                 compression_levels=self._compression_levels,
             )
         else:
-            filtered = self._filter(header, buffer, batch_start, batch_end, decision)
+            filtered = self._filter_v2_batch(header, buffer, batch_start, batch_end, decision)
         if filtered is None:
             if not decision.retain_empty:
                 return
             filtered = build_empty_batch(header)
-        output = outputs[-1]
+        writer = writers[-1]
         size = batch_end - batch_start if filtered is UNCHANGED else len(filtered)
-        if not output.can_append(size, header.last_offset):
-            output = CleanedSegmentWriter(self._fs, self._task, output.next_base_offset(header.last_offset))
-            outputs.append(output)
+        if not writer.can_append(size, header.last_offset):
+            writer = CleanedSegmentWriter(self._fs, self._task, writer.next_base_offset(header.last_offset))
+            writers.append(writer)
         if filtered is UNCHANGED:
-            output.copy(
+            writer.append_unchanged(
                 buffer, batch_start, batch_end, last_offset=header.last_offset, max_timestamp=header.max_timestamp
             )
         else:
             new_header = parse_header_any_magic(filtered, 0)
-            output.add(filtered, last_offset=new_header.last_offset, max_timestamp=new_header.max_timestamp)
+            writer.append_rebuilt(filtered, last_offset=new_header.last_offset, max_timestamp=new_header.max_timestamp)
         self._bytes_written += size
 
-    def _filter(
+    def _filter_v2_batch(
         self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int, decision: BatchRetentionResult
     ) -> bytes | bytearray | None:
         """Filter a v2 batch; return UNCHANGED, a rebuilt batch, or None if no record is retained."""
@@ -402,7 +406,7 @@ class _Cleaner:
                 if offset > latest_offset:
                     retained.append(record)
                 elif key is None:
-                    self._invalid_records += 1
+                    self._keyless_records += 1
                 elif offset >= offset_map.get(key) and (record[HAS_VALUE] or retain_tombstones):
                     retained.append(record)
         if not retained:
@@ -420,19 +424,19 @@ class _Cleaner:
             records_buffer,
             retained,
             new_horizon_ms=self._task.now_ms + self._task.delete_retention_ms if needs_horizon else None,
-            level=self._compression_levels.get(codec),
+            compression_level=self._compression_levels.get(codec),
         )
 
     def _is_latest_for_key(self, key: bytes | None, offset: int) -> bool:
         if offset > self._offset_map.latest_offset:
             return True
         if key is None:
-            self._invalid_records += 1
+            self._keyless_records += 1
             return False
         return offset >= self._offset_map.get(key)
 
-    def _on_bytes_read(self, size: int) -> None:
-        self._bytes_read += size
+    def _on_copy_bytes_read(self, size: int) -> None:
+        self._copy_bytes_read += size
         self._report_progress()
 
     # --- records ---

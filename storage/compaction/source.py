@@ -19,7 +19,7 @@ BatchSlice = tuple[bytes, int, int, BatchHeader]
 class SourceSegmentReader:
     """Reads and validates the batches of one non-active segment."""
 
-    __slots__ = ("_buffer_bytes", "_end_offset", "_file", "_on_read", "_size", "path")
+    __slots__ = ("_end_offset", "_file", "_initial_buffer_bytes", "_on_read", "_size", "path")
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class SourceSegmentReader:
         self.path = os.path.join(directory, segment_file_name(source.base_offset, LOG_SUFFIX))
         self._size = source.log_bytes
         self._end_offset = end_offset  # base offset of the next segment
-        self._buffer_bytes = max(buffer_bytes, HEADER_SIZE)
+        self._initial_buffer_bytes = max(buffer_bytes, HEADER_SIZE)
         self._on_read = on_read
         self._file = fs.open(self.path, writable=False)
 
@@ -47,7 +47,7 @@ class SourceSegmentReader:
         Raises:
             CorruptBatch: A batch is truncated, fails its CRC check or has an out-of-range offset.
         """
-        buffer_size = self._buffer_bytes
+        buffer_size = self._initial_buffer_bytes
         last_offset, end_offset = -1, self._end_offset
         while position < self._size:
             read_size = min(buffer_size, self._size - position)

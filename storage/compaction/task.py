@@ -74,26 +74,26 @@ class CleanedGroup(NamedTuple):
 
 
 class CleaningProgress(NamedTuple):
-    """Progress of a pass. `finished` is a group that may be installed while the pass continues."""
+    """Progress of a pass. `completed_group`, if set, has just been written and may be installed immediately."""
 
     bytes_read: int  # read to build the offset map and to copy the segments
     bytes_to_read: int  # decreases if the offset map fills up early
     bytes_written: int
-    finished: CleanedGroup | None = None
+    completed_group: CleanedGroup | None = None
 
 
 class CleaningStats(NamedTuple):
-    """Statistics of one pass."""
+    """Statistics of one pass, which first builds the offset map (`map_*`) and then copies the retained records."""
 
     map_bytes_read: int
     map_entries: int
-    map_slots: int  # capacity of the whole dedupe buffer; a small pass allocates less
-    bytes_read: int
+    map_slots: int  # slots that would fit in the dedupe buffer; a small pass allocates fewer
+    copy_bytes_read: int
     bytes_written: int
     records_read: int
     records_written: int
-    invalid_records: int  # records dropped because they have no key
-    map_ns: int
+    keyless_records: int  # records dropped because they have no key
+    map_build_ns: int
     total_ns: int
 
 

@@ -1,10 +1,11 @@
 """Background measurement of the delivery lateness metric.
 
-On a topic with scheduled delivery, a batch is pending (hidden from consumers) until its timestamp is due. It is
-released (made visible) when the delivery watermark moves past it. Its lateness is the release time minus the due time.
+On a topic with scheduled delivery, a batch is pending (hidden from consumers) until its due time, which is its max
+timestamp plus the assumed maximum clock error. The batch is released (made visible) when the delivery watermark moves
+past it. Its lateness is the release time minus the due time.
 
-To release a large backlog quickly, the watermark skips batches without reading them. Their lateness is measured here
-afterwards. Batches that have been deleted or cannot be read are left out.
+To release a large backlog quickly, the broker advances the watermark past batches that it has not read. This module
+reads them afterwards to measure their lateness. Batches that have been deleted or cannot be read are left out.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from odradek.storage.segment.views import LogView, lookup_position
 MAX_STEPS: Final = 65_536
 """Work limit of one scan, where a step is the cost of checking one batch header.
 
-This is about 50 ms. It is kept short because a search that consumers are waiting for may be queued behind the scan.
+This is about 50 ms. The limit is low because a PendingBatchSearch, which consumers wait for, may be queued behind the
+scan.
 """
 MAX_SEGMENTS: Final = 16
 _CHUNK_STEPS: Final = 4_096
@@ -37,7 +39,10 @@ class ReleasedRange(NamedTuple):
     first_offset: int
     end_offset: int
     previous_cutoff_ms: int
-    """The largest timestamp that was due when the watermark last stopped. Only later batches are measured."""
+    """The largest timestamp that was due when the watermark last stopped.
+
+    Only batches with a larger timestamp had to wait for their due time, so only those are measured.
+    """
     cutoff_ms: int
     """The largest timestamp that was due at the time of the release."""
 
@@ -45,13 +50,13 @@ class ReleasedRange(NamedTuple):
 class LatenessScan:
     """A background task that measures the lateness of one released range."""
 
-    __slots__ = ("_fs", "_released", "_views")
+    __slots__ = ("_fs", "_log_view", "_released_range")
 
     def __init__(self, log: LocalLog, released: ReleasedRange) -> None:
         self._fs = log.fs
-        self._released = released
+        self._released_range = released
         segments = log.segments.overlapping(released.first_offset, released.end_offset)
-        self._views = LogView(log, segments[:MAX_SEGMENTS])
+        self._log_view = LogView(log, segments[:MAX_SEGMENTS])
 
     def run(self, record_lateness: Callable[[int, int], None]) -> ReleasedRange | None:
         """Scan the range, up to a work limit. Blocks on disk I/O and CPU; may run in any thread.
@@ -67,7 +72,7 @@ class LatenessScan:
             StorageFailure: A read failed.
             CorruptRecord: A batch header is corrupt.
         """
-        path = self._views.path
+        path = self._log_view.path
         try:
             offset = self._scan(record_lateness)
         except FileNotFoundError as error:
@@ -76,37 +81,40 @@ class LatenessScan:
             raise StorageFailure(f"cannot measure delivery lateness in {path}: {error}", path) from error
         except CorruptBatch as error:
             raise CorruptRecord(f"{path}: {error}") from error
-        released = self._released
+        released = self._released_range
         return released._replace(first_offset=offset) if released.first_offset < offset < released.end_offset else None
 
     def _scan(self, record_lateness: Callable[[int, int], None]) -> int:
         """Scan up to the work limit and return the offset reached."""
-        offset, steps = self._released.first_offset, MAX_STEPS
-        for view in self._views.segment_views:
-            if steps <= 0:
+        offset, remaining_steps = self._released_range.first_offset, MAX_STEPS
+        for view in self._log_view.segment_views:
+            if remaining_steps <= 0:
                 break
-            offset, steps = self._scan_segment(view, max(offset, view.base_offset), steps, record_lateness)
+            offset, remaining_steps = self._scan_segment(
+                view, max(offset, view.base_offset), remaining_steps, record_lateness
+            )
         return offset
 
     def _scan_segment(
-        self, view: SegmentView, offset: int, steps: int, record_lateness: Callable[[int, int], None]
+        self, view: SegmentView, offset: int, remaining_steps: int, record_lateness: Callable[[int, int], None]
     ) -> tuple[int, int]:
-        released = self._released
+        """Measure one segment from `offset` and return (offset reached, remaining steps)."""
+        released = self._released_range
         bounds = ScanBounds(released.cutoff_ms, released.end_offset)
         file = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
         try:
             position = file.find_batch(offset, lookup_position(self._fs, view, offset))
-            while position is not None and position < file.size and steps > 0:
+            while position is not None and position < file.size and remaining_steps > 0:
                 timestamps: list[int] = []
-                chunk_steps = min(steps, _CHUNK_STEPS)
+                chunk_steps = min(remaining_steps, _CHUNK_STEPS)
                 scan = scan_until_pending(file, position, offset, bounds, chunk_steps, timestamps)
                 for timestamp, count in Counter(timestamps).items():
                     if timestamp > released.previous_cutoff_ms:
                         record_lateness(released.cutoff_ms - timestamp, count)
-                steps -= chunk_steps - scan.remaining_steps
+                remaining_steps -= chunk_steps - scan.remaining_steps
                 position, offset = scan.position, scan.next_offset
                 if scan.failure is not None or scan.pending_timestamp is not None:
                     break  # usually the end of the released range
         finally:
             file.close()
-        return offset, steps
+        return offset, remaining_steps

@@ -1,9 +1,9 @@
 """Background search for the next pending batch of a topic with scheduled delivery.
 
 A batch is due, and may be shown to consumers, if its max timestamp is at or below a cutoff derived from the current
-time. Otherwise it is pending. The search finds the first pending batch at or after an offset. It skips ahead using the
-time indexes and otherwise scans batch headers. If an index is wrong, it rescans the whole segment, which would be too
-slow for the event loop thread. It stops at unreadable data.
+time. Otherwise the batch is pending. The search finds the first pending batch at or after an offset, or stops at
+unreadable data. It skips ahead using the time indexes and then scans batch headers. If an index is wrong, the whole
+segment is scanned, which would be too slow for the event loop thread.
 
 The log can change during the search, so the event loop thread must check `is_valid` before using the result; see
 `odradek.storage.segment.views`.
@@ -46,15 +46,24 @@ class PendingSearchResult(NamedTuple):
     pending_timestamp: int | None
     """Timestamp of the pending batch at `offset`, or None if the search did not find one."""
     cursor: tuple[LogSegment, int] | None
-    """Segment and position of the pending or unreadable batch."""
-    failure: str | None
-    """The error message if the search stopped at unreadable data."""
+    """Segment and file position at which the search stopped, if known."""
+    error_message: str | None
+    """Set if the search stopped at unreadable data."""
 
 
 class PendingBatchSearch:
     """A search for the next pending batch. It captures its inputs on creation and may run in any thread."""
 
-    __slots__ = ("_cutoff_ms", "_end_offset", "_fs", "_offset", "_position", "_segments", "_views", "now_ms")
+    __slots__ = (
+        "_cutoff_ms",
+        "_end_offset",
+        "_fs",
+        "_log_view",
+        "_segments",
+        "_start_offset",
+        "_start_position",
+        "now_ms",
+    )
 
     def __init__(
         self, log: LocalLog, offset: int, cursor: tuple[LogSegment, int] | None, cutoff_ms: int, now_ms: int
@@ -62,7 +71,7 @@ class PendingBatchSearch:
         self._fs: FileSystem = log.fs
         self.now_ms = now_ms
         self._cutoff_ms = cutoff_ms
-        self._offset = offset
+        self._start_offset = offset
         segments = log.segments.from_offset(offset)
         count = min(len(segments), MAX_SEGMENTS)
         if log.write_queue.files:
@@ -70,12 +79,12 @@ class PendingBatchSearch:
         self._segments = segments[:count]
         self._end_offset = segments[count].base_offset if count < len(segments) else log.offsets.log_end_offset
         is_position_known = cursor is not None and cursor[0] is self._segments[0]
-        self._position = cursor[1] if cursor is not None and is_position_known else None
-        self._views = LogView(log, self._segments)
+        self._start_position = cursor[1] if cursor is not None and is_position_known else None
+        self._log_view = LogView(log, self._segments)
 
     def is_valid(self, log: LocalLog) -> bool:
         """Return whether the captured segments are unchanged. Call on the event loop thread."""
-        return self._views.is_valid(log)
+        return self._log_view.is_valid(log)
 
     def run(self) -> PendingSearchResult:
         """Run the search. Blocks on disk I/O and CPU; may run in any thread.
@@ -86,27 +95,29 @@ class PendingBatchSearch:
         Raises:
             LogClosed: A segment file no longer exists.
         """
-        result = PendingSearchResult(self._offset, None, None, None)
+        result = PendingSearchResult(self._start_offset, None, None, None)
         try:
-            for index, view in enumerate(self._views.segment_views):
+            for index, view in enumerate(self._log_view.segment_views):
                 result = self._search_segment(index, view, max(result.offset, view.base_offset))
-                if result.pending_timestamp is not None or result.failure is not None:
+                if result.pending_timestamp is not None or result.error_message is not None:
                     break
         except FileNotFoundError as error:
-            raise LogClosed(f"{self._views.path}: {error}") from error
+            raise LogClosed(f"{self._log_view.path}: {error}") from error
         return result
 
-    def _search_segment(self, index: int, view: SegmentView, offset: int) -> PendingSearchResult:
+    def _search_segment(self, segment_number: int, view: SegmentView, offset: int) -> PendingSearchResult:
         """Scan one segment, starting at the first batch that ends at or above `offset`."""
-        segment, views = self._segments[index], self._views.segment_views
-        end_offset = views[index + 1].base_offset if index + 1 < len(views) else self._end_offset
+        segment, views = self._segments[segment_number], self._log_view.segment_views
+        end_offset = views[segment_number + 1].base_offset if segment_number + 1 < len(views) else self._end_offset
         try:
             file = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
             try:
-                is_due, entry = self._check_time_index(file, view, end_offset)
-                if is_due:
+                is_segment_due, time_index_entry = self._check_time_index(file, view, end_offset)
+                if is_segment_due:
                     return PendingSearchResult(end_offset, None, None, None)
-                start = self._find_start(file, view, offset, self._position if index == 0 else 0, entry)
+                start = self._find_start(
+                    file, view, offset, self._start_position if segment_number == 0 else 0, time_index_entry
+                )
                 if start is None:
                     return PendingSearchResult(offset, None, (segment, view.log_bytes), None)
                 position, offset = start
@@ -119,8 +130,8 @@ class PendingBatchSearch:
             raise
         except (OSError, CorruptBatch) as error:
             return PendingSearchResult(offset, None, None, str(error))
-        failure = None if scan.failure is None else str(scan.failure)
-        return PendingSearchResult(scan.next_offset, scan.pending_timestamp, (segment, scan.position), failure)
+        error_message = None if scan.failure is None else str(scan.failure)
+        return PendingSearchResult(scan.next_offset, scan.pending_timestamp, (segment, scan.position), error_message)
 
     def _check_time_index(
         self, file: LogFile, view: SegmentView, end_offset: int
@@ -128,29 +139,40 @@ class PendingBatchSearch:
         """Return whether the whole segment is due and, if not, its last due time index entry, if any."""
         if view.time_index_state is TimeIndexState.INVALID:
             return False, None
-        cutoff_ms, largest, offset = self._cutoff_ms, view.largest_timestamp, view.offset_of_largest_timestamp
-        if largest is not None and largest <= cutoff_ms and view.time_index_state is TimeIndexState.VERIFIED:
+        cutoff_ms, largest_timestamp, offset = self._cutoff_ms, view.largest_timestamp, view.offset_of_largest_timestamp
+        if (
+            largest_timestamp is not None
+            and largest_timestamp <= cutoff_ms
+            and view.time_index_state is TimeIndexState.VERIFIED
+        ):
             return True, None
         with open_time_index(self._fs, view) as time_index:
             if time_index is None:
                 return False, None
-            if largest is None:
-                largest, offset = time_index.last_timestamp, time_index.last_offset
-            if largest <= cutoff_ms:
+            if largest_timestamp is None:
+                largest_timestamp, offset = time_index.last_timestamp, time_index.last_offset
+            if largest_timestamp <= cutoff_ms:
                 positions = lookup_position(self._fs, view, offset), lookup_position(self._fs, view, LONG_MAX)
-                return not is_time_index_inconsistent(file, end_offset, (largest, offset), positions), None
+                return not is_time_index_inconsistent(file, end_offset, (largest_timestamp, offset), positions), None
             try:
                 return False, time_index.lookup(cutoff_ms)
             except CorruptIndex:
                 return False, None
 
     def _find_start(
-        self, file: LogFile, view: SegmentView, offset: int, position: int | None, entry: tuple[int, int] | None
+        self,
+        file: LogFile,
+        view: SegmentView,
+        offset: int,
+        position: int | None,
+        time_index_entry: tuple[int, int] | None,
     ) -> tuple[int, int] | None:
         """Return the (position, offset) to scan from, or None if the segment has no more batches."""
-        if entry is not None and entry[1] > offset:
+        if time_index_entry is not None and time_index_entry[1] > offset:
             with suppress(CorruptBatch):
-                scan_start = resolve_time_index_entry(file, lookup_position(self._fs, view, entry[1]), entry)
+                scan_start = resolve_time_index_entry(
+                    file, lookup_position(self._fs, view, time_index_entry[1]), time_index_entry
+                )
                 if scan_start is not None:
                     return scan_start.position, max(scan_start.next_offset, offset)
         if position is None:
@@ -158,21 +180,21 @@ class PendingBatchSearch:
         return None if position is None else (position, offset)
 
 
-def _find_batch_position(file: LogFile, offset: int, start: int) -> int | None:
-    """Locate the first batch that ends at or above `offset`, rescanning if the index hint is wrong."""
+def _find_batch_position(file: LogFile, offset: int, hint_position: int) -> int | None:
+    """Locate the first batch that ends at or above `offset`. Scans from position 0 if `hint_position` is wrong."""
     with suppress(CorruptBatch):
-        position = file.find_batch(offset, start)
+        position = file.find_batch(offset, hint_position)
         if position is not None and file.header_at(position).base_offset <= offset:
             return position
     return file.find_batch(offset, 0)
 
 
-def _count_searchable_segments(segments: Sequence[LogSegment], unwritten: LogFile) -> int:
-    """Count the segments up to and including the first one that has buffered appends.
+def _count_searchable_segments(segments: Sequence[LogSegment], first_unwritten_file: LogFile) -> int:
+    """Count the segments up to and including the first one with appends that are still only in memory.
 
-    The search cannot see buffered appends, so continuing into the next segment could skip a pending batch.
+    The search reads only the files, so continuing into the next segment could skip a pending batch.
     """
     for count, segment in enumerate(segments, 1):
-        if segment.log is unwritten:
+        if segment.log is first_unwritten_file:
             return count
     return len(segments)

@@ -1,14 +1,17 @@
 """Scanning a segment for the first pending batch, and verifying the time index used to skip ahead.
 
-On a topic with scheduled delivery, a batch is pending (hidden from consumers) until its max timestamp is due, and is
-then released to them.
+On a topic with scheduled delivery, a batch is due (may be shown to consumers) if its max timestamp is at or below a
+cutoff derived from the current time. Otherwise the batch is pending.
 
-A scan reads a bounded number of batch headers. It stops at a read error or an invalid header, so batches before the
-problem are released and none is skipped unread.
+A scan reads a bounded number of batch headers. It stops at a read error or an invalid header. Due batches before that
+point become visible, and all later batches stay hidden.
 
-A time index restored from a backup or copied from another log may understate timestamps, which would release pending
-batches early. Full verification would read whole logs at startup, so the index is spot-checked instead. The batch of
-its last entry must have that timestamp, and neither the next few batches nor the segment's last few may be newer.
+A time index restored from a backup or copied from another log may understate timestamps, which would expose pending
+batches early. Full verification would read whole logs at startup, so the index is only spot-checked:
+
+- The batch that the last index entry points to must have that entry's timestamp.
+- The next few batches, and a few near the end of the segment, must not have a larger timestamp.
+
 Indexes built by this process are not checked.
 """
 
@@ -36,7 +39,7 @@ SPOT_CHECK_BATCHES: Final = 8
 
 logger: Final = logging.getLogger(__name__)
 
-READ_STEPS: Final = 8
+STEPS_PER_READ: Final = 8
 """The cost of one read in steps, where one step is the cost of checking one header."""
 UNLIMITED_STEPS: Final = 1 << 62
 _HEADER_FIELDS: Final = Struct(">qi4xb4xhi8xq")  # base offset, length, magic, attributes, delta, max timestamp
@@ -50,13 +53,13 @@ def verify_largest_timestamp(segment: LogSegment, end_offset: int) -> bool:
     """
     segment.ensure_indexes_loaded()
     if segment.time_index_state is TimeIndexState.UNVERIFIED:
-        largest, offset = segment.largest_timestamp, segment.offset_of_largest_timestamp
+        largest_timestamp, offset = segment.largest_timestamp, segment.offset_of_largest_timestamp
         positions = segment.offset_index.lookup(offset), segment.last_indexed_position()
-        if is_time_index_inconsistent(segment.log, end_offset, (largest, offset), positions):
+        if is_time_index_inconsistent(segment.log, end_offset, (largest_timestamp, offset), positions):
             logger.warning(
-                "time index is inconsistent with segment, scanning all batches path=%s largest=%d",
+                "time index is inconsistent with segment, scanning all batches path=%s largest_timestamp=%d",
                 segment.time_index.file.path,
-                largest,
+                largest_timestamp,
             )
             segment.time_index_state = TimeIndexState.INVALID
         else:
@@ -65,42 +68,42 @@ def verify_largest_timestamp(segment: LogSegment, end_offset: int) -> bool:
 
 
 def is_time_index_inconsistent(
-    log: LogFile, end_offset: int, largest: tuple[int, int], positions: tuple[int, int]
+    log_file: LogFile, end_offset: int, last_entry: tuple[int, int], positions: tuple[int, int]
 ) -> bool:
     """Return whether sampled batches contradict the last time index entry. May block on disk I/O.
 
     Corrupt or unreadable batches do not count as a contradiction.
 
     Args:
-        log: The segment's `.log`.
+        log_file: The segment's `.log`.
         end_offset: Exclusive upper bound of the segment's offsets.
-        largest: The entry's (timestamp, offset). A missing timestamp is consistent only with an empty file.
+        last_entry: The entry's (timestamp, offset). A missing timestamp is consistent only with an empty file.
         positions: A batch boundary at or before the entry's batch, and one near the end of the file.
     """
-    timestamp, offset = largest
+    timestamp, offset = last_entry
     position, last_position = positions
     if timestamp < 0 or offset >= end_offset:
-        return log.size > 0
+        return log_file.size > 0
     try:
-        batch_position = log.find_batch(offset, position)
+        batch_position = log_file.find_batch(offset, position)
         if batch_position is None:
             return False
-        indexed_header, *later_headers = _read_headers(log, batch_position, 1 + SPOT_CHECK_BATCHES)
+        indexed_header, *later_headers = _read_headers(log_file, batch_position, 1 + SPOT_CHECK_BATCHES)
         if indexed_header.last_offset >= end_offset:
             return False
         if indexed_header.base_offset > offset or indexed_header.max_timestamp != timestamp:
             return True
         if last_position > batch_position:
-            later_headers += _read_headers(log, last_position, SPOT_CHECK_BATCHES)
+            later_headers += _read_headers(log_file, last_position, SPOT_CHECK_BATCHES)
     except (OSError, CorruptBatch):
         return False
     return any(header.max_timestamp > timestamp for header in later_headers)
 
 
-def _read_headers(log: LogFile, position: int, count: int) -> list[BatchHeader]:
-    headers = [header for _, header in islice(log.headers(position), count)]
+def _read_headers(log_file: LogFile, position: int, count: int) -> list[BatchHeader]:
+    headers = [header for _, header in islice(log_file.headers(position), count)]
     if not headers:
-        raise CorruptBatch(f"no complete batch at byte {position} of {log.path}")
+        raise CorruptBatch(f"no complete batch at byte {position} of {log_file.path}")
     return headers
 
 
@@ -124,11 +127,11 @@ class ScanBounds(NamedTuple):
     cutoff_ms: int
     """The largest timestamp that is due."""
     end_offset: int
-    """Exclusive upper bound of the segment's offsets. A batch that exceeds it is corrupt."""
+    """Exclusive upper bound of the offsets to scan. A batch that reaches it stops the scan with CorruptBatch."""
 
 
 def scan_until_pending(
-    log: LogFile,
+    log_file: LogFile,
     position: int,
     next_offset: int,
     bounds: ScanBounds,
@@ -138,7 +141,7 @@ def scan_until_pending(
     """Scan batch headers until one has a max timestamp above the cutoff. May block on disk I/O.
 
     Args:
-        log: The file to scan.
+        log_file: The file to scan.
         position: Position of the first batch.
         next_offset: Lower bound for the last offset of the first batch.
         bounds: The timestamp cutoff and offset limit.
@@ -149,30 +152,30 @@ def scan_until_pending(
     Returns:
         The point at which the scan stopped, including any read error.
     """
-    end, chunk_pos = log.size, 0
+    end, chunk_pos = log_file.size, 0
     cutoff_ms, end_offset = bounds
     unpack = _HEADER_FIELDS.unpack_from
     try:
         while position < end and steps > 0:
             chunk_pos = 0
-            chunk = log.read(position, HEADER_WINDOW_BYTES)
+            chunk = log_file.read(position, HEADER_WINDOW_BYTES)
             size = len(chunk)
-            steps -= READ_STEPS
+            steps -= STEPS_PER_READ
             while chunk_pos < size:
                 if size - chunk_pos >= HEADER_SIZE:
-                    base_offset, length, magic, attributes, delta, timestamp = unpack(chunk, chunk_pos)
+                    base_offset, length, magic, attributes, last_offset_delta, timestamp = unpack(chunk, chunk_pos)
                 elif position + size < end:
                     break  # The header is incomplete, so the next read starts with it.
                 else:
                     length, magic, attributes = 0, 0, 0
                 if magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
                     header = parse_header_any_magic(chunk, chunk_pos)
-                    base_offset, length, delta = header.base_offset, header.batch_length, 0
+                    base_offset, length, last_offset_delta = header.base_offset, header.batch_length, 0
                     timestamp = header.max_timestamp
-                last_offset = base_offset + delta
+                last_offset = base_offset + last_offset_delta
                 batch_end = chunk_pos + length + LOG_OVERHEAD
                 if not next_offset <= last_offset < end_offset or position + batch_end > end:
-                    raise CorruptBatch(f"invalid batch at byte {position + chunk_pos} of {log.path}")
+                    raise CorruptBatch(f"invalid batch at byte {position + chunk_pos} of {log_file.path}")
                 if timestamp > cutoff_ms:
                     return TimestampScanResult(position + chunk_pos, next_offset, timestamp, steps, None)
                 if due_timestamps is not None and not attributes & CONTROL_BIT:
@@ -183,7 +186,7 @@ def scan_until_pending(
                 if steps <= 0:
                     break
             if not chunk_pos:
-                raise CorruptBatch(f"incomplete batch header ({size} bytes) at position {position} of {log.path}")
+                raise CorruptBatch(f"incomplete batch header ({size} bytes) at position {position} of {log_file.path}")
             position += chunk_pos
     except (OSError, CorruptBatch) as error:
         return TimestampScanResult(position + chunk_pos, next_offset, None, steps, error)
@@ -197,17 +200,17 @@ class ScanStart(NamedTuple):
     next_offset: int
 
 
-def resolve_time_index_entry(log: LogFile, position: int, entry: tuple[int, int]) -> ScanStart | None:
+def resolve_time_index_entry(log_file: LogFile, position: int, entry: tuple[int, int]) -> ScanStart | None:
     """Locate the batch that a time index entry refers to, searching forward from `position`.
 
     Returns None if no batch matches, meaning the entry or position does not belong to this file. May block on disk I/O
     and raise OSError or CorruptBatch.
     """
     timestamp, offset = entry
-    batch_position = log.find_batch(offset, position)
+    batch_position = log_file.find_batch(offset, position)
     if batch_position is None:
         return None
-    header = log.header_at(batch_position)
+    header = log_file.header_at(batch_position)
     if header.base_offset > offset or header.max_timestamp != timestamp:
         return None
     return ScanStart(batch_position, header.base_offset)

@@ -1,8 +1,9 @@
 """The delivery watermark of a log with scheduled delivery. Consumers may read only below it.
 
-A batch is due once its max timestamp plus the clock uncertainty has passed. Until then it is pending and blocks all
-later batches. The watermark is the offset of the first pending batch (or any offset in a gap before it), or the log end
-offset. It is derived from the log and the clock and is never persisted. Batches below it are called released.
+A batch is due once the clock reaches its max timestamp plus the clock uncertainty (the assumed maximum clock error).
+Until then the batch is pending and blocks all later batches. The watermark is the offset of the first pending batch (or
+any offset in a gap before it), or the log end offset if no batch is pending. It is derived from the log and the clock
+and is never persisted. Batches below the watermark are called released.
 
 The tracked value is a lower bound. `advance` raises it with a bounded amount of work, skipping whole segments and using
 the time index within a segment. If that is not enough, the watermark is lagging and a `PendingBatchSearch` continues in
@@ -10,8 +11,8 @@ another thread. The watermark can therefore be too low but never too high. Only 
 does not.
 
 The tracker also feeds the lateness metric, which is the time at which a batch was released minus the time at which it
-was due. Offset ranges that the watermark skips without reading are queued as unmeasured, and a background
-`LatenessScan` adds them to the metric later. Lateness has no effect on delivery.
+was due. Skipped batches are released without being read, so their lateness is not known yet. Their offset ranges are
+queued, and a background `LatenessScan` measures them later. Lateness has no effect on delivery.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.delivery.lateness import LatenessScan, ReleasedRange
 from odradek.storage.delivery.search import PendingBatchSearch, PendingSearchResult
 from odradek.storage.delivery.timestamp_scan import (
-    READ_STEPS,
+    STEPS_PER_READ,
     ScanBounds,
     ScanStart,
     TimestampScanResult,
@@ -46,13 +47,13 @@ logger: Final = logging.getLogger(__name__)
 MAX_STEPS: Final = 512
 """Work limit of one advance. A step is one batch header (about 0.4 µs); a read costs several steps."""
 INLINE_LATENESS_STEPS: Final = 256
-"""Steps spent measuring per-batch lateness after a pending batch becomes due, before skipping ahead.
+"""Steps for which `advance` reads every batch header, to measure lateness, after a pending batch has become due.
 
-A `LatenessScan` measures the skipped batches later.
+After that, `advance` skips ahead, and a `LatenessScan` measures the skipped batches later.
 """
 MAX_UNMEASURED_RANGES: Final = 1024
 """Maximum released ranges per log queued for a lateness scan. Further ranges are not measured."""
-WARNING_INTERVAL_MS: Final = 3_600_000
+EXPIRED_BATCH_WARNING_INTERVAL_MS: Final = 3_600_000
 """Minimum interval per partition between warnings about batches that are already past retention."""
 _NO_PREVIOUS_CUTOFF: Final = LONG_MAX
 MIN_STEPS: Final = 16
@@ -98,7 +99,7 @@ class DeliveryTracker:
         "_pending_since_ms",
         "_previous_cutoff_ms",
         "_unmeasured_ranges",
-        "has_failed",
+        "has_read_error",
         "pending_timestamp",
         "watermark",
     )
@@ -111,14 +112,16 @@ class DeliveryTracker:
         self.pending_timestamp: int | None = None
         self._cursor: tuple[LogSegment, int] | None = None  # segment and position of the first unreleased batch
         self._pending_since_ms = 0  # when the watermark last stopped at a pending batch
-        # The largest timestamp that was due when the watermark last stopped. Only batches with later timestamps count
-        # in the lateness metric. Set only while the watermark is catching up.
+        # The largest timestamp that was due when the watermark last stopped at a pending batch. Only batches with
+        # larger timestamps had to wait, so only they count in the lateness metric. Reset once the watermark reaches the
+        # next pending batch or the log end.
         self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
         self._measured_offset = 0  # the current advance has reported lateness below this offset
         self._unmeasured_ranges: list[ReleasedRange] = []  # released without reading each batch
         self._largest_timestamp: int | None = None  # The largest timestamp in the log; None until computed.
         self._next_warning_ms = 0  # rate-limits the warning about expired batches
-        self.has_failed = False  # the last scan failed; logged once until a scan succeeds
+        # set by a failed scan and cleared by a successful one, so that the error is logged only once
+        self.has_read_error = False
 
     @property
     def due_ms(self) -> int | None:
@@ -127,7 +130,7 @@ class DeliveryTracker:
         return None if pending_timestamp is None else pending_timestamp + self._log.config.delivery_clock_uncertainty_ms
 
     @property
-    def unreleased_count(self) -> int:
+    def unreleased_offset_count(self) -> int:
         """The number of unreleased offsets. May be an overestimate while the watermark is lagging."""
         return self._log.offsets.log_end_offset - self.watermark
 
@@ -180,7 +183,7 @@ class DeliveryTracker:
         except (OSError, CorruptBatch, CorruptIndex) as error:
             self._record_failure(str(error))
         else:
-            self.has_failed = False
+            self.has_read_error = False
         if released_timestamps:
             self._report_lateness(cutoff_ms, released_timestamps)
         self._queue_unmeasured_range(self._measured_offset, cutoff_ms)
@@ -189,7 +192,7 @@ class DeliveryTracker:
         return self.watermark > previous_watermark
 
     def _queue_unmeasured_range(self, start_offset: int, cutoff_ms: int) -> None:
-        """Queue [start_offset, watermark) for a lateness scan if it was observed as pending."""
+        """Queue [start_offset, watermark) for a lateness scan if a pending batch had been blocking that range."""
         if self._previous_cutoff_ms == _NO_PREVIOUS_CUTOFF:
             return
         if start_offset < self.watermark and len(self._unmeasured_ranges) < MAX_UNMEASURED_RANGES:
@@ -204,9 +207,9 @@ class DeliveryTracker:
 
         This is a separate method because mypyc would otherwise assume that the attribute stays None in the caller.
         """
-        was_known = self.pending_timestamp is not None
+        was_set = self.pending_timestamp is not None
         self.pending_timestamp = None
-        return was_known
+        return was_set
 
     def _release_due_batches(self, cutoff_ms: int, steps: int, released_timestamps: list[int] | None) -> int:
         """Move the watermark past due batches and return the remaining steps."""
@@ -219,7 +222,7 @@ class DeliveryTracker:
         while self._cursor is not None and self.pending_timestamp is None and steps > 0:
             segment, position = self._cursor
             if position < segment.log.size:
-                steps -= 1 if segment.is_timestamp_known else _INDEX_LOAD_STEPS
+                steps -= 1 if segment.is_largest_timestamp_known else _INDEX_LOAD_STEPS
                 if not self._is_segment_due(segment, cutoff_ms):
                     steps = self._scan_with_index(segment, cutoff_ms, steps)
                     continue
@@ -271,7 +274,7 @@ class DeliveryTracker:
             self._cursor, self.watermark = (segment, scan_start.position), max(scan_start.next_offset, self.watermark)
         elif scan.failure is not None:
             raise scan.failure
-        scan = self._scan(cutoff_ms, max(remaining_steps - _INDEX_LOOKUP_STEPS, READ_STEPS + 1))
+        scan = self._scan(cutoff_ms, max(remaining_steps - _INDEX_LOOKUP_STEPS, STEPS_PER_READ + 1))
         if scan.failure is not None:
             raise scan.failure
         return scan.remaining_steps
@@ -309,11 +312,11 @@ class DeliveryTracker:
     def _report_lateness(self, cutoff_ms: int, released_timestamps: list[int]) -> None:
         for timestamp in released_timestamps:
             if timestamp > self._previous_cutoff_ms:
-                self._log.stats.on_batch_released(cutoff_ms - timestamp)
+                self._log.stats.observe_delivery_lateness(cutoff_ms - timestamp)
 
     def _record_failure(self, reason: str) -> None:
-        if not self.has_failed:
-            self.has_failed = True
+        if not self.has_read_error:
+            self.has_read_error = True
             logger.error(
                 "cannot read log, scheduled records may be late partition=%s watermark=%d reason=%s",
                 self._log.tp,
@@ -355,10 +358,10 @@ class DeliveryTracker:
             self.watermark, self.pending_timestamp = result.offset, result.pending_timestamp
             self._pending_since_ms = search.now_ms
             self._cache_watermark_position()
-            if result.failure is None:
-                self.has_failed = False
+            if result.error_message is None:
+                self.has_read_error = False
             else:
-                self._record_failure(result.failure)
+                self._record_failure(result.error_message)
             self._queue_unmeasured_range(previous_watermark, self._cutoff_ms(search.now_ms))
         return self.watermark > previous_watermark
 
@@ -375,19 +378,19 @@ class DeliveryTracker:
         """
         log = self._log
         while self._unmeasured_ranges and not log.is_closed:
-            released = self._unmeasured_ranges.pop(0)
-            first_offset = max(released.first_offset, log.offsets.log_start_offset)
-            if first_offset < released.end_offset:
-                return LatenessScan(log, released._replace(first_offset=first_offset))
+            released_range = self._unmeasured_ranges.pop(0)
+            first_offset = max(released_range.first_offset, log.offsets.log_start_offset)
+            if first_offset < released_range.end_offset:
+                return LatenessScan(log, released_range._replace(first_offset=first_offset))
         return None
 
-    def requeue_range(self, released: ReleasedRange) -> None:
+    def requeue_range(self, released_range: ReleasedRange) -> None:
         """Put the remainder of a lateness scan back at the front of the queue.
 
         Args:
-            released: The unscanned range that `LatenessScan.run` returned.
+            released_range: The unscanned range that `LatenessScan.run` returned.
         """
-        self._unmeasured_ranges.insert(0, released)
+        self._unmeasured_ranges.insert(0, released_range)
 
     # --- appends ---
 
@@ -413,25 +416,27 @@ class DeliveryTracker:
                 f"{max_timestamp - now_ms} ms from now; delivery.max.delay.ms allows {max_delay_ms} ms"
             )
         if config.delivery_schedule_monotonic:
-            largest = self._largest_timestamp
-            if largest is None:
-                largest = self._largest_timestamp = self._log.with_storage_errors(
+            largest_timestamp = self._largest_timestamp
+            if largest_timestamp is None:
+                largest_timestamp = self._largest_timestamp = self._log.with_storage_errors(
                     "find the largest timestamp in", self._compute_largest_timestamp
                 )
-            if largest > max_timestamp:
+            if largest_timestamp > max_timestamp:
                 raise InvalidTimestamp(
                     f"Delivery time {_format_delivery_time(max_timestamp)} is earlier than the partition's "
-                    f"latest delivery time {_format_delivery_time(largest)} "
+                    f"latest delivery time {_format_delivery_time(largest_timestamp)} "
                     "(delivery.schedule.monotonic=true)"
                 )
         if 0 <= config.retention_ms < now_ms - max_timestamp:
             self._maybe_warn_expired(max_timestamp, now_ms)
 
     def _maybe_warn_expired(self, max_timestamp: int, now_ms: int) -> None:
-        """Log a rate-limited warning for a batch past retention, unless it has no timestamp."""
+        """Log a rate-limited warning for a batch that is already older than retention.ms, unless it
+        has no timestamp.
+        """
         config = self._log.config
         if max_timestamp >= 0 and config.is_delete and now_ms >= self._next_warning_ms:
-            self._next_warning_ms = now_ms + WARNING_INTERVAL_MS
+            self._next_warning_ms = now_ms + EXPIRED_BATCH_WARNING_INTERVAL_MS
             logger.warning(
                 "delivery time is past retention, records may be deleted unread; check that the timestamp is in "
                 "epoch milliseconds, not in seconds or a relative delay partition=%s time=%s retention_ms=%d",
@@ -453,7 +458,7 @@ class DeliveryTracker:
         """Return the largest timestamp in the log, or -1 if there is none."""
         largest = NO_TIMESTAMP
         for segment in self._log.segments:
-            if not segment.is_timestamp_known:
+            if not segment.is_largest_timestamp_known:
                 segment.ensure_indexes_loaded()
                 segment.release_files()
             largest = max(largest, segment.largest_timestamp)
@@ -497,9 +502,9 @@ class DeliveryTracker:
         """
         self.watermark = min(self.watermark, offset)
         self._unmeasured_ranges = [
-            released._replace(end_offset=min(released.end_offset, offset))
-            for released in self._unmeasured_ranges
-            if released.first_offset < offset
+            released_range._replace(end_offset=min(released_range.end_offset, offset))
+            for released_range in self._unmeasured_ranges
+            if released_range.first_offset < offset
         ]
         self._clear_cached_state()
 

@@ -15,13 +15,13 @@ class NoUsableDir(StorageError):
 
 
 class DuplicateLog(StorageError):
-    """Two directories hold a current log of the same partition."""
+    """Two log directories both hold a current log, or both hold a future log, of the same partition."""
 
-    def __init__(self, tp: TopicPartition, first: str, second: str) -> None:
+    def __init__(self, tp: TopicPartition, first_path: str, second_path: str) -> None:
         super().__init__(
-            f"Duplicate log directories for topic-partition {tp} found: {first} and {second}; "
+            f"Duplicate log directories for topic-partition {tp} found: {first_path} and {second_path}; "
             "remove the one that should not be served"
         )
         self.tp = tp
-        self.first = first
-        self.second = second
+        self.first_path = first_path
+        self.second_path = second_path

@@ -3,13 +3,13 @@
 The future log replaces the current log in three steps, which run while appends are paused and the future log is
 complete and flushed:
 
-1. `retire` renames the current log to `-delete`. It continues to serve reads.
+1. `retire_current_log` adds the `-delete` suffix to the current log's directory. The log continues to serve reads.
 2. `LogDir.sync` makes that rename durable.
-3. `promote` renames the future log to the partition's name and makes it the current log.
+3. `promote_future_log` renames the future log to the partition's name and makes it the current log.
 
 A crash therefore leaves either both logs or only the future log, but never two logs with the partition's name. Before
 step 1 the caller must assign the partition to the destination in the metadata, so that startup promotes the future log
-if it finds no current log. If step 3 fails, `restore` undoes step 1.
+if it finds no current log. If step 3 fails, `restore_retired_log` undoes step 1.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class FutureLogManager:
         # Directory of each partition's last dropped future log, whose rename may not be durable yet.
         self._unsynced_drops: dict[TopicPartition, LogDir] = {}
 
-    def create_future(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
+    def create_future_log(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
         """Create a future log at the current log's start offset. Blocking; may run in any thread.
 
         Its directory entry becomes durable with the next `LogDir.sync` or its first flush. The caller must drop the
@@ -61,14 +61,14 @@ class FutureLogManager:
             StorageFailure: No future log was created. The caller must take the directory offline on the event loop
                 thread.
         """
-        current = self._registry.logs.get(tp)
-        if current is None or self._registry.dir_by_partition.get(tp) is log_dir:
+        current_log = self._registry.logs.get(tp)
+        if current_log is None or self._registry.dir_by_partition.get(tp) is log_dir:
             raise LogClosed(str(tp))
         assert tp not in self._registry.future_logs, tp
         self._sync_previous_drop(tp)
         path = os.path.join(log_dir.path, self._renamer.unique_dir_name(tp, FUTURE_DIR_SUFFIX))
         log_dir.ensure_present()
-        log = self._log_factory.create_future(path, config, current)
+        log = self._log_factory.create_future_log(path, config, current_log)
         future_log = FutureLog(self._fs, log, log_dir)
         self._registry.future_logs[tp] = future_log
         if (
@@ -88,7 +88,7 @@ class FutureLogManager:
             previous_dir.sync()
         self._unsynced_drops.pop(tp, None)
 
-    def drop_future(self, tp: TopicPartition, *, delay_ms: int) -> None:
+    def drop_future_log(self, tp: TopicPartition, *, delay_ms: int) -> None:
         """Unregister a future log, rename it to `-delete` and unlink it after `delay_ms`.
 
         If an executor thread is copying data into the log, the rename is deferred until it finishes. No new future log
@@ -105,18 +105,18 @@ class FutureLogManager:
 
     # --- replacing the current log ---
 
-    def retire(self, tp: TopicPartition) -> RetiredLog:
+    def retire_current_log(self, tp: TopicPartition) -> RetiredLog:
         """Rename the current log to `-delete`. Raises StorageFailure if the rename fails."""
         log, log_dir = self._registry.logs[tp], self._registry.dir_by_partition[tp]
         self._renamer.rename(log, log_dir, self._renamer.unique_dir_name(tp, DELETE_DIR_SUFFIX))
         return RetiredLog(log, log_dir)
 
-    def restore(self, tp: TopicPartition, retired: RetiredLog) -> None:
-        """Undo `retire` after the destination has failed. Raises StorageFailure if the rename fails."""
+    def restore_retired_log(self, tp: TopicPartition, retired: RetiredLog) -> None:
+        """Undo `retire_current_log` if the directory is online. Raises StorageFailure if the rename fails."""
         if retired.log_dir.is_online:
             self._renamer.rename(retired.log, retired.log_dir, partition_dir_name(tp))
 
-    def promote(self, tp: TopicPartition, retired: RetiredLog | None = None) -> PartitionLog:
+    def promote_future_log(self, tp: TopicPartition, retired: RetiredLog | None = None) -> PartitionLog:
         """Rename the future log to the partition's name and return it as the new current log.
 
         The retired log is closed and deleted after file.delete.delay.ms. If `retired` is None, the partition must have
@@ -128,7 +128,7 @@ class FutureLogManager:
         future_log = self._registry.future_logs.get(tp)
         if future_log is None or future_log.is_detached:
             raise StorageFailure(f"the future log of {tp} is in an offline directory")
-        assert not future_log.is_busy and (retired is not None or tp not in self._registry.logs), future_log
+        assert not future_log.is_step_running and (retired is not None or tp not in self._registry.logs), future_log
         self._renamer.rename(future_log.log, future_log.log_dir, partition_dir_name(tp))
         del self._registry.future_logs[tp]
         future_log.is_detached = True

@@ -2,15 +2,16 @@
 
 Loading has four phases:
 
-1. `prepare` checks for the clean shutdown file, reads the checkpoints and lists the logs.
-2. `begin` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown file.
-3. `run_worker` loads logs from a queue in each worker thread. All operations on shared state are atomic.
-4. LogManager.finish_loading registers the logs on the event loop thread, in directory name order so that it is
-   deterministic.
+1. `discover_logs` checks for the clean shutdown file, reads the checkpoints and lists the logs.
+2. `mark_in_use` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown
+   file.
+3. `run_worker` loads logs from a queue in each worker thread. It needs no lock, because all operations on shared state
+   are atomic.
+4. LogManager.finish_loading registers the logs on the event loop thread, in the order of their directory names.
 
 The caller provides the threads: LogManager.load_all uses the calling thread and the broker uses its executors. An I/O
-error takes the directory offline, while unrecoverable corruption aborts startup. The first error in name order is
-reported, and all logs before it have been loaded.
+error takes the directory offline, while unrecoverable corruption aborts startup. If several logs fail, the error of the
+first one in name order is reported, so the result does not depend on thread timing.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class LogToLoad:
         self.path = path
         self.tp = tp
         self.is_future = is_future
-        self.bytes_to_scan = 0  # estimated recovery work; set by prepare
+        self.bytes_to_scan = 0  # estimated recovery work; set by discover_logs
         # Set by the worker that loads the log.
         self.log: PartitionLog | None = None
         self.failure: StorageError | None = None
@@ -108,13 +109,13 @@ class LogDirLoader:
         self._fs = fs
         self._open_log = open_log
         self.log_dir = log_dir
-        # Set by prepare.
-        self.is_clean = False
+        # Set by discover_logs.
+        self.had_clean_shutdown = False
         self.failure: StorageFailure | None = None  # directory-level failure
-        self.logs: Sequence[LogToLoad] = ()
+        self.logs_to_load: Sequence[LogToLoad] = ()
         self.log_count = 0
         self.bytes_to_scan = 0
-        self.deleted_paths: list[str] = []  # logs whose deletion was interrupted
+        self.paths_to_delete: list[str] = []  # duplicate logs, and logs whose deletion was interrupted
         self.recovery_points: Mapping[TopicPartition, int] = {}
         self.log_start_offsets: Mapping[TopicPartition, int] = {}
         self.high_watermarks: Mapping[TopicPartition, int] = {}
@@ -123,49 +124,49 @@ class LogDirLoader:
         self.has_stale_recovery_points = False
         # Updated by run_worker.
         self._queue: deque[LogToLoad] = deque()
-        self.workers: list[LoadProgress] = []  # one per thread, written only by that thread
+        self.worker_progress: list[LoadProgress] = []  # one per thread, written only by that thread
         self.is_stopped = False  # set on the first failure or when startup is aborted
 
     @property
     def remaining_log_count(self) -> int:
         """Number of logs that are not loaded yet."""
-        return len(self._queue) + sum(worker.is_loading for worker in self.workers)
+        return len(self._queue) + sum(progress.is_loading for progress in self.worker_progress)
 
     @property
     def scanned_bytes(self) -> int:
         """Bytes read by recovery."""
-        return sum(worker.scanned_bytes for worker in self.workers)
+        return sum(progress.scanned_bytes for progress in self.worker_progress)
 
     @property
     def truncated_bytes(self) -> int:
         """Bytes truncated by recovery."""
-        return sum(worker.truncated_bytes for worker in self.workers)
+        return sum(progress.truncated_bytes for progress in self.worker_progress)
 
     # --- preparation ---
 
-    def prepare(self) -> None:
+    def discover_logs(self) -> None:
         """Read the checkpoints and list the logs without modifying the directory.
 
         Blocking; may run in any thread. An I/O error is stored in `failure`.
         """
         log_dir = self.log_dir
         try:
-            self.is_clean = log_dir.check_clean_shutdown()
+            self.had_clean_shutdown = log_dir.check_clean_shutdown()
             self.recovery_points, self.log_start_offsets, self.high_watermarks, self.cleaner_offsets = map(
                 log_dir.read_checkpoint, CHECKPOINT_FILES
             )
-            self.logs = self._find_logs()
-            if not self.is_clean:
-                for log_to_load in self.logs:
-                    log_to_load.bytes_to_scan = self._unflushed_bytes(log_to_load)
+            self.logs_to_load = self._find_logs()
+            if not self.had_clean_shutdown:
+                for log_to_load in self.logs_to_load:
+                    log_to_load.bytes_to_scan = self._compute_bytes_to_scan(log_to_load)
         except (StorageFailure, OSError) as error:
             self.failure = to_storage_failure("load", error, log_dir.path)
             return
-        self.log_count = len(self.logs)
-        self.bytes_to_scan = sum(log_to_load.bytes_to_scan for log_to_load in self.logs)
-        self._queue.extend(self.logs)
+        self.log_count = len(self.logs_to_load)
+        self.bytes_to_scan = sum(log_to_load.bytes_to_scan for log_to_load in self.logs_to_load)
+        self._queue.extend(self.logs_to_load)
 
-    def begin(self) -> None:
+    def mark_in_use(self) -> None:
         """Write `meta.properties` and remove the clean shutdown file and stale temporary files.
 
         Blocking; may run in any thread. An I/O error is stored in `failure`.
@@ -180,13 +181,13 @@ class LogDirLoader:
             self.failure = to_storage_failure("load", error, self.log_dir.path)
             self.is_stopped = True
 
-    def discard(self, log_to_load: LogToLoad) -> None:
-        """Delete a log instead of loading it. Must be called before the workers start."""
+    def discard_duplicate(self, log_to_load: LogToLoad) -> None:
+        """Mark a duplicate log for deletion instead of loading it. Must be called before the workers start."""
         logger.warning("removing unused duplicate log partition=%s dir=%s", log_to_load.tp, log_to_load.path)
-        self.logs = [log for log in self.logs if log is not log_to_load]
+        self.logs_to_load = [log for log in self.logs_to_load if log is not log_to_load]
         self._queue.remove(log_to_load)
         self.log_count -= 1
-        self.deleted_paths.append(log_to_load.path)
+        self.paths_to_delete.append(log_to_load.path)
 
     def _find_logs(self) -> list[LogToLoad]:
         """List the directory's current and future logs, warning about unrecognized subdirectories."""
@@ -198,19 +199,20 @@ class LogDirLoader:
         ]
 
     def _classify(self, name: str) -> LogToLoad | None:
+        """Return the log to load from a subdirectory, if any. A `-delete` directory is added to `paths_to_delete`."""
         path = os.path.join(self.log_dir.path, name)
         parsed = parse_partition_dir(name)
         if parsed is None:
             logger.warning("ignoring non-partition directory dir=%s", path)
         elif parsed.suffix == DELETE_DIR_SUFFIX:
-            self.deleted_paths.append(path)
+            self.paths_to_delete.append(path)
         elif parsed.suffix == STRAY_DIR_SUFFIX:
             logger.warning("ignoring stray log dir=%s", path)
         elif parsed.tp is not None and is_loadable_partition_dir(name):
             return LogToLoad(path, parsed.tp, is_future=parsed.suffix == FUTURE_DIR_SUFFIX)
         return None
 
-    def _unflushed_bytes(self, log_to_load: LogToLoad) -> int:
+    def _compute_bytes_to_scan(self, log_to_load: LogToLoad) -> int:
         """Return the total size of the segments to recover, starting with the one at the recovery point."""
         segments = []
         for entry in self._fs.list_dir(log_to_load.path):
@@ -249,22 +251,22 @@ class LogDirLoader:
 
     def add_worker(self) -> LoadProgress:
         """Register a worker thread and return the progress tracker to pass to `run_worker`."""
-        self.workers.append(LoadProgress())
-        return self.workers[-1]
+        self.worker_progress.append(LoadProgress())
+        return self.worker_progress[-1]
 
     def stop(self) -> None:
         """Stop the workers after the logs they are currently loading."""
         self.is_stopped = True
 
-    def release_logs(self) -> None:
+    def drop_log_references(self) -> None:
         """Drop the references to the loaded logs, keeping the statistics."""
-        self.logs = ()
+        self.logs_to_load = ()
 
     def first_failure(self) -> StorageError | None:
         """Return the error that stopped loading, or None."""
         if self.failure is not None:
             return self.failure
-        return next((log_to_load.failure for log_to_load in self.logs if log_to_load.failure is not None), None)
+        return next((log_to_load.failure for log_to_load in self.logs_to_load if log_to_load.failure is not None), None)
 
 
 def is_loadable_partition_dir(name: str) -> bool:
@@ -283,15 +285,15 @@ def to_storage_failure(operation: str, error: StorageFailure | OSError, path: st
 class LogFactory:
     """Opens logs and supplies the resources that all logs of a broker share.
 
-    A future log is written by executor threads, and the shared resources are not thread-safe. It therefore uses its own
-    until it is promoted to the current log.
+    Those resources (statistics, deletion queue, page cache budget and open segment cache) are not thread-safe. A future
+    log is written by executor threads, so it does not share them until it becomes the current log.
     """
 
     __slots__ = (
         "_clock",
         "_fs",
         "_rng",
-        "deletions",
+        "file_deletion_queue",
         "open_files",
         "page_cache",
         "producer_id_expiration_ms",
@@ -316,7 +318,7 @@ class LogFactory:
         self.stats = stats
         self.page_cache = page_cache  # This field and the following ones may be used only on the event loop thread.
         self.open_files = open_files
-        self.deletions = FileDeletionQueue()
+        self.file_deletion_queue = FileDeletionQueue()
 
     def load(
         self, log_to_load: LogToLoad, config: LogConfig, loader: LogDirLoader, progress: LoadProgress
@@ -326,7 +328,7 @@ class LogFactory:
             loader.recovery_points.get(log_to_load.tp, 0),
             loader.log_start_offsets.get(log_to_load.tp, 0),
             loader.high_watermarks.get(log_to_load.tp, 0),
-            loader.is_clean,
+            loader.had_clean_shutdown,
         )
         log = self._open(
             log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
@@ -341,7 +343,7 @@ class LogFactory:
         """Create the log of a new partition. Raises StorageFailure on I/O errors."""
         return self._open(path, tp, config, LoadParameters(had_clean_shutdown=True), topic_id=topic_id)
 
-    def create_future(self, path: str, config: LogConfig, current: PartitionLog) -> PartitionLog:
+    def create_future_log(self, path: str, config: LogConfig, current: PartitionLog) -> PartitionLog:
         """Create a future log at the start offset of `current`. Raises StorageFailure on I/O errors."""
         parameters = LoadParameters(log_start_offset=current.log_start_offset, had_clean_shutdown=True)
         return self._open(path, current.tp, config, parameters, topic_id=current.topic_id, is_future=True)
@@ -350,7 +352,7 @@ class LogFactory:
         """Switch a promoted future log to the broker-wide resources."""
         log.attach_shared_resources(
             stats=self.stats,
-            deletions=self.deletions,
+            deletions=self.file_deletion_queue,
             page_cache=self.page_cache,
             open_files=self.open_files,
         )
@@ -381,7 +383,7 @@ class LogFactory:
             producer_id_expiration_ms=self.producer_id_expiration_ms,
             progress=progress,
             stats=None if is_future else self.stats,
-            deletions=None if is_future else self.deletions,
+            deletions=None if is_future else self.file_deletion_queue,
             page_cache=None if is_future else self.page_cache,
             open_files=None if is_future else self.open_files,
         )

@@ -1,9 +1,11 @@
 """A single log directory: its lock, `meta.properties`, checkpoint files and online state.
 
-The directory is kept open so that a replacement at the same path can be detected. It goes offline at the first I/O
-error and stays offline until restart. Nothing is written to an offline directory, in particular no clean shutdown file.
+The broker keeps a descriptor of the directory open, to detect when another directory appears at the same path. The
+directory goes offline at the first I/O error and stays offline until restart. Nothing is written to an offline
+directory, in particular no clean shutdown file.
+
 A directory can hold two kinds of logs, which are loaded separately: the data logs (topic partitions) and the cluster
-metadata log. Checkpoints are written only after every kind that it holds has been loaded.
+metadata log. Checkpoints are written only after all logs in the directory have been loaded.
 
 See KIP-112, KIP-858 and Kafka's LogManager.
 """
@@ -87,19 +89,19 @@ class LogDir:
         directory_id = self.properties.directory_id if self.properties is not None else None
         return directory_id or bytes(16)
 
-    def fail(self, failure: StorageFailure, *, partitions: int = 0) -> None:
+    def fail(self, failure: StorageFailure, *, partition_count: int = 0) -> None:
         """Mark the directory as offline. Only the first failure is recorded.
 
         Args:
             failure: The cause.
-            partitions: Number of affected partitions, for the log message.
+            partition_count: Number of affected partitions, for the log message.
         """
         if self.failure is None:
             self.failure = failure
             reason = str(failure)
             if failure.path is not None and failure.path not in reason:
                 reason += f" ({failure.path})"
-            logger.error("log directory offline dir=%s partitions=%d reason=%s", self.path, partitions, reason)
+            logger.error("log directory offline dir=%s partitions=%d reason=%s", self.path, partition_count, reason)
 
     # --- opening ---
 
@@ -111,7 +113,7 @@ class LogDir:
             StorageFailure: The directory is unusable.
             CorruptCheckpoint: `meta.properties` is malformed.
         """
-        probe = os.path.join(self.path, WRITE_PROBE)
+        probe_path = os.path.join(self.path, WRITE_PROBE)
         try:
             self._fs.make_dirs(self.path)
             self._fs.list_dir(self.path)
@@ -119,9 +121,9 @@ class LogDir:
             self._handle = self._fs.open_dir(self.path)
             self.properties = read_meta_properties(self._fs, self.path)
             try:
-                self._fs.write_file(probe, b"writable")
+                self._fs.write_file(probe_path, b"writable")
             finally:
-                self._fs.unlink(probe)
+                self._fs.unlink(probe_path)
         except BlockingIOError as error:
             raise DirLocked(self.path) from error
         except FileExistsError as error:
@@ -228,7 +230,9 @@ class LogDir:
             try:
                 self.had_clean_shutdown = remove_clean_shutdown(self._fs, self.path)
             except OSError as error:
-                raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
+                raise StorageFailure(
+                    f"cannot remove the clean shutdown file in {self.path}: {error}", self.path
+                ) from error
             self._has_started_loading = True
         self._opened_log_kinds.add(log_kind)
 
@@ -294,9 +298,8 @@ class LogDir:
     def mark_clean_shutdown(self, broker_epoch: int) -> None:
         """Write the clean shutdown file, after all logs are closed and checkpointed.
 
-        The file is not written if loading was interrupted, because some logs may still need recovery. Logs that were
-        never opened are unchanged, so if the previous shutdown was clean, a startup that is aborted before opening them
-        writes the file again.
+        The file is not written if some logs may still need recovery: their loading was interrupted, or it never began
+        and the previous shutdown was unclean.
 
         Args:
             broker_epoch: Epoch to record, or -1 if unknown.
@@ -304,10 +307,10 @@ class LogDir:
         Raises:
             StorageFailure: The write failed.
         """
-        incomplete = (
+        kinds_needing_recovery = (
             self._unloaded_log_kinds & self._opened_log_kinds if self.had_clean_shutdown else self._unloaded_log_kinds
         )
-        if self.is_online and self._has_started_loading and not incomplete:
+        if self.is_online and self._has_started_loading and not kinds_needing_recovery:
             self._write_or_raise_storage_failure(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
 
     def release(self) -> None:

@@ -30,7 +30,7 @@ from odradek.storage.dirs.reconciliation import (
     IsCurrentReplica,
     LogReconciler,
     ensure_distinct_dirs,
-    ensure_no_duplicate_logs,
+    resolve_duplicate_logs,
     resolve_meta_properties,
 )
 from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpointWriter
@@ -41,7 +41,7 @@ from odradek.storage.errors import CorruptCheckpoint, InconsistentTopicId, Stora
 from odradek.storage.log.deletion_queue import remove_log_files, unlink_files
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.producers.state import DEFAULT_EXPIRATION_MS
+from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS
 from odradek.storage.segment.names import partition_dir_name
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import LoadProgress, StorageStats
@@ -69,19 +69,19 @@ class LogManager:
     """
 
     __slots__ = (
-        "_checkpoints",
+        "_checkpoint_writer",
         "_clock",
+        "_dir_selector",
         "_fs",
         "_future_log_manager",
         "_log_factory",
-        "_placement",
         "_reconciler",
         "_registry",
         "_renamer",
         "_rng",
         "deleted_logs",
-        "deletions",
         "dirs",
+        "file_deletion_queue",
         "future_logs",
         "loaders",
         "logs",
@@ -97,7 +97,7 @@ class LogManager:
         rng: Rng,
         dirs: Sequence[str],
         *,
-        producer_id_expiration_ms: int = DEFAULT_EXPIRATION_MS,
+        producer_id_expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS,
         stats: StorageStats | None = None,
         page_cache: PageCacheBudget | None = None,
         open_files: OpenSegmentCache | None = None,
@@ -119,16 +119,16 @@ class LogManager:
             open_files=self.open_files,
         )
         # Deleted segment files of all logs that are waiting to be unlinked. Use only on the event loop thread.
-        self.deletions = self._log_factory.deletions
+        self.file_deletion_queue = self._log_factory.file_deletion_queue
         self._registry = LogRegistry(self.dirs)
         self.logs: Mapping[TopicPartition, PartitionLog] = self._registry.logs  # current logs
         self.future_logs: Mapping[TopicPartition, FutureLog] = self._registry.future_logs
         self._renamer = LogRenamer(fs, clock, rng, self._registry)
         self.deleted_logs = self._renamer.deleted_logs
         self._future_log_manager = FutureLogManager(fs, self._registry, self._log_factory, self._renamer)
-        self._placement = LogDirSelector(self._registry)
+        self._dir_selector = LogDirSelector(self._registry)
         self._reconciler = LogReconciler(self._registry, self._renamer, self._future_log_manager)
-        self._checkpoints = OffsetCheckpointWriter(self._registry)
+        self._checkpoint_writer = OffsetCheckpointWriter(self._registry)
         self.loaders: list[LogDirLoader] = []  # set by begin_loading
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
@@ -218,10 +218,10 @@ class LogManager:
             CorruptRecord: A log is corrupt and cannot be recovered.
         """
         for loader in self.begin_loading(config_for):
-            loader.prepare()
-        self.ensure_no_duplicate_logs()
+            loader.discover_logs()
+        self.resolve_duplicate_logs()
         for loader in self.loaders:
-            loader.begin()
+            loader.mark_in_use()
             loader.run_worker(loader.add_worker())
         self.finish_loading()
 
@@ -241,27 +241,30 @@ class LogManager:
         self.loaders = [LogDirLoader(self._fs, log_dir, open_log) for log_dir in self.online_dirs()]
         return self.loaders
 
-    def ensure_no_duplicate_logs(self) -> None:
-        """Check the prepared loaders for duplicate logs. Reads `partition.metadata` of any duplicates.
+    def resolve_duplicate_logs(self) -> None:
+        """Check the discovered logs for duplicates, and mark those that were never written to for deletion.
+
+        Blocks on disk I/O if there are duplicates.
 
         Raises:
             DuplicateLog: Two directories hold a log of the same partition, both logs have been written to, and their
                 topic IDs are equal or unknown.
         """
-        ensure_no_duplicate_logs(self._fs, self.loaders)
+        resolve_duplicate_logs(self._fs, self.loaders)
 
     def finish_loading(self) -> None:
         """Register the loaded logs and take directories with I/O errors offline.
 
-        Recovery points beyond a log end offset are rewritten immediately, which blocks on disk I/O. Otherwise records
-        appended below them would be considered flushed after a crash.
+        If a checkpointed recovery point exceeds its log's end offset, the checkpoint is rewritten immediately, which
+        blocks on disk I/O. Otherwise recovery after a crash would treat new records below that recovery point as
+        flushed.
 
         Raises:
             CorruptRecord: A log is corrupt and cannot be recovered.
         """
         for loader in self.loaders:
-            for worker in loader.workers:
-                self.stats.record_load(worker)
+            for progress in loader.worker_progress:
+                self.stats.record_load(progress)
             failure = loader.first_failure()
             if isinstance(failure, StorageFailure):
                 self.handle_log_dir_failure(loader.log_dir, failure)
@@ -274,7 +277,7 @@ class LogManager:
             self._registry.write_to_online_dirs(self.checkpoint_recovery_points)
 
     def _register_loaded_logs(self, loader: LogDirLoader) -> None:
-        for log_to_load in loader.logs:
+        for log_to_load in loader.logs_to_load:
             assert log_to_load.log is not None, log_to_load.path
             if loader.recovery_points.get(log_to_load.tp, 0) > log_to_load.log.log_end_offset:
                 loader.has_stale_recovery_points = True
@@ -283,15 +286,15 @@ class LogManager:
             else:
                 self._register_current_log(log_to_load.tp, log_to_load.log, loader)
         loader.log_dir.mark_loaded(DATA_LOGS)
-        loader.release_logs()
+        loader.drop_log_references()
 
     def _resume_deletions(self) -> None:
         """Schedule deletions interrupted by the last shutdown, unless a directory is offline.
 
         A crash during a log directory move can leave the old log renamed to `-delete` while its replacement is in the
-        offline directory.
+        offline directory. The old log may then be the only readable copy.
         """
-        pending = [(loader.log_dir, path) for loader in self.loaders for path in loader.deleted_paths]
+        pending = [(loader.log_dir, path) for loader in self.loaders for path in loader.paths_to_delete]
         if pending and any(not log_dir.is_online for log_dir in self.dirs):
             logger.warning("postponing pending log deletions while a log directory is offline count=%d", len(pending))
             return
@@ -313,24 +316,24 @@ class LogManager:
         else:
             self._registry.future_logs[future_log.tp] = future_log
 
-    def resolve_topic_id_conflicts(self, is_current: IsCurrentReplica) -> None:
+    def resolve_topic_id_conflicts(self, is_current_replica: IsCurrentReplica) -> None:
         """Choose between logs of one partition with different topic IDs, and mark the others as stray.
 
         Args:
-            is_current: Returns whether the metadata assigns a partition with that topic ID to this broker.
+            is_current_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
         """
-        self._reconciler.resolve_topic_id_conflicts(is_current)
+        self._reconciler.resolve_topic_id_conflicts(is_current_replica)
 
-    def reconcile_future_logs(self, is_current: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
+    def reconcile_future_logs(self, is_current_replica: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
         """Keep, promote or mark as stray each future log found at startup. Blocks on renames.
 
         Must be called after the current logs have been reconciled.
 
         Args:
-            is_current: Returns whether the metadata assigns a partition with that topic ID to this broker.
+            is_current_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
             get_directory_id: Returns the directory ID that the metadata assigns to a partition, or None.
         """
-        self._reconciler.reconcile_future_logs(is_current, get_directory_id)
+        self._reconciler.reconcile_future_logs(is_current_replica, get_directory_id)
 
     # --- create and delete ---
 
@@ -341,21 +344,21 @@ class LogManager:
             tp: The partition, which need not exist yet.
             path: A path from `log.dirs`.
         """
-        self._placement.set_preferred_dir(tp, path)
+        self._dir_selector.set_preferred_dir(tp, path)
 
     @property
     def preferred_dirs(self) -> Mapping[TopicPartition, str]:
         """Preferred directory paths of logs that do not exist yet."""
-        return self._placement.preferred_dirs
+        return self._dir_selector.preferred_dirs
 
     @property
-    def cordoned(self) -> frozenset[str]:
-        """Paths of the directories that accept no new logs. May be replaced at any time."""
-        return self._placement.cordoned
+    def cordoned_paths(self) -> frozenset[str]:
+        """Paths of the directories that accept no new logs (cordoned.log.dirs). Dynamically reconfigurable."""
+        return self._dir_selector.cordoned_paths
 
-    @cordoned.setter
-    def cordoned(self, paths: frozenset[str]) -> None:
-        self._placement.cordoned = paths
+    @cordoned_paths.setter
+    def cordoned_paths(self, paths: frozenset[str]) -> None:
+        self._dir_selector.cordoned_paths = paths
 
     def ensure_safe_to_recreate(self, tp: TopicPartition, directory_id: bytes) -> None:
         """Verify that creating an empty log for an existing partition would not hide its data.
@@ -367,7 +370,7 @@ class LogManager:
         Raises:
             StorageFailure: The data may be in a future log, an offline directory or an unconfigured directory.
         """
-        self._placement.ensure_safe_to_recreate(tp, directory_id)
+        self._dir_selector.ensure_safe_to_recreate(tp, directory_id)
 
     def create(
         self,
@@ -397,7 +400,7 @@ class LogManager:
         """
         assert tp not in self.logs, tp
         on_failure = on_failure or self.handle_log_dir_failure
-        for log_dir in self._placement.candidates(tp, directory_id):
+        for log_dir in self._dir_selector.candidates(tp, directory_id):
             path = os.path.join(log_dir.path, partition_dir_name(tp))
             is_new_path = not self._fs.exists(path)
             if not is_new_path:
@@ -412,14 +415,14 @@ class LogManager:
                 on_failure(log_dir, failure)
                 continue
             self._registry.add(tp, log, log_dir)
-            self._placement.preferred_dirs.pop(tp, None)
+            self._dir_selector.preferred_dirs.pop(tp, None)
             return log
         raise StorageFailure(f"no log directory available for {tp}")
 
     def _check_topic_id(self, path: str, topic_id: bytes | None) -> None:
-        """Reject another topic's directory before recovery modifies it.
+        """Raise InconsistentTopicId if `path` holds another topic's log, before recovery can modify that log.
 
-        On a case-insensitive file system, the default on macOS, it may be the open log of a similarly named topic.
+        On a case-insensitive file system, the default on macOS, `Orders-0` may resolve to the open log `orders-0`.
         """
         with suppress(OSError, CorruptCheckpoint):  # reported when the log is loaded
             stored_id = read_partition_metadata(self._fs, path)
@@ -427,7 +430,10 @@ class LogManager:
                 raise InconsistentTopicId(path, topic_id, stored_id)
 
     def _check_exact_name(self, path: str) -> None:
-        """Reject a directory whose name differs in case. Its topic ID may be missing, so that check is not enough."""
+        """Raise StorageFailure if `path` resolves to a directory whose name differs in case.
+
+        `_check_topic_id` misses this collision if the directory has no `partition.metadata`.
+        """
         parent, name = os.path.split(path)
         try:
             entries = self._fs.list_dir(parent)
@@ -472,7 +478,7 @@ class LogManager:
             if removed is not None:
                 self._renamer.delete(*removed, delay_ms)
         finally:
-            self.drop_future(tp, delay_ms=delay_ms)
+            self.drop_future_log(tp, delay_ms=delay_ms)
 
     def mark_stray(self, tp: TopicPartition) -> None:
         """Close a log that is not in the metadata and rename it to `-stray`, keeping its files.
@@ -486,7 +492,7 @@ class LogManager:
 
     # --- log directory moves: see storage.dirs.future_logs ---
 
-    def create_future(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
+    def create_future_log(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
         """Create a future log for a partition. Blocking; may run in any thread.
 
         Args:
@@ -501,11 +507,11 @@ class LogManager:
             LogClosed: The partition has no current log, or it is already in `log_dir`.
             StorageFailure: An I/O error occurred.
         """
-        future_log = self._future_log_manager.create_future(tp, log_dir, config)
-        self._placement.preferred_dirs.pop(tp, None)
+        future_log = self._future_log_manager.create_future_log(tp, log_dir, config)
+        self._dir_selector.preferred_dirs.pop(tp, None)
         return future_log
 
-    def drop_future(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
+    def drop_future_log(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
         """Rename the partition's future log, if any, to `-delete` and unlink it after `delay_ms`.
 
         Args:
@@ -515,40 +521,40 @@ class LogManager:
         Raises:
             StorageFailure: The rename failed.
         """
-        self._future_log_manager.drop_future(tp, delay_ms=delay_ms)
+        self._future_log_manager.drop_future_log(tp, delay_ms=delay_ms)
 
-    def retire(self, tp: TopicPartition) -> RetiredLog:
+    def retire_current_log(self, tp: TopicPartition) -> RetiredLog:
         """Rename the partition's current log to `-delete` while it continues to serve reads.
 
         Args:
             tp: The partition whose future log is about to replace its current log. Appends must be paused.
 
         Returns:
-            A handle to pass to `promote` or `restore`.
+            A handle to pass to `promote_future_log` or `restore_retired_log`.
 
         Raises:
             StorageFailure: The rename failed.
         """
-        return self._future_log_manager.retire(tp)
+        return self._future_log_manager.retire_current_log(tp)
 
-    def restore(self, tp: TopicPartition, retired: RetiredLog) -> None:
-        """Undo `retire` by renaming the log back to the partition's name.
+    def restore_retired_log(self, tp: TopicPartition, retired: RetiredLog) -> None:
+        """Undo `retire_current_log` by renaming the log back to the partition's name.
 
         Args:
             tp: The partition whose future log could not be promoted.
-            retired: The result of `retire`.
+            retired: The result of `retire_current_log`.
 
         Raises:
             StorageFailure: The rename failed.
         """
-        self._future_log_manager.restore(tp, retired)
+        self._future_log_manager.restore_retired_log(tp, retired)
 
-    def promote(self, tp: TopicPartition, retired: RetiredLog) -> PartitionLog:
-        """Replace the retired log with the partition's future log.
+    def promote_future_log(self, tp: TopicPartition, retired: RetiredLog) -> PartitionLog:
+        """Close the retired log and replace it with the partition's future log.
 
         Args:
             tp: The partition, whose future log must be complete and flushed.
-            retired: The result of `retire`. That log is closed, and unlinked after file.delete.delay.ms.
+            retired: The result of `retire_current_log`. That log is unlinked after file.delete.delay.ms.
 
         Returns:
             The new current log.
@@ -556,7 +562,7 @@ class LogManager:
         Raises:
             StorageFailure: The future log's directory has failed.
         """
-        return self._future_log_manager.promote(tp, retired)
+        return self._future_log_manager.promote_future_log(tp, retired)
 
     def take_due_deletions(self, now_ms: int) -> list[tuple[LogDir, Callable[[], None]]]:
         """Dequeue the deleted segment files whose delay has expired. Call on the event loop thread.
@@ -569,7 +575,7 @@ class LogManager:
             StorageFailure on error.
         """
         paths_by_dir: dict[str, tuple[LogDir, list[str]]] = {}
-        for path in self.deletions.pop_due(now_ms):
+        for path in self.file_deletion_queue.pop_due(now_ms):
             log_dir = self.dir_for_path(path)
             if log_dir is not None and log_dir.is_online:
                 paths_by_dir.setdefault(log_dir.path, (log_dir, []))[1].append(path)
@@ -579,19 +585,19 @@ class LogManager:
 
     def checkpoint_recovery_points(self) -> None:
         """Checkpoint the recovery points. All data below them is already flushed."""
-        self._checkpoints.write_recovery_points()
+        self._checkpoint_writer.write_recovery_points()
 
     def checkpoint_high_watermarks(self) -> None:
         """Checkpoint the high watermarks."""
-        self._checkpoints.write_high_watermarks()
+        self._checkpoint_writer.write_high_watermarks()
 
     def checkpoint_log_start_offsets(self) -> None:
         """Checkpoint the log start offsets that cannot be derived from segment file names."""
-        self._checkpoints.write_log_start_offsets()
+        self._checkpoint_writer.write_log_start_offsets()
 
     def checkpoint_cleaner_offsets(self) -> None:
         """Checkpoint the cleaner offsets, dropping the entries of deleted logs."""
-        self._checkpoints.write_cleaner_offsets()
+        self._checkpoint_writer.write_cleaner_offsets()
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
         """Return a log's first dirty offset, or None if it was never cleaned.

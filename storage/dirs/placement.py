@@ -17,13 +17,13 @@ EVICTION_BATCH_SIZE = MAX_PREFERRED_DIRS // 10
 class LogDirSelector:
     """Ranks the log directories for a new log."""
 
-    __slots__ = ("_registry", "cordoned", "preferred_dirs")
+    __slots__ = ("_registry", "cordoned_paths", "preferred_dirs")
 
     def __init__(self, registry: LogRegistry) -> None:
         self._registry = registry
         # An entry is added by set_preferred_dir and removed when the log is created.
         self.preferred_dirs: dict[TopicPartition, str] = {}
-        self.cordoned: frozenset[str] = frozenset()  # paths excluded from automatic placement; reconfigurable
+        self.cordoned_paths: frozenset[str] = frozenset()  # paths excluded from automatic placement; reconfigurable
 
     def set_preferred_dir(self, tp: TopicPartition, path: str) -> None:
         """Set the directory for a log that does not exist yet, evicting the oldest entries at the limit."""
@@ -37,9 +37,12 @@ class LogDirSelector:
     def candidates(self, tp: TopicPartition, directory_id: bytes = ZERO_UUID) -> list[LogDir]:
         """Return the directories to try for a new log, in order. Thread-safe.
 
-        The preferred directory, or else the one assigned by the metadata, is the only candidate. It is used even if
-        cordoned, because it was chosen earlier. Otherwise directories are sorted by their number of current and future
-        logs, with ties in configured order.
+        1. If AlterReplicaLogDirs has set a preferred directory for the partition, only that directory is tried.
+        2. Otherwise, if `directory_id` (assigned by the metadata) is a known directory, only that directory is tried.
+        3. Otherwise the online, uncordoned directories are sorted by their number of current and future logs. Ties keep
+           the order of `log.dirs`.
+
+        In the first two cases, the directory is used even if it has been cordoned since it was chosen.
         """
         path = self.preferred_dirs.get(tp)
         if path is not None:
@@ -54,8 +57,9 @@ class LogDirSelector:
         online = list(self._registry.online_dirs())
         if len(online) == 1:
             return online
-        # The controller skips brokers whose directories are all cordoned, but an assignment may already be in flight.
-        eligible_dirs = [log_dir for log_dir in online if log_dir.path not in self.cordoned] or online[:1]
+        # If all directories are cordoned, use the first one. The controller assigns no new replicas to such a broker,
+        # but it may have assigned this one just before.
+        eligible_dirs = [log_dir for log_dir in online if log_dir.path not in self.cordoned_paths] or online[:1]
         counts = self._registry.log_counts()
         return sorted(eligible_dirs, key=lambda log_dir: counts[log_dir.path])
 

@@ -67,7 +67,7 @@ def resolve_meta_properties(
     for log_dir in dirs:
         properties = log_dir.properties
         if properties is None:
-            _ensure_unformatted(fs, log_dir)
+            _ensure_safe_to_format(fs, log_dir)
             continue
         cluster_id = cluster_id or properties.cluster_id
         if properties.cluster_id != cluster_id:
@@ -90,8 +90,11 @@ def resolve_meta_properties(
     return cluster_id
 
 
-def _ensure_unformatted(fs: FileSystem, log_dir: LogDir) -> None:
-    """Refuse to format a directory with a used metadata log, because clients know its cluster ID."""
+def _ensure_safe_to_format(fs: FileSystem, log_dir: LogDir) -> None:
+    """Raise InconsistentDirs if a directory without `meta.properties` holds a cluster's metadata log.
+
+    Formatting the directory could give that existing cluster a new cluster ID.
+    """
     if fs.exists(os.path.join(log_dir.path, f"{CLUSTER_METADATA_TOPIC}-0", QUORUM_STATE)):
         raise InconsistentDirs(
             f"log directory {log_dir.path} holds the metadata of a cluster, but its {META_PROPERTIES} is missing "
@@ -99,34 +102,35 @@ def _ensure_unformatted(fs: FileSystem, log_dir: LogDir) -> None:
         )
 
 
-def ensure_no_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> None:
-    """Verify that each partition has at most one current log and one future log.
+def resolve_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> None:
+    """Handle partitions that have more than one current log or more than one future log.
 
-    Logs with different topic IDs are allowed: the topic was recreated while a directory was offline. A duplicate that
-    was never written to is deleted: its directory failed during creation and the log was created elsewhere.
+    - Logs with different topic IDs are all loaded. They occur if a topic was recreated while a directory was offline.
+    - A duplicate that was never written to is marked for deletion. It occurs if a directory failed while the log was
+      being created, and the log was then created in another directory.
 
     Raises:
         DuplicateLog: Any other duplicate exists.
     """
     seen: dict[tuple[TopicPartition, bool], tuple[LogDirLoader, LogToLoad]] = {}
     for loader in loaders:
-        for log_to_load in tuple(loader.logs):
-            first_loader, first = seen.setdefault((log_to_load.tp, log_to_load.is_future), (loader, log_to_load))
-            if first is log_to_load:
+        for log_to_load in tuple(loader.logs_to_load):
+            first_loader, first_log = seen.setdefault((log_to_load.tp, log_to_load.is_future), (loader, log_to_load))
+            if first_log is log_to_load:
                 continue
-            topic_id, first_id = _read_topic_id(fs, log_to_load.path), _read_topic_id(fs, first.path)
-            if topic_id is not None and first_id is not None and topic_id != first_id:
+            topic_id, first_topic_id = _read_topic_id(fs, log_to_load.path), _read_topic_id(fs, first_log.path)
+            if topic_id is not None and first_topic_id is not None and topic_id != first_topic_id:
                 continue
-            if _is_unused(fs, log_to_load.path):
-                loader.discard(log_to_load)
-            elif _is_unused(fs, first.path):
-                first_loader.discard(first)
+            if _was_never_written(fs, log_to_load.path):
+                loader.discard_duplicate(log_to_load)
+            elif _was_never_written(fs, first_log.path):
+                first_loader.discard_duplicate(first_log)
                 seen[log_to_load.tp, log_to_load.is_future] = loader, log_to_load
             else:
-                raise DuplicateLog(log_to_load.tp, first.path, log_to_load.path)
+                raise DuplicateLog(log_to_load.tp, first_log.path, log_to_load.path)
 
 
-def _is_unused(fs: FileSystem, path: str) -> bool:
+def _was_never_written(fs: FileSystem, path: str) -> bool:
     """Return whether a log has no segments other than an empty one at offset 0."""
     for entry in fs.list_dir(path):
         segment = parse_segment_file(entry.name)
@@ -154,13 +158,15 @@ class LogReconciler:
         self._renamer = renamer
         self._future_log_manager = future_log_manager
 
-    def resolve_topic_id_conflicts(self, is_current: IsCurrentReplica) -> None:
-        """Choose the log to serve when a directory comes back online with a log of an earlier topic ID."""
+    def resolve_topic_id_conflicts(self, is_current_replica: IsCurrentReplica) -> None:
+        """Among a partition's logs with different topic IDs, keep the one in the metadata and mark
+        the others as stray.
+        """
         registry = self._registry
         conflicts, registry.conflicting_logs = registry.conflicting_logs, []
         for tp, log_dir, log in conflicts:
             registered = registry.logs.get(tp)
-            if registered is None or is_current(tp, log.topic_id):
+            if registered is None or is_current_replica(tp, log.topic_id):
                 removed = registry.pop(tp)  # also drops the cleaner checkpoint
                 registry.add(tp, log, log_dir)
                 if removed is None:
@@ -168,19 +174,25 @@ class LogReconciler:
                 log, log_dir = removed
             self._renamer.mark_stray(log, log_dir)
 
-    def reconcile_future_logs(self, is_current: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
+    def reconcile_future_logs(self, is_current_replica: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
         """Resolve the future logs left by interrupted log directory moves.
 
-        - If the topic was deleted or recreated, or the current log is in the same directory, mark it as stray.
-        - If the current log exists, keep the future log so that the move resumes.
-        - If it is the only log and is in the assigned directory, the copy was complete, so promote it.
-        - If it is the only log but is in another directory, it may be incomplete, so keep it without serving it.
+        The first matching rule applies to each future log:
+
+        - The topic was deleted or recreated, or the current log is in the same directory: mark the future log as stray.
+        - A current log exists: keep the future log, so that the move resumes.
+        - The metadata assigns the partition to the future log's directory: the copy is complete, so make it the current
+          log.
+        - Otherwise the copy may be incomplete: keep it, but do not serve it.
         """
         registry = self._registry
         conflicts, registry.conflicting_future_logs = registry.conflicting_future_logs, []
         for future_log in [*registry.future_logs.values(), *conflicts]:
             tp = future_log.tp
-            if not is_current(tp, future_log.log.topic_id) or registry.dir_by_partition.get(tp) is future_log.log_dir:
+            if (
+                not is_current_replica(tp, future_log.log.topic_id)
+                or registry.dir_by_partition.get(tp) is future_log.log_dir
+            ):
                 if registry.future_logs.get(tp) is future_log:
                     del registry.future_logs[tp]
                 future_log.detach(partial(self._renamer.mark_stray, future_log.log, future_log.log_dir))
@@ -188,27 +200,27 @@ class LogReconciler:
                 registry.future_logs[tp] = future_log
         for tp, future_log in list(registry.future_logs.items()):
             if tp in registry.logs:
-                self._keep(future_log)
+                self._prepare_to_resume_move(future_log)
             elif future_log.log_dir.directory_id == get_directory_id(tp):
                 self._promote(future_log)
             else:
                 logger.error("only an incomplete future log exists partition=%s dir=%s", tp, future_log.log.path)
 
-    def _keep(self, future_log: FutureLog) -> None:
-        current = self._registry.logs[future_log.tp]
+    def _prepare_to_resume_move(self, future_log: FutureLog) -> None:
+        current_log = self._registry.logs[future_log.tp]
         logger.info(
-            "found interrupted move partition=%s from=%s to=%s", future_log.tp, current.path, future_log.log.path
+            "found interrupted move partition=%s from=%s to=%s", future_log.tp, current_log.path, future_log.log.path
         )
-        if future_log.log.topic_id is None and current.topic_id is not None:
+        if future_log.log.topic_id is None and current_log.topic_id is not None:
             try:
-                future_log.log.assign_topic_id(current.topic_id)
+                future_log.log.assign_topic_id(current_log.topic_id)
             except StorageFailure as failure:
                 self._registry.handle_log_dir_failure(future_log.log_dir, failure)
 
     def _promote(self, future_log: FutureLog) -> None:
         future_path = future_log.log.path
         try:
-            log = self._future_log_manager.promote(future_log.tp)
+            log = self._future_log_manager.promote_future_log(future_log.tp)
         except StorageFailure as failure:
             logger.error("cannot promote future log partition=%s dir=%s reason=%s", future_log.tp, future_path, failure)
         else:

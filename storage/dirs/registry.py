@@ -41,13 +41,13 @@ class FutureLog:
         log_dir: The destination log directory.
     """
 
-    __slots__ = ("_deferred_cleanup", "_fs", "is_busy", "is_detached", "log", "log_dir")
+    __slots__ = ("_deferred_cleanup", "_fs", "is_detached", "is_step_running", "log", "log_dir")
 
     def __init__(self, fs: FileSystem, log: PartitionLog, log_dir: LogDir) -> None:
         self._fs = fs
         self.log = log
         self.log_dir = log_dir
-        self.is_busy = False  # a copy step is running
+        self.is_step_running = False
         self.is_detached = False  # promoted, dropped or offline; no further step may start
         self._deferred_cleanup: Callable[[], object] | None = None  # runs when the current step ends
 
@@ -58,8 +58,8 @@ class FutureLog:
 
     def begin_step(self) -> None:
         """Transfer ownership of the log to an executor thread for one copy step."""
-        assert not self.is_busy and not self.is_detached, self
-        self.is_busy = True
+        assert not self.is_step_running and not self.is_detached, self
+        self.is_step_running = True
 
     def end_step(self) -> None:
         """Reclaim ownership of the log and run any deferred cleanup.
@@ -67,7 +67,7 @@ class FutureLog:
         Raises:
             StorageFailure: A deferred deletion failed.
         """
-        self.is_busy = False
+        self.is_step_running = False
         deferred, self._deferred_cleanup = self._deferred_cleanup, None
         if deferred is not None:
             deferred()
@@ -80,7 +80,7 @@ class FutureLog:
         """Prevent further steps and call `cleanup`, either immediately or when the running step ends."""
         assert not self.is_detached, self
         self.is_detached = True
-        if self.is_busy:
+        if self.is_step_running:
             self._deferred_cleanup = cleanup
         else:
             cleanup()
@@ -94,14 +94,14 @@ class FutureLog:
         unlink_files(self._fs, self.log.deletions.pop_due(MAX_OFFSET))
 
     def __repr__(self) -> str:
-        state = "detached" if self.is_detached else "busy" if self.is_busy else "idle"
+        state = "detached" if self.is_detached else "busy" if self.is_step_running else "idle"
         return f"FutureLog({self.tp}, {self.log_dir.path!r}, end={self.log.log_end_offset}, {state})"
 
 
 class LogRegistry:
     """Maps partitions to their logs and log directories.
 
-    Executor threads only read it, except when creating logs; each such update is a single atomic assignment.
+    There is no lock. Executor threads modify the registry only when they create a log, using atomic dict operations.
     """
 
     __slots__ = (
@@ -149,7 +149,7 @@ class LogRegistry:
         self.cleaner_offsets.pop(tp, None)
         return log, self.dir_by_partition.pop(tp)
 
-    def logs_in(self, log_dir: LogDir) -> list[tuple[TopicPartition, PartitionLog]]:
+    def current_logs_in(self, log_dir: LogDir) -> list[tuple[TopicPartition, PartitionLog]]:
         """Return the current logs in a directory. Thread-safe."""
         partitions = [tp for tp, owner in list(self.dir_by_partition.items()) if owner is log_dir]
         return [(tp, log) for tp in partitions if (log := self.logs.get(tp)) is not None]
@@ -162,7 +162,7 @@ class LogRegistry:
         """Return the future logs in a directory, followed by its current logs. Thread-safe."""
         return [
             *(future_log.log for future_log in self.future_logs_in(log_dir)),
-            *(log for _, log in self.logs_in(log_dir)),
+            *(log for _, log in self.current_logs_in(log_dir)),
         ]
 
     def log_counts(self) -> Counter[str]:
@@ -182,8 +182,8 @@ class LogRegistry:
 
     def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> list[TopicPartition]:
         """Take a directory offline, close its logs and return the partitions that lost their current log."""
-        offline_logs = self.logs_in(log_dir)
-        log_dir.fail(failure, partitions=len(offline_logs))
+        offline_logs = self.current_logs_in(log_dir)
+        log_dir.fail(failure, partition_count=len(offline_logs))
         self.conflicting_logs = [conflict for conflict in self.conflicting_logs if conflict[1] is not log_dir]
         self.conflicting_future_logs = [
             future_log for future_log in self.conflicting_future_logs if future_log.log_dir is not log_dir
@@ -216,8 +216,9 @@ class OffsetCheckpointWriter:
     A removed log's entry disappears with the next write. If a directory holds both logs of a partition, the current log
     takes precedence.
 
-    All methods block on disk I/O and may run in any thread. They raise StorageFailure only after writing the other
-    directories; the caller must take the failed directory offline on the event loop thread.
+    All methods block on disk I/O and may run in any thread. If the write fails in one directory, the other directories
+    are still written, and StorageFailure is then raised. The caller must take the failed directory offline on the event
+    loop thread.
     """
 
     __slots__ = ("_registry",)

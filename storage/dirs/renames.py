@@ -1,7 +1,7 @@
-"""Renames partition directories (`-delete`, `-stray`, future log promotion) and deletes them after a delay.
+"""Renames partition directories and, after a delay, removes those of deleted logs.
 
-A rename is durable once the log directory is fsynced. For deleted and stray logs, the next LogDeletionQueue.purge does
-that.
+A rename adds the `-delete` or `-stray` suffix, or turns a future log into the current log. It is durable once the log
+directory is fsynced. For deleted and stray logs, the next LogDeletionQueue.purge performs that fsync.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LogDeletionQueue:
         """Return the monotonic time of the next purge: 0 if an fsync is pending, None if there is no work."""
         if self._unsynced_dirs:
             return 0
-        return min((due for due, _, _ in self._pending), default=None)
+        return min((due_ms for due_ms, _, _ in self._pending), default=None)
 
     def purge(self, now_ms: int) -> int:
         """Fsync pending renames, then unlink the logs that are due.
@@ -68,21 +68,21 @@ class LogDeletionQueue:
         Raises:
             StorageFailure: An fsync or unlink failed. Unlink errors are raised after trying the other logs.
         """
-        due = [(due_ms, log_dir, path) for due_ms, log_dir, path in list(self._pending) if due_ms <= now_ms]
+        due_deletions = [(due_ms, log_dir, path) for due_ms, log_dir, path in list(self._pending) if due_ms <= now_ms]
         self._sync_renamed()  # must come first, or a crash could restore a partially deleted log
         first_failure: StorageFailure | None = None
-        for item in due:
-            _, log_dir, path = item
+        for deletion in due_deletions:
+            _, log_dir, path = deletion
             try:
                 if log_dir.is_online and self._fs.exists(path):
                     remove_log_files(self._fs, path)
             except OSError as error:  # retried by the next purge, unless the directory is offline by then
                 first_failure = first_failure or to_storage_failure("remove", error, path)
             else:
-                self._pending.remove(item)
+                self._pending.remove(deletion)
         if first_failure is not None:
             raise first_failure
-        return len(due)
+        return len(due_deletions)
 
     def _sync_renamed(self) -> None:
         """Make the renames of deleted and stray logs durable, with one fsync per directory."""
@@ -141,6 +141,9 @@ class LogRenamer:
             logger.error("cannot rename stray log partition=%s reason=%s", log.tp, failure)
 
     def _close_and_rename(self, log: PartitionLog, log_dir: LogDir, suffix: str) -> bool:
+        """Close a log and add `suffix` to its directory name. Return False, without renaming, if
+        `log_dir` is offline.
+        """
         log.close_without_flush()  # The log will not be served again, so it needs no flush.
         if not log_dir.is_online:
             return False

@@ -55,7 +55,7 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     monotonic_ns = staticmethod(time.monotonic_ns)
-    """The monotonic time in nanoseconds. Bound directly because the broker calls it twice per request."""
+    """The monotonic time in nanoseconds. It has no wrapper method, because the broker calls it twice per request."""
 
 
 class SystemRng:

@@ -97,7 +97,7 @@ class File(Protocol):
         ...
 
     def size(self) -> int:
-        """Return the current length."""
+        """Return the current file size in bytes."""
         ...
 
     def sync(self) -> None:
@@ -307,7 +307,13 @@ class FileSystem(Protocol):
         ...
 
     def drop_cached(self, path: str, position: int, size: int) -> None:
-        """Evict the clean pages of a byte range from the page cache. A missing file is ignored."""
+        """Evict the clean pages of a byte range from the page cache.
+
+        Args:
+            path: The file. A missing file is ignored.
+            position: Byte position at which the range starts.
+            size: Length of the range in bytes.
+        """
         ...
 
     def lock(self, path: str) -> DirLock:

@@ -12,7 +12,7 @@ _MAX_FREE_BUFFERS = 4  # one per thread of an I/O executor
 
 LOAD_CHUNK_BYTES = 128 * 1024
 FADVISE_CHUNK_BYTES = 128 * 1024
-"""The kernel honors only about read_ahead_kb of each hint, so one hint is issued per chunk."""
+"""Bytes per prefetch request. Linux reads only about `read_ahead_kb` per request, so larger ranges are split."""
 
 
 class AlignedBufferPool:

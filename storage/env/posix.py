@@ -13,7 +13,7 @@ from odradek._platform import IOV_MAX, preadv, pwritev
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
 
-READ_ONLY = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
+READ_ONLY_FLAGS = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
 
 RunSync = Callable[[Callable[[int], None], int, str], None]
 """Called as (sync function, descriptor, path) to run an fsync or fdatasync, for example to time it."""
@@ -87,15 +87,15 @@ class PosixFile:
                 written += count
 
     def truncate(self, size: int) -> None:
-        """Set the length of the file."""
+        """Set the file size."""
         os.ftruncate(self.fd, size)
 
     def reserve(self, size: int) -> None:
-        """Reserve disk blocks up to `size` without changing the length."""
+        """Allocate disk blocks up to `size` without changing the file size."""
         _platform.reserve_blocks(self.fd, size)
 
     def size(self) -> int:
-        """Return the current length."""
+        """Return the current file size in bytes."""
         return os.fstat(self.fd).st_size
 
     def sync(self) -> None:
@@ -189,7 +189,7 @@ class PosixLock:
             os.close(fd)
 
 
-class PosixDir:
+class PosixDirHandle:
     """A directory descriptor, which prevents the inode number from being reused."""
 
     __slots__ = ("_fd",)
@@ -254,7 +254,7 @@ class PosixFileSystem:
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> PosixFile:
         """Open an existing file, or create it when missing and `create` is set."""
-        flags = os.O_RDWR if writable else READ_ONLY
+        flags = os.O_RDWR if writable else READ_ONLY_FLAGS
         if create:
             flags |= os.O_CREAT
         return PosixFile(_open_regular_file(path, flags)[0], path, self._run_sync)
@@ -282,7 +282,9 @@ class PosixFileSystem:
         Raises:
             OSError: The file is missing, unreadable or not a regular file.
         """
-        fd, size = _open_regular_file(path, READ_ONLY)  # avoids a file object: startup reads thousands of small files
+        fd, size = _open_regular_file(
+            path, READ_ONLY_FLAGS
+        )  # avoids a file object: startup reads thousands of small files
         try:
             data = pread(fd, size, 0)
             while len(data) < size and (chunk := pread(fd, size - len(data), len(data))):
@@ -306,16 +308,16 @@ class PosixFileSystem:
     def list_dir(self, path: str) -> list[DirEntry]:
         """Return the entries sorted by name. An entry whose stat fails is neither a file nor a directory."""
         entries = []
-        with os.scandir(path) as names:
-            for entry in names:
+        with os.scandir(path) as dir_entries:
+            for entry in dir_entries:
                 try:
-                    status = entry.stat()
+                    stat_result = entry.stat()
                 except OSError:
                     entries.append(DirEntry(entry.name, False, False, 0))
                     continue
-                is_file = stat.S_ISREG(status.st_mode)
-                size = status.st_size if is_file else 0
-                entries.append(DirEntry(entry.name, stat.S_ISDIR(status.st_mode), is_file, size))
+                is_file = stat.S_ISREG(stat_result.st_mode)
+                size = stat_result.st_size if is_file else 0
+                entries.append(DirEntry(entry.name, stat.S_ISDIR(stat_result.st_mode), is_file, size))
         entries.sort()
         return entries
 
@@ -382,7 +384,7 @@ class PosixFileSystem:
             size: Length of the range in bytes.
         """
         try:
-            fd, _ = _open_regular_file(path, READ_ONLY)
+            fd, _ = _open_regular_file(path, READ_ONLY_FLAGS)
         except FileNotFoundError:
             return
         try:
@@ -400,9 +402,9 @@ class PosixFileSystem:
             raise
         return PosixLock(fd)
 
-    def open_dir(self, path: str) -> PosixDir:
+    def open_dir(self, path: str) -> PosixDirHandle:
         """Open an existing directory."""
-        return PosixDir(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        return PosixDirHandle(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
     def space(self, path: str) -> DiskSpace:
         """Return the disk space of the file system that contains `path`."""

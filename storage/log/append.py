@@ -4,14 +4,16 @@ A leader append runs these steps in order:
 
 1. Validate, so that a rejected batch changes nothing.
 2. Check the size against segment.bytes, so that an oversized batch does not cause a roll.
-3. On a topic with scheduled delivery, check the delivery time of a client batch, also before any roll. Duplicates are
-   acknowledged regardless of their timestamp. No other append can happen between this step and step 7.
-4. Roll if needed. As in Kafka this precedes the producer checks: a roll is harmless, but its producer snapshot
-   must not include the new batch.
-5. Check the producer state. A duplicate returns its original offsets. Nothing has been written yet.
+3. On a topic with scheduled delivery, a batch's max timestamp is the time at which consumers may read it. Check
+   that timestamp for a client batch, also before any roll. A duplicate is acknowledged regardless of its timestamp.
+   The check stays valid until step 7, because no other append can happen in between.
+4. Roll if needed. A roll writes a producer snapshot, which must not include the new batch. As in Kafka, the log
+   rolls even if step 5 then rejects the batch, which is harmless.
+5. Check the producer state. A duplicate returns its original offsets. The batch has not been written yet.
 6. Assign the base offset and leader epoch, which the CRC does not cover.
 7. Write. On failure truncate the file, so that the next append starts on a batch boundary.
-8. Update the producer state, log end offset and delivery watermark, which must never be ahead of the file.
+8. Update the producer state, the log end offset and the state of scheduled delivery. This comes last, so that
+   none of them includes a batch whose write failed.
 
 Source: Kafka's UnifiedLog.append, LocalLog.roll.
 """
@@ -23,7 +25,7 @@ from typing import Final, NamedTuple
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
-    CRC_START,
+    CRC_DATA_START,
     HEADER,
     HEADER_SIZE,
     LOG_APPEND_TIME_BIT,
@@ -59,7 +61,7 @@ from odradek.storage.log.validator import ValidatedBatch, validate
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
-from odradek.storage.segment.log_file import RecentHeaders, has_valid_crc, parse_header_any_magic
+from odradek.storage.segment.log_file import ProducerBatchFilter, has_valid_crc, parse_header_any_magic
 from odradek.storage.segment.segment import LogSegment, check_index_size
 from odradek.storage.types import AppendOrigin
 
@@ -74,9 +76,9 @@ _new_tuple: Final = tuple.__new__
 class BatchSet:
     """Offsets, epochs, timestamps and producer updates of consecutive batches about to be appended.
 
-    The per-batch loop is kept short so that small batches copy almost as fast as large ones. Only batches that affect
-    producer state are recorded: each producer's first batch, its control batches and its most recent batches. Neither
-    the log nor the buffer is modified.
+    Parsing modifies neither the log nor the buffer. To keep the cost per batch low, `producer_updates` holds only the
+    batches that determine the final producer state: each producer's first batch, its control batches and its most
+    recent batches.
     """
 
     __slots__ = ("batches", "end_offset", "epochs", "first_offset", "max_timestamp", "producer_updates", "size")
@@ -102,10 +104,10 @@ class BatchSet:
             CorruptRecord: A batch has an invalid size or CRC.
             InvalidRecord: The offsets do not increase, or a control batch is malformed.
         """
-        position, recent_headers = 0, RecentHeaders(self._add_producer_update)
+        position, batch_filter = 0, ProducerBatchFilter(self._add_producer_update)
         try:
             while len(self.batches) < max_batches:
-                position = self._parse_v2_batches(data, position, max_batches, recent_headers)
+                position = self._parse_v2_batches(data, position, max_batches, batch_filter)
                 batch_end = self._parse_legacy_batch(data, position) if len(self.batches) < max_batches else position
                 if batch_end == position:
                     break
@@ -115,7 +117,7 @@ class BatchSet:
         except InvalidBatch as invalid_batch:
             raise InvalidRecord(f"malformed control batch: {invalid_batch}") from invalid_batch
         self.size = position
-        recent_headers.drain_all()
+        batch_filter.drain_all()
         if self.batches:
             self.max_timestamp = max([timestamp for _, _, timestamp in self.batches])
             self.first_offset = self._first_offset(data)
@@ -128,7 +130,7 @@ class BatchSet:
         return max(self.first_offset, self.last_offset - MAX_RELATIVE_OFFSET)
 
     def _parse_legacy_batch(self, data: memoryview, position: int) -> int:
-        """Parse the batch that `_parse_v2_batches` stopped at. Return its end, or `position` if partial."""
+        """Parse a v0 or v1 batch. Return its end position, or `position` if the batch is incomplete."""
         if len(data) - position < PREFIX_SIZE:
             return position
         batch_end = position + parse_prefix(data, position).size_bytes
@@ -147,21 +149,27 @@ class BatchSet:
         self.producer_updates.append((header, read_txn_marker(header, batch)))
 
     def _parse_v2_batches(
-        self, data: memoryview, position: int, max_batches: int, recent_headers: RecentHeaders
+        self, data: memoryview, position: int, max_batches: int, batch_filter: ProducerBatchFilter
     ) -> int:
         """Parse until a partial batch, a legacy batch or `max_batches`, and return the position reached."""
-        unpack, unpack_header, buffers = PARTIAL_HEADER.unpack_from, HEADER.unpack_from, recent_headers.buffers
+        unpack, unpack_header, headers_by_producer = (
+            PARTIAL_HEADER.unpack_from,
+            HEADER.unpack_from,
+            batch_filter.headers_by_producer,
+        )
         batches, add_batch = self.batches, self.batches.append
         end_offset = self.end_offset
         latest_epoch = self.epochs[-1][0] if self.epochs else None
         size = len(data)
-        limit, remaining = size - HEADER_SIZE, max_batches - len(batches)
-        while position <= limit and remaining > 0:
-            base_offset, length, epoch, magic, crc, attributes, delta, timestamp, producer_id = unpack(data, position)
+        max_header_position, remaining_batches = size - HEADER_SIZE, max_batches - len(batches)
+        while position <= max_header_position and remaining_batches > 0:
+            base_offset, length, epoch, magic, crc, attributes, last_offset_delta, max_timestamp, producer_id = unpack(
+                data, position
+            )
             batch_end = position + length + LOG_OVERHEAD
             if batch_end > size or magic != MAGIC_V2 or length < MIN_BATCH_LENGTH:
                 break
-            if crc32c(data[position + CRC_START : batch_end]) != crc:
+            if crc32c(data[position + CRC_DATA_START : batch_end]) != crc:
                 raise CorruptRecord(f"batch at offset {base_offset} has a wrong CRC")
             if base_offset < end_offset:
                 raise InvalidRecord(f"batch at offset {base_offset} is below the log end offset {end_offset}")
@@ -170,14 +178,14 @@ class BatchSet:
                 latest_epoch = epoch
             if producer_id >= 0:
                 key = producer_id if not attributes & TRANSACTIONAL_BIT else ~producer_id
-                headers = buffers.get(key)
+                headers = headers_by_producer.get(key)
                 if headers is not None and not attributes & CONTROL_BIT:
                     headers.append(unpack_header(data, position))
                 else:
-                    recent_headers.emit(header_from_fields(unpack_header(data, position)), data[position:batch_end])
-            end_offset = base_offset + delta + 1
-            add_batch((position, end_offset - 1, timestamp))
-            remaining -= 1
+                    batch_filter.emit(header_from_fields(unpack_header(data, position)), data[position:batch_end])
+            end_offset = base_offset + last_offset_delta + 1
+            add_batch((position, end_offset - 1, max_timestamp))
+            remaining_batches -= 1
             position = batch_end
         self.end_offset = end_offset
         return position
@@ -219,8 +227,8 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
     """
     check_index_size(state.config)
     active = state.segments.active
-    is_replaced = active.base_offset == new_base_offset
-    if is_replaced:
+    is_recreated = active.base_offset == new_base_offset
+    if is_recreated:
         assert active.log.size == 0, f"{active} is not empty, so it cannot be recreated"
         state.segments.remove(active)
         active.unlink()
@@ -237,7 +245,7 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
     state.segments.add(segment)
     state.is_dir_dirty = True
     state.stats.rolled_segments += 1
-    if not is_replaced:
+    if not is_recreated:
         state.on_rolled()
     return segment
 
@@ -425,7 +433,11 @@ class LogAppender:
         )
 
     def _update_producer_state(self, segment: LogSegment, header: BatchHeader, marker: EndTxnMarker | None) -> None:
-        """Apply a written batch. Only the transaction index write can fail, and recovery rebuilds it."""
+        """Apply a written batch to the producer state.
+
+        Only the write to the transaction index can fail. The batch then stays in the log, and recovery rebuilds the
+        index.
+        """
         try:
             apply_appended_batch(self._state.producers, segment, header, marker)
         except OSError as error:
@@ -441,21 +453,26 @@ class LogAppender:
         self._config = config
         self._max_segment_ms = config.max_segment_ms
 
-    def _maybe_roll(self, size: int, first_offset: int, last_offset: int, timestamp: int, now_ms: int) -> LogSegment:
+    def _maybe_roll(
+        self, size: int, first_offset: int, last_offset: int, max_timestamp: int, now_ms: int
+    ) -> LogSegment:
         state = self._state
         segment = state.segments.active
         config = state.config
-        if not should_roll(segment, config, size=size, last_offset=last_offset, timestamp=timestamp, now_ms=now_ms):
+        if not should_roll(segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms):
             return segment
         try:
             return roll(state, max(first_offset, state.offsets.log_end_offset))
         except OSError as error:
             raise StorageFailure(f"cannot roll: {error}", state.path) from error
 
-    def _undo_append(self, segment: LogSegment, size: int, base_offset: int, error: Exception) -> StorageFailure:
+    def _undo_append(
+        self, segment: LogSegment, previous_segment_size: int, base_offset: int, error: Exception
+    ) -> StorageFailure:
+        """Truncate the segment after a failed write, and return the error for the caller to raise."""
         failure = StorageFailure(f"cannot append: {error}", segment.log.path)
         try:
-            segment.undo_append(size, base_offset)
+            segment.undo_append(previous_segment_size, base_offset)
         except OSError as truncate_error:
             failure.add_note(f"truncating the partial write also failed: {truncate_error}")
         return failure

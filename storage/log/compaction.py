@@ -1,4 +1,4 @@
-"""The log cleaner's interface to a log: find the dirty range, create a task and install its output."""
+"""The log cleaner's interface to a log: find the dirty range, create a task and swap in the cleaned segments."""
 
 from __future__ import annotations
 
@@ -58,15 +58,16 @@ class LogCompaction:
             self._state, dirty_range, producers=self._state.producers, now_ms=now_ms, cleaner_config=cleaner_config
         )
 
-    def begin_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
-        """Prepare to replace a group of source segments with their cleaned versions.
+    def plan_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
+        """Plan the replacement of a group of source segments with their cleaned versions. Does not change the log.
 
         Args:
             group: The cleaned segments and their sources.
-            truncation_count: The log's truncation count when the task was created.
+            truncation_count: The number of times that the log had been truncated when the task was created.
 
         Returns:
-            The swap, or None if the sources are no longer in the log. The caller must then call `remove_cleaned`.
+            The swap, or None if the log is closed or the sources have changed. After None, the caller must call
+            `remove_cleaned`.
         """
         swap = SegmentSwap(self._state, group, truncation_count)
         return swap if not self._state.is_closed and swap.is_valid() else None
@@ -82,13 +83,13 @@ class LogCompaction:
         )
 
     def install(self, result: CleaningResult) -> bool:
-        """Synchronously install every group of a completed pass. Blocks on disk I/O.
+        """Replace the source segments of a completed pass with their cleaned versions. Blocks on disk I/O.
 
         Args:
             result: The cleaned segment groups that the cleaning task produced.
 
         Returns:
-            False if the log is closed or the sources of any group have changed.
+            True if every group was swapped in. False if the log is closed or the sources of any group have changed.
 
         Raises:
             StorageFailure: An I/O error occurred.

@@ -1,14 +1,15 @@
-"""Copying a live log to its future log in another log directory.
+"""Copying a live log (the source) to its future log in another log directory.
 
 The copy proceeds in steps (`CopyStep`), each of which copies one byte range of a source segment. `LogCopier.plan`
 creates a step on the event loop thread, the step runs in any thread, and its result is applied on the event loop
-thread. While a step runs, its thread has exclusive use of the future log. It accesses the source only through a file
-region, which keeps the file open. Batches keep their offsets and bytes; the future log builds its own segments,
+thread. While a step runs, its thread has exclusive use of the future log. The step accesses the source only through a
+file region, which keeps the file open. Batches keep their offsets and bytes; the future log builds its own segments,
 indexes, epochs and producer state.
 
-The source acts as the leader. The first step truncates the future log to the common prefix: logs with the same leader
-epoch at an offset are identical up to that offset (KIP-101), which equal end offsets do not guarantee. Later
-truncations of the source are applied to the future log before copying continues.
+The future log follows the source as a replica follows its leader. The first step truncates the future log to the offset
+at which the two logs diverge. Comparing end offsets cannot find that offset, so the copier compares leader epochs: logs
+with the same leader epoch at an offset are identical up to that offset (KIP-101). Later truncations of the source are
+applied to the future log before copying continues.
 
 After an unclean shutdown the unflushed part of the future log is copied again, because a power failure may have left
 gaps that leader epochs cannot reveal.
@@ -42,15 +43,15 @@ def _find_divergence_offset(source: LogState, future: LogState) -> int:
     Epochs unknown to the source are skipped, newest first. Without a common epoch the result is capped at the future
     log's high watermark, which never exceeds the copied data.
     """
-    end = future.offsets.log_end_offset
-    for epoch, start in reversed(future.epochs.entries()):
-        if start >= end:
+    end_offset = future.offsets.log_end_offset
+    for epoch, epoch_start_offset in reversed(future.epochs.entries()):
+        if epoch_start_offset >= end_offset:
             continue
-        source_epoch, source_end = source.epochs.end_offset_for(epoch, source.offsets.log_end_offset)
+        source_epoch, source_end_offset = source.epochs.end_offset_for(epoch, source.offsets.log_end_offset)
         if source_epoch == epoch:
-            return min(end, source_end)
-        end = start
-    return min(end, future.offsets.high_watermark, source.offsets.log_end_offset)
+            return min(end_offset, source_end_offset)
+        end_offset = epoch_start_offset
+    return min(end_offset, future.offsets.high_watermark, source.offsets.log_end_offset)
 
 
 class CopyCursor(NamedTuple):
@@ -81,13 +82,13 @@ class CopyStep:
         "_truncation_offset",
         "copied_bytes",
         "cursor",
-        "end_offset",
         "high_watermark",
         "is_short_read",
         "log_start_offset",
-        "needed_bytes",
-        "path",
+        "oversized_batch_bytes",
         "should_flush",
+        "source_end_offset",
+        "source_path",
     )
 
     def __init__(self, copier: LogCopier, *, truncation_offset: int | None, truncate_fully: bool) -> None:
@@ -95,23 +96,23 @@ class CopyStep:
         self._truncation_offset = truncation_offset
         self._truncate_fully = truncate_fully
         self._region: Region | None = None
-        self.path = ""  # path of the source file at planning time
+        self.source_path = ""  # path of the source file at planning time
         self._data: memoryview | None = None  # content of the region, once read
         self._position = 0  # bytes of _data appended so far
         # Set during planning.
         self.cursor: CopyCursor | None = None
-        self.end_offset: int | None = None  # the source's log end offset, if no batches remain to copy
+        self.source_end_offset: int | None = None  # the source's log end offset, if no batches remain to copy
         self.high_watermark = 0
         self.log_start_offset = 0
         self.should_flush = False
         # Set while running.
         self.copied_bytes = 0
         self.is_short_read = False  # the file ended within the region
-        self.needed_bytes = 0  # size of the first batch if it exceeds the region
+        self.oversized_batch_bytes = 0  # size of the first batch if it exceeds the region
 
     def set_region(self, region: Region, cursor: CopyCursor) -> None:
         """Set the source region that this step appends."""
-        self._region, self.cursor, self.path = region, cursor, cursor.segment.log.path
+        self._region, self.cursor, self.source_path = region, cursor, cursor.segment.log.path
 
     def run_chunk(self) -> bool:
         """Copy the next chunk. Blocks on disk I/O and CPU; may run in any thread.
@@ -125,27 +126,27 @@ class CopyStep:
         """
         if self._data is None:
             self._data = memoryview(self._truncate_and_read())
-        if self._append():
+        if self._append_chunk():
             return True
         self._finish()
         return False
 
     def _truncate_and_read(self) -> bytes:
-        target = self._copier.target
+        future_log = self._copier.future_log
         if self._truncate_fully:
-            target.truncate_fully_and_start_at(self.log_start_offset)
+            future_log.truncate_fully_and_start_at(self.log_start_offset)
         elif self._truncation_offset is not None:
-            target.truncate_to(self._truncation_offset)
+            future_log.truncate_to(self._truncation_offset)
         if self._region is None:
             return b""
         try:
             data = self._region.read()
         except OSError as error:
-            raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
+            raise StorageFailure(f"cannot read {self.source_path}: {error}", self.source_path) from error
         self.is_short_read = len(data) < len(self._region)
         return data
 
-    def _append(self) -> bool:
+    def _append_chunk(self) -> bool:
         """Append one chunk and return whether more may follow."""
         assert self._data is not None
         remaining = self._data[self._position :]
@@ -154,22 +155,22 @@ class CopyStep:
         try:
             appended_bytes = self._copier.append(remaining)
         except (CorruptRecord, CorruptBatch, InvalidRecord) as error:
-            raise CorruptRecord(f"cannot copy {self.path}: {error}") from error
+            raise CorruptRecord(f"cannot copy {self.source_path}: {error}") from error
         if not appended_bytes and not self._position:
-            self.needed_bytes = parse_prefix(remaining).size_bytes
+            self.oversized_batch_bytes = parse_prefix(remaining).size_bytes
         self._position += appended_bytes
         self.copied_bytes += appended_bytes
         return appended_bytes > 0
 
     def _finish(self) -> None:
-        copier, target = self._copier, self._copier.target
-        if self.end_offset is not None:
-            copier.advance_log_end_offset(self.end_offset)
-        target.advance_high_watermark(self.high_watermark)
-        target.increment_log_start_offset(min(self.log_start_offset, target.high_watermark))
+        copier, future_log = self._copier, self._copier.future_log
+        if self.source_end_offset is not None:
+            copier.advance_log_end_offset(self.source_end_offset)
+        future_log.advance_high_watermark(self.high_watermark)
+        future_log.increment_log_start_offset(min(self.log_start_offset, future_log.high_watermark))
         copier.delete_segments_below_log_start()
         if self.should_flush or copier.unflushed_bytes >= FLUSH_INTERVAL_BYTES:
-            target.flush()
+            future_log.flush()
             copier.unflushed_bytes = 0
 
     def release(self) -> None:
@@ -184,31 +185,31 @@ class LogCopier:
 
     Args:
         source: The current log. It may have only one active copier.
-        target: The future log. Copying resumes after the data that it shares with the source.
+        future_log: The log to copy to. Copying resumes after the data that it shares with the source.
     """
 
     __slots__ = (
         "_appender",
         "_cursor",
+        "_future_state",
         "_is_divergence_checked",
         "_min_read_bytes",
         "_source",
-        "_target_state",
         "_truncation_offset",
         "copied_bytes",
-        "target",
+        "future_log",
         "unflushed_bytes",
     )
 
-    def __init__(self, source: PartitionLog, target: PartitionLog) -> None:
+    def __init__(self, source: PartitionLog, future_log: PartitionLog) -> None:
         self._source = source.state
-        self.target = target
-        self._target_state = target.state
-        self._appender = LogAppender(target.state)
-        self._is_divergence_checked = False  # the target is known to be a prefix of the source
-        self._truncation_offset: int | None = None  # lowest truncation of the source since the last step
+        self.future_log = future_log
+        self._future_state = future_log.state
+        self._appender = LogAppender(future_log.state)
+        self._is_divergence_checked = False  # a step was planned that removes any diverging data
+        self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None
-        self._min_read_bytes = 0  # size of the next batch, if known
+        self._min_read_bytes = 0  # size of the next batch, if it did not fit in the previous step
         self.copied_bytes = 0
         self.unflushed_bytes = 0  # updated by CopyStep
         self._source.on_truncated = self._on_source_truncated
@@ -229,17 +230,17 @@ class LogCopier:
         return (
             self._is_divergence_checked
             and self._truncation_offset is None
-            and self._target_state.offsets.log_end_offset == end_offset == self._source.written_end_offset
+            and self._future_state.offsets.log_end_offset == end_offset == self._source.written_end_offset
         )
 
     @property
     def is_complete(self) -> bool:
         """Whether the future log can replace the source: caught up, flushed and with the same log start offset."""
-        state = self._target_state
+        future_state = self._future_state
         return (
             self.is_caught_up
-            and not self.target.durability.has_unflushed_data
-            and state.offsets.log_start_offset == self._source.offsets.log_start_offset
+            and not self.future_log.durability.has_unflushed_data
+            and future_state.offsets.log_start_offset == self._source.offsets.log_start_offset
         )
 
     def is_nearly_caught_up(self, max_bytes: int) -> bool:
@@ -255,14 +256,14 @@ class LogCopier:
     @property
     def lag(self) -> int:
         """The number of offsets by which the future log trails the source."""
-        return max(self._source.offsets.log_end_offset - self._target_state.offsets.log_end_offset, 0)
+        return max(self._source.offsets.log_end_offset - self._future_state.offsets.log_end_offset, 0)
 
     @property
     def remaining_bytes(self) -> int:
         """The number of bytes still to copy."""
         segments, cursor = self._source.segments, self._cursor
         if cursor is None or segments.floor(cursor.segment.base_offset) is not cursor.segment:
-            return max(segments.size_bytes() - self._target_state.segments.size_bytes(), 0)
+            return max(segments.size_bytes() - self._future_state.segments.size_bytes(), 0)
         return sum(segment.log.size for segment in segments.from_offset(cursor.segment.base_offset)) - cursor.position
 
     # --- planning and completion ---
@@ -282,22 +283,22 @@ class LogCopier:
             StorageFailure: The source cannot be read.
             CorruptRecord: The source is corrupt.
         """
-        source, state = self._source, self._target_state
+        source, future_state = self._source, self._future_state
         source.ensure_open()
-        state.ensure_open()
-        state.config = source.config
+        future_state.ensure_open()
+        future_state.config = source.config
         truncation_offset = self._pop_truncation_offset()
-        end = (
-            state.offsets.log_end_offset
+        resume_offset = (
+            future_state.offsets.log_end_offset
             if truncation_offset is None
-            else min(truncation_offset, state.offsets.log_end_offset)
+            else min(truncation_offset, future_state.offsets.log_end_offset)
         )
-        truncate_fully = end < source.offsets.log_start_offset
+        truncate_fully = resume_offset < source.offsets.log_start_offset
         step = CopyStep(self, truncation_offset=truncation_offset, truncate_fully=truncate_fully)
         step.high_watermark, step.log_start_offset = source.offsets.high_watermark, source.offsets.log_start_offset
         step.should_flush = should_flush
-        if not truncate_fully and end == state.offsets.log_end_offset:
-            source.with_storage_errors("plan a copy of", lambda: self._plan_append(step, end, max_bytes))
+        if not truncate_fully and resume_offset == future_state.offsets.log_end_offset:
+            source.with_storage_errors("plan a copy of", lambda: self._plan_append(step, resume_offset, max_bytes))
         return step
 
     def _pop_truncation_offset(self) -> int | None:
@@ -305,21 +306,23 @@ class LogCopier:
         truncation_offset, self._truncation_offset = self._truncation_offset, None
         if not self._is_divergence_checked:
             self._is_divergence_checked = True
-            common_offset = _find_divergence_offset(self._source, self._target_state)
-            if self._target_state.first_unverified_offset is not None:
-                common_offset = min(common_offset, self._target_state.first_unverified_offset)
-            truncation_offset = common_offset if truncation_offset is None else min(truncation_offset, common_offset)
+            divergence_offset = _find_divergence_offset(self._source, self._future_state)
+            if self._future_state.first_unverified_offset is not None:
+                divergence_offset = min(divergence_offset, self._future_state.first_unverified_offset)
+            truncation_offset = (
+                divergence_offset if truncation_offset is None else min(truncation_offset, divergence_offset)
+            )
         return truncation_offset
 
     def _plan_append(self, step: CopyStep, offset: int, max_bytes: int) -> None:
         cursor = self._find_cursor(offset)
         if cursor is None:
             if self._source.written_end_offset == self._source.offsets.log_end_offset:
-                step.end_offset = self._source.offsets.log_end_offset
+                step.source_end_offset = self._source.offsets.log_end_offset
             return
         file = cursor.segment.log
-        end = min(cursor.position + max(max_bytes, self._min_read_bytes, PREFIX_SIZE), file.written_bytes)
-        step.set_region(file.region(cursor.position, end), cursor)
+        end_position = min(cursor.position + max(max_bytes, self._min_read_bytes, PREFIX_SIZE), file.written_bytes)
+        step.set_region(file.region(cursor.position, end_position), cursor)
 
     def _find_cursor(self, offset: int) -> CopyCursor | None:
         """Return the next location to read, or None if all written data has been copied."""
@@ -349,13 +352,13 @@ class LogCopier:
         step.release()
         if step.is_short_read and self._truncation_offset is None:
             self._cursor = None
-            raise CorruptRecord(f"{step.path} is shorter than expected")
-        self._target_state.first_unverified_offset = None  # The first step truncated any unverified data.
+            raise CorruptRecord(f"{step.source_path} is shorter than expected")
+        self._future_state.first_unverified_offset = None  # The first step truncated any unverified data.
         self.copied_bytes += step.copied_bytes
-        self._min_read_bytes = step.needed_bytes
+        self._min_read_bytes = step.oversized_batch_bytes
         cursor = step.cursor
         self._cursor = cursor and CopyCursor(
-            cursor.segment, cursor.position + step.copied_bytes, self._target_state.offsets.log_end_offset
+            cursor.segment, cursor.position + step.copied_bytes, self._future_state.offsets.log_end_offset
         )
 
     def on_step_failed(self, step: CopyStep) -> None:
@@ -372,23 +375,23 @@ class LogCopier:
 
     def append(self, data: memoryview) -> int:
         """Append one chunk of complete batches and return its size in bytes. May raise StorageError."""
-        state = self._target_state
+        future_state = self._future_state
         first_batch = parse_prefix(data)
         if first_batch.size_bytes > len(data):
             return 0
-        if first_batch.base_offset < state.offsets.log_end_offset and first_batch.magic > 1:
-            self.target.truncate_to(first_batch.base_offset)  # the source starts or was truncated within this batch
+        if first_batch.base_offset < future_state.offsets.log_end_offset and first_batch.magic > 1:
+            self.future_log.truncate_to(first_batch.base_offset)  # the future log ends inside this batch
         appended_bytes = self._appender.append_complete_batches(data, max_batches=BATCHES_PER_CHUNK).size
         self.unflushed_bytes += appended_bytes
         return appended_bytes
 
     def advance_log_end_offset(self, offset: int) -> None:
-        """Advance the future log's end offset, since the source may end with an offset gap."""
-        self._target_state.offsets.advance_log_end_offset(max(offset, self._target_state.offsets.log_end_offset))
+        """Advance the future log's end offset. The source's end offset can be beyond the end of its last batch."""
+        self._future_state.offsets.advance_log_end_offset(max(offset, self._future_state.offsets.log_end_offset))
 
     def delete_segments_below_log_start(self) -> None:
         """Delete the future log's segments that are entirely below its log start offset."""
-        deletion = detach_segments_below_log_start(self._target_state)
+        deletion = detach_segments_below_log_start(self._future_state)
         if deletion is not None:
             deletion.rename()
-            complete_deletion(self._target_state, deletion)
+            complete_deletion(self._future_state, deletion)

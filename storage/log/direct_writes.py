@@ -1,12 +1,12 @@
 """Deferred direct I/O writes for preallocated logs.
 
-A direct write blocks on the disk, so a log owned by the event loop buffers appends in memory and writes them in another
-thread, one write at a time and in order. Appends that arrive during a write are combined into the next one. Records
-stay above the high watermark until their write completes, so data that a process crash would lose is never exposed.
+A direct write blocks on the disk, so a log owned by the event loop keeps appends in memory and writes them in another
+thread, one write at a time and in order. Appends that arrive during a write are combined into the next write. The high
+watermark does not pass a record until it is written, so consumers never see data that a process crash would lose.
 
-A rolled segment with unwritten data stays ahead of the next segment in the queue, and its last write removes the
-padding at the end of the file. If the process dies before that, recovery finds that the segment is incomplete and
-deletes the later segments.
+After a roll, the rest of the old segment is written before any of the new segment. Direct writes are padded to whole
+blocks, so the last write to the old segment also removes the padding at the end of its file. If the process dies before
+that write, recovery finds that the segment is incomplete and deletes the later segments.
 """
 
 from __future__ import annotations
@@ -60,19 +60,17 @@ class LogDirectWriter:
         self._queue = state.write_queue
 
     def enable_deferred_writes(self) -> None:
-        """Buffer direct I/O appends from now on. The caller must write them by running the writes
-        that `plan` returns.
-        """
+        """Keep direct I/O appends in memory from now on, until the caller writes them by means of `plan`."""
         self._queue.is_deferred = True
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether any appends are buffered."""
+        """Whether any appends are still only in memory."""
         return bool(self._queue.files)
 
     @property
     def unwritten_bytes(self) -> int:
-        """The number of buffered bytes."""
+        """The number of appended bytes that are still only in memory."""
         appenders = (file.direct_appender for file in self._queue.files)
         return sum(appender.cache.end - appender.written_bytes for appender in appenders if appender is not None)
 
@@ -82,7 +80,7 @@ class LogDirectWriter:
         return self._state.written_end_offset
 
     def plan(self) -> DirectWritePlan | None:
-        """Return the next write, or None if nothing is buffered, one is in progress or the log is closed."""
+        """Return the next write, or None if everything is written, a write is in progress or the log is closed."""
         return None if self._state.is_closed else self._plan()
 
     def _plan(self) -> DirectWritePlan | None:
@@ -111,7 +109,7 @@ class LogDirectWriter:
         plan.release()
 
     def drain(self) -> None:
-        """Write all buffered appends synchronously.
+        """Write all unwritten appends synchronously.
 
         Raises:
             StorageFailure: A write failed, or another write is in progress.
@@ -129,7 +127,7 @@ class LogDirectWriter:
 
 
 def _file_end_offset(state: LogState, file: LogFile) -> int:
-    """Return the offset after a file's last batch, including buffered batches."""
+    """Return the offset after a file's last batch, including unwritten batches."""
     end_offset = state.offsets.log_end_offset
     for segment in reversed(list(state.segments)):
         if segment.log is file:

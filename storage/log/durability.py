@@ -121,17 +121,17 @@ class FlushPlan:
 
 
 class WritebackPlan:
-    """An fsync of one pinned `.log` file, covering the bytes below position `end`.
+    """An fsync of one pinned `.log` file, covering the bytes below `end_position`.
 
     Args:
-        segment: The active segment. Its current size becomes `end`.
+        segment: The active segment. Its current size becomes `end_position`.
     """
 
-    __slots__ = ("_file", "end", "segment")
+    __slots__ = ("_file", "end_position", "segment")
 
     def __init__(self, segment: LogSegment) -> None:
         self.segment = segment
-        self.end = segment.log.size
+        self.end_position = segment.log.size
         self._file = segment.log.open()
         self._file.pin()
 
@@ -166,7 +166,7 @@ class LogDurability:
         """Register the callbacks that appends invoke.
 
         Args:
-            on_rolled: Called when a segment was sealed and needs a flush.
+            on_rolled: Called when a segment was rolled and needs a flush.
             on_writeback_due: Called on every append while the writeback window is full, until `plan_writeback` starts
                 the next window.
         """
@@ -193,7 +193,7 @@ class LogDurability:
         """Return whether the latest append must be flushed before it is acknowledged.
 
         Args:
-            flushed_offset: Offset below which all records count as flushed.
+            flushed_offset: Only records at or above this offset count towards flush.messages.
         """
         config = self._state.config
         return config.flush_on_append or self._state.offsets.log_end_offset - flushed_offset >= config.flush_messages
@@ -224,17 +224,17 @@ class LogDurability:
             StorageFailure: A file cannot be opened.
         """
         state = self._state
-        start, target = state.offsets.recovery_point, state.written_end_offset
-        if up_to_offset is not None and up_to_offset <= state.segments.active.base_offset < target:
-            target = state.segments.active.base_offset
-        has_unsaved_epochs = state.epochs.needs_flush(target)
-        if start >= target and not state.is_dir_dirty and not has_unsaved_epochs:
+        recovery_point, target_offset = state.offsets.recovery_point, state.written_end_offset
+        if up_to_offset is not None and up_to_offset <= state.segments.active.base_offset < target_offset:
+            target_offset = state.segments.active.base_offset
+        has_unsaved_epochs = state.epochs.needs_flush(target_offset)
+        if recovery_point >= target_offset and not state.is_dir_dirty and not has_unsaved_epochs:
             return None
         files: list[File] = []
         sealed_paths = list(state.unsynced_files)
         segment_sizes = []
         try:
-            for segment in state.segments.overlapping(start, target):
+            for segment in state.segments.overlapping(recovery_point, target_offset):
                 segment_sizes.append((segment, segment.log.size))
                 if segment.is_active:
                     files = segment.files_to_flush()
@@ -251,7 +251,7 @@ class LogDurability:
             files=files,
             sealed_paths=sealed_paths,
             directories=_dirty_directories(state),
-            target_offset=target,
+            target_offset=target_offset,
             segment_sizes=segment_sizes,
             epoch_checkpoint=epoch_checkpoint,
         )
@@ -272,7 +272,7 @@ class LogDurability:
             self._complete_flush(plan)
 
     def _complete_flush(self, plan: FlushPlan) -> None:
-        """Advance the recovery point, allowing for a concurrent truncation."""
+        """Advance the recovery point, but not beyond the log end: the log may have been truncated during the flush."""
         state = self._state
         plan.release()
         if plan.epoch_checkpoint is not None:
@@ -342,11 +342,11 @@ class LogDurability:
         """
         plan.release()
         if not self._state.is_closed:
-            self._state.track_synced_pages(plan.segment, plan.end)
+            self._state.track_synced_pages(plan.segment, plan.end_position)
 
 
 def _dirty_directories(state: LogState) -> tuple[str, ...]:
-    """Return the directories to fsync: the partition directory and, the first time, its parent."""
+    """Return the partition directory if it needs an fsync, followed by its parent if that also needs one."""
     if not state.is_dir_dirty:
         return ()
     return (state.path, os.path.dirname(state.path)) if state.is_parent_dir_dirty else (state.path,)

@@ -1,12 +1,13 @@
 """The start offset of each leader epoch of a log, persisted in `leader-epoch-checkpoint`.
 
-An append updates only the cache. The next flush writes the checkpoint before the recovery point passes the epoch's
-first batch, because recovery can restore epochs only from batches above the recovery point. Epochs without batches need
-not be saved, since loading drops them. Loading also repeats any truncation lost in a crash.
+An append updates only the cache. Recovery can restore epochs only from batches above the recovery point, so the next
+flush writes the checkpoint before the recovery point passes the epoch's first batch. Epochs without batches need not be
+saved. Loading a log drops the entries outside its offset range, so a truncation of the cache need not survive a crash
+either.
 
-A truncation writes the checkpoint immediately on the event loop thread, possibly while a flush is writing an older
-version. Each uses its own temporary file and the older write is abandoned. If the older write has already renamed its
-file, the next flush rewrites the checkpoint.
+Truncating the end of the log writes the checkpoint immediately on the event loop thread, possibly while a flush is
+writing an older version in another thread. The two writes use different temporary files, and the flush abandons its
+write. In case the flush noticed the truncation too late, the next flush writes the checkpoint again.
 
 Source: Kafka's LeaderEpochFileCache; KIP-101, KIP-279, KAFKA-15305.
 """
@@ -107,15 +108,15 @@ class LeaderEpochCache:
             self.on_save_failed(checkpoint)
 
     def write(self, checkpoint: EpochCheckpointWrite) -> None:
-        """Write a snapshot unless the log has since been moved or truncated. Blocks on disk I/O."""
+        """Write the checkpoint, unless the log was moved or truncated after `plan_save`. Blocks on disk I/O."""
 
         def is_current() -> bool:
-            # A new log may have reused the directory name.
+            # After this log was moved, its old directory name may belong to a new log.
             return checkpoint.directory == self._directory and checkpoint.version == self.version
 
         if is_current():
             write_leader_epochs(
-                self._fs, self._path(), checkpoint.entries, suffix=FLUSH_TMP_SUFFIX, should_commit=is_current
+                self._fs, self._path(), checkpoint.entries, tmp_suffix=FLUSH_TMP_SUFFIX, should_commit=is_current
             )
 
     def _mark_saved(self) -> None:
@@ -154,10 +155,10 @@ class LeaderEpochCache:
         self._replace_and_write(retained)
 
     def truncate_from_start(self, offset: int) -> None:
-        """Drop entries that end at or before `offset` and start the first remaining one there.
+        """Drop the epochs that end at or before `offset`. The epoch that contains `offset` then starts there.
 
-        The checkpoint is not written until the next save, because the log start offset moves often and loading repeats
-        this truncation.
+        The checkpoint is not written until the next save, because the log start offset moves often. If the change is
+        lost in a crash, loading the log repeats it.
         """
         entries = self._entries
         floor_index = max((index for index, entry in enumerate(entries) if entry[1] <= offset), default=-1)
@@ -167,7 +168,7 @@ class LeaderEpochCache:
             self._replace(retained)
 
     def clear(self) -> None:
-        """Remove all entries, as required after a legacy batch or a full truncation."""
+        """Remove all entries, for example because the log was fully truncated."""
         self._replace_and_write([])
 
     def move_to_directory(self, directory: str) -> None:

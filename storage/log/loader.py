@@ -80,54 +80,55 @@ MAX_EPOCH = (1 << 31) - 1
 def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None:
     """Split a segment before the first batch whose relative offset does not fit the indexes.
 
-    Old brokers could write such segments. The split uses the log cleaner's swap protocol, so a crash leaves either the
-    old segment or the new ones:
+    Old Kafka brokers could write such segments. The split uses the log cleaner's swap protocol, so a crash leaves
+    either the old segment or the new ones:
 
     1. Write and fsync both parts as `.cleaned` files.
-    2. Rename them to `.swap`, upper part first, because a `.cleaned` file at or below a `.swap` file identifies an
-       incomplete split.
+    2. Rename them to `.swap`, the part with the higher base offset first. Loading discards a `.swap` file if a
+       `.cleaned` file has the same or a lower base offset, so a crash between the renames undoes the split.
     3. The caller restarts loading, which completes the swap.
 
     Blocks while copying and may raise OSError. Source: Kafka's UnifiedLog.splitOverflowedSegment; KAFKA-6264.
     """
     segment = state.segments.floor(overflow.base_offset)
     assert segment is not None and segment.base_offset == overflow.base_offset, (segment, overflow)
-    position, offset = _find_overflow(segment)
-    if offset is None:
+    position, split_offset = _find_overflow(segment)
+    if split_offset is None:
         logger.warning("truncating corrupt segment path=%s valid_bytes=%d", segment.log.path, position)
         segment.log.truncate(position)
         return
-    logger.warning("splitting segment path=%s reason=%s split_offset=%d", segment.log.path, overflow, offset)
-    lower, upper = _split_txn_index(segment, offset)
+    logger.warning("splitting segment path=%s reason=%s split_offset=%d", segment.log.path, overflow, split_offset)
+    lower_txn_index, upper_txn_index = _split_txn_index(segment, split_offset)
     source = segment.log.open()
-    _write_split_segment(state, source, segment.base_offset, 0, position, lower)
-    _write_split_segment(state, source, offset, position, source.size(), upper)
+    _write_split_segment(state, source, segment.base_offset, 0, position, lower_txn_index)
+    _write_split_segment(state, source, split_offset, position, source.size(), upper_txn_index)
     state.fs.sync_dir(state.path)
-    for base_offset in (offset, segment.base_offset):
+    for base_offset in (split_offset, segment.base_offset):
         for extension in (TXN_INDEX_SUFFIX, LOG_SUFFIX):
-            name = os.path.join(state.path, segment_file_name(base_offset, extension))
-            if state.fs.exists(name + CLEANED_SUFFIX):
-                state.fs.rename(name + CLEANED_SUFFIX, name + SWAP_SUFFIX)
+            path = os.path.join(state.path, segment_file_name(base_offset, extension))
+            if state.fs.exists(path + CLEANED_SUFFIX):
+                state.fs.rename(path + CLEANED_SUFFIX, path + SWAP_SUFFIX)
     state.fs.sync_dir(state.path)
 
 
 def _find_overflow(segment: LogSegment) -> tuple[int, int | None]:
     """Return (position, base offset) of the first overflowing batch, or (valid bytes, None) if corrupt."""
-    end = 0
+    valid_bytes = 0
     try:
         for position, header in segment.log.headers():
             if header.last_offset - segment.base_offset > MAX_RELATIVE_OFFSET:
                 return position, header.base_offset
-            end = position + header.size_bytes
+            valid_bytes = position + header.size_bytes
     except CorruptBatch as error:
         logger.warning("found corrupt batch path=%s reason=%s", segment.log.path, error)
-    return end, None
+    return valid_bytes, None
 
 
-def _split_txn_index(segment: LogSegment, offset: int) -> tuple[bytes, bytes]:
-    """Return the transaction index contents for the lower and upper part.
+def _split_txn_index(segment: LogSegment, split_offset: int) -> tuple[bytes, bytes]:
+    """Return the transaction index contents for the segments below and from `split_offset`.
 
-    A corrupt index is copied to both so that both get recovered. Omitting it would imply no aborted transactions.
+    A corrupt index is copied to both segments, so that loading detects the corruption and rebuilds both indexes.
+    Without an index, a segment would appear to have no aborted transactions.
     """
     try:
         segment.txn_index.sanity_check()
@@ -136,8 +137,8 @@ def _split_txn_index(segment: LogSegment, offset: int) -> tuple[bytes, bytes]:
         return content, content
     transactions = segment.txn_index.entries()
     return (
-        encode_aborted_txns(txn for txn in transactions if txn.last_offset < offset),
-        encode_aborted_txns(txn for txn in transactions if txn.last_offset >= offset),
+        encode_aborted_txns(txn for txn in transactions if txn.last_offset < split_offset),
+        encode_aborted_txns(txn for txn in transactions if txn.last_offset >= split_offset),
     )
 
 
@@ -210,7 +211,7 @@ def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress
 
 
 def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
-    entries = _list_or_create(state)
+    entries = _list_or_create_dir(state)
     if any(entry.name.endswith(TEMPORARY_SUFFIXES) for entry in entries):
         remove_temp_files(state.fs, state.path)  # pass 1
         complete_swaps(state)  # pass 2
@@ -220,15 +221,22 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     if len(files) < len(entries):
         _warn_non_regular_files(state, entries)
     parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
-    needs_recovery = _find_segments(state, files, parsed_names)  # pass 3
-    is_rebuilt = _recover(state, parameters, needs_recovery, progress)  # passes 4 and 5
+    segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
+    is_producer_state_rebuilt = _recover(state, parameters, segments_to_recover, progress)  # passes 4 and 5
     log_end_offset = _ensure_active_segment(state, parameters)  # pass 6
     log_start_offset = max(parameters.log_start_offset, state.segments.first().base_offset)  # pass 7
     state.epochs.truncate_from_end(log_end_offset)
     state.epochs.truncate_from_start(log_start_offset)
-    snapshot_offsets = None if is_rebuilt or needs_recovery else filter_snapshot_offsets(parsed_names.values())
+    snapshot_offsets = (
+        None if is_producer_state_rebuilt or segments_to_recover else filter_snapshot_offsets(parsed_names.values())
+    )
     _load_producer_state(
-        state, parameters, snapshot_offsets, log_start_offset, log_end_offset, is_rebuilt=is_rebuilt
+        state,
+        parameters,
+        snapshot_offsets,
+        log_start_offset,
+        log_end_offset,
+        is_producer_state_rebuilt=is_producer_state_rebuilt,
     )  # pass 8
     recovery_point = (
         log_end_offset if parameters.had_clean_shutdown else min(parameters.recovery_point, log_end_offset)
@@ -245,7 +253,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         segment.release_files()
 
 
-def _list_or_create(state: LogState) -> list[DirEntry]:
+def _list_or_create_dir(state: LogState) -> list[DirEntry]:
     try:
         return state.fs.list_dir(state.path)
     except FileNotFoundError:
@@ -264,12 +272,13 @@ def _warn_non_regular_files(state: LogState, entries: Sequence[DirEntry]) -> Non
 # --- pass 3 ---
 
 
-def _find_segments(
+def _load_segments(
     state: LogState, entries: Mapping[str, DirEntry], parsed_names: Mapping[str, SegmentFileName]
 ) -> list[LogSegment]:
-    """Add the listed segments to the log and return those with an untrusted transaction index.
+    """Add the listed segments to the log, remove orphaned indexes and return the segments that need recovery.
 
-    A missing offset index means that files were removed, so a missing transaction index cannot be assumed empty.
+    A segment needs recovery if its transaction index is corrupt or its offset index is missing. A missing offset index
+    suggests that index files were deleted, possibly including the transaction index.
     """
     for name, file in parsed_names.items():
         if file.suffix:
@@ -313,14 +322,18 @@ def _has_usable_txn_index(segment: LogSegment) -> bool:
 
 
 def _recover(
-    state: LogState, parameters: LoadParameters, needs_recovery: list[LogSegment], progress: LoadProgress
+    state: LogState, parameters: LoadParameters, segments_to_recover: list[LogSegment], progress: LoadProgress
 ) -> bool:
-    """Recover untrusted segments and return whether the producer state was rebuilt to the log end."""
+    """Recover the unflushed segments and `segments_to_recover`.
+
+    Returns:
+        Whether the producer state was rebuilt up to the log end offset.
+    """
     segments = list(state.segments)
-    unflushed = _unflushed_segments(state, parameters)
-    progress.remaining_segments = len(unflushed)
-    for segment in segments[: len(segments) - len(unflushed)]:
-        if segment in needs_recovery:
+    unflushed_segments = _unflushed_segments(state, parameters)
+    progress.remaining_segments = len(unflushed_segments)
+    for segment in segments[: len(segments) - len(unflushed_segments)]:
+        if segment in segments_to_recover:
             _rebuild_producer_state_at(state, parameters, segment.base_offset)
             _recover_and_replay(state, segment, progress)
             # A flush would otherwise skip these files, because they are below the recovery point.
@@ -328,18 +341,19 @@ def _recover(
         if not parameters.had_clean_shutdown or segment.has_invalid_index_sizes():
             segment.ensure_indexes_loaded()
         next_segment = state.segments.next_segment(segment)
-        if not parameters.had_clean_shutdown and next_segment is not None and next_segment in unflushed[:1]:
+        if not parameters.had_clean_shutdown and next_segment is not None and next_segment in unflushed_segments[:1]:
             repair_rolled_segment(segment, next_segment.base_offset)
             state.unsynced_files += segment.file_paths()  # A flush would otherwise start after this segment.
         _check_offset_overflow(state, segment)
         segment.release_files()
-    if not segments or (parameters.had_clean_shutdown and segments[-1] not in needs_recovery):
+    if not segments or (parameters.had_clean_shutdown and segments[-1] not in segments_to_recover):
         if segments and state.config.validate_on_open:
             _validate_active(segments[-1], progress)
         return False
-    _rebuild_producer_state_at(state, parameters, unflushed[0].base_offset)
-    for segment in unflushed:
-        # Delete later segments first. After the truncation, nothing would show that they follow a gap.
+    _rebuild_producer_state_at(state, parameters, unflushed_segments[0].base_offset)
+    for segment in unflushed_segments:
+        # Delete the later segments before truncating this one. In the other order, a crash in between would leave valid
+        # segments with a gap between them, which the next recovery could not detect.
         truncated_bytes = _recover_and_replay(
             state, segment, progress, before_truncate=partial(_delete_segments_after, state, segment)
         )
@@ -381,31 +395,34 @@ def _validate_active(segment: LogSegment, progress: LoadProgress) -> None:
 
 
 def _rebuild_producer_state_at(state: LogState, parameters: LoadParameters, offset: int) -> None:
-    start = max(parameters.log_start_offset, state.segments.first().base_offset)
-    rebuild_producer_state(state, log_start_offset=min(start, offset), end_offset=offset)
+    log_start_offset = max(parameters.log_start_offset, state.segments.first().base_offset)
+    rebuild_producer_state(state, log_start_offset=min(log_start_offset, offset), end_offset=offset)
 
 
 def _recover_and_replay(
     state: LogState, segment: LogSegment, progress: LoadProgress, *, before_truncate: Callable[[], None] | None = None
 ) -> int:
-    """Recover a segment, given the producer state at its base offset. Return the bytes truncated."""
+    """Recover a segment, replay its batches into the producer state and return the number of bytes truncated.
+
+    The caller must have rebuilt the producer state up to the segment's base offset.
+    """
     producers, epochs = state.producers, state.epochs
     producers.map_end_offset = segment.base_offset
     take_snapshot(state.fs, state.path, producers, sync=False)
-    aborted: list[AbortedTxn] = []
+    aborted_txns: list[AbortedTxn] = []
 
     def on_batch(header: BatchHeader, batch: memoryview) -> None:
         if header.partition_leader_epoch > epochs.latest_epoch:
             epochs.assign_recovered(header.partition_leader_epoch, header.base_offset)
-        completed = replay_batch(producers, header, batch)
-        if completed is not None and completed.is_aborted:
-            aborted.append(to_aborted_txn(completed))
+        completed_txn = replay_batch(producers, header, batch)
+        if completed_txn is not None and completed_txn.is_aborted:
+            aborted_txns.append(to_aborted_txn(completed_txn))
 
     result = recover_segment(
         segment, on_batch, progress, latest_epoch=epochs.latest_epoch, before_truncate=before_truncate
     )
     producers.map_end_offset = result.next_offset
-    if segment.txn_index.replace(aborted):
+    if segment.txn_index.replace(aborted_txns):
         state.is_dir_dirty = True
     return result.truncated_bytes
 
@@ -413,8 +430,8 @@ def _recover_and_replay(
 def _remove_empty_segment_after_gap(state: LogState) -> None:
     """Remove an empty active segment that starts above the end of the previous segment.
 
-    This happens when a crash loses whole batches, leaving nothing to truncate, while the segment rolled after them
-    survives. Keeping it would leave an offset gap.
+    A crash can lose the last batches of a rolled segment but keep the new, empty segment. If the rolled segment now
+    ends on a batch boundary, recovery sees no corruption. Keeping the empty segment would leave an offset gap.
     """
     *_, previous, last = [None, None, *state.segments]
     if previous is not None and last is not None and not last.log.size and last.base_offset != previous.next_offset():
@@ -439,24 +456,24 @@ def _delete_segments_after(state: LogState, segment: LogSegment) -> None:
 
 def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
     """Make sure there is an active segment; return the log end offset."""
-    start = parameters.log_start_offset
+    log_start_offset = parameters.log_start_offset
     if len(state.segments):
         try:
             log_end_offset = state.segments.active.next_offset()
         except CorruptBatch as error:
             raise CorruptRecord(f"cannot find the end of {state.segments.active.log.path}: {error}") from error
         state.segments.active.ensure_offset_in_range(log_end_offset - 1)
-        if log_end_offset >= start:
+        if log_end_offset >= log_start_offset:
             state.segments.active.activate()
             return log_end_offset
         logger.warning(
             "log end offset is below log start offset path=%s log_end_offset=%d log_start_offset=%d",
             state.path,
             log_end_offset,
-            start,
+            log_start_offset,
         )
-    truncate_fully(state, start)
-    return start
+    truncate_fully(state, log_start_offset)
+    return log_start_offset
 
 
 def _load_producer_state(
@@ -466,10 +483,10 @@ def _load_producer_state(
     log_start_offset: int,
     log_end_offset: int,
     *,
-    is_rebuilt: bool,
+    is_producer_state_rebuilt: bool,
 ) -> None:
     snapshot_offsets = remove_stray_snapshots(state.fs, state.path, state.segments.base_offsets(), snapshot_offsets)
-    if is_rebuilt and state.producers.map_end_offset <= log_end_offset:
+    if is_producer_state_rebuilt and state.producers.map_end_offset <= log_end_offset:
         state.producers.map_end_offset = log_end_offset
         state.producers.remove_expired(state.clock.now_ms())  # Loading a snapshot also drops expired producers.
     elif parameters.had_clean_shutdown and not snapshot_offsets:

@@ -2,11 +2,11 @@
 
 All logs share one FIFO queue of page ranges. Each completed fsync adds the full pages that it covered. The oldest pages
 of any log are then evicted until the total fits the budget, which is the byte limit configured for the log that was
-just synced. A partial page is left for a later fsync, because evicting a dirty page has no effect. Ranges of closed or
-deleted files are discarded.
+just synced. A partly filled page is left for a later fsync: the next append dirties it again, and the kernel does not
+evict dirty pages. A file's ranges leave the queue when the file is closed or deleted.
 
-This module only does the bookkeeping, on the event loop thread. `pop_evictions` returns the ranges to pass to the
-kernel from any thread. Eviction affects only performance, since evicted pages are read from disk.
+This module only does the bookkeeping, on the event loop thread. The caller gets the ranges from `pop_evictions` and
+asks the kernel to evict them, in any thread. Eviction affects only performance, since evicted pages are read from disk.
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ class PageCacheBudget:
         Returns:
             The `start` for the next call.
         """
-        first, last = _page_floor(start), _page_floor(end)
+        aligned_start, aligned_end = _page_floor(start), _page_floor(end)
         budget = self.default_bytes if budget_bytes is None else budget_bytes
-        if budget == UNLIMITED_BUDGET or last <= first:
-            return max(first, last)
-        self._append(file, first, last)
-        self.size_bytes += last - first
-        self._trim(budget)
-        return last
+        if budget == UNLIMITED_BUDGET or aligned_end <= aligned_start:
+            return max(aligned_start, aligned_end)
+        self._append(file, aligned_start, aligned_end)
+        self.size_bytes += aligned_end - aligned_start
+        self._evict_to_budget(budget)
+        return aligned_end
 
     def remove_file(self, file: LogFile) -> None:
         """Stop tracking a file."""
@@ -82,21 +82,21 @@ class PageCacheBudget:
             self.size_bytes -= end - start
 
     def pop_evictions(self) -> list[PageEviction]:
-        """Return and clear the ranges evicted since the last call, oldest first."""
+        """Return and clear the ranges selected for eviction since the last call, oldest first."""
         evictions, self._evictions = self._evictions, []
         return [PageEviction(file.path, start, end - start) for file, start, end in evictions]
 
     def _append(self, file: LogFile, start: int, end: int) -> None:
         if self._last_range_id in self._ranges:
-            newest, newest_start, newest_end = self._ranges[self._last_range_id]
-            if newest is file and newest_end == start:
+            newest_file, newest_start, newest_end = self._ranges[self._last_range_id]
+            if newest_file is file and newest_end == start:
                 self._ranges[self._last_range_id] = (file, newest_start, end)
                 return
         self._last_range_id += 1
         self._ranges[self._last_range_id] = (file, start, end)
         self._range_ids_by_file.setdefault(file, []).append(self._last_range_id)
 
-    def _trim(self, budget_bytes: int) -> None:
+    def _evict_to_budget(self, budget_bytes: int) -> None:
         while self.size_bytes > budget_bytes:
             range_id, (file, start, end) = next(iter(self._ranges.items()))
             evict_end = min(end, start + _page_floor(self.size_bytes - budget_bytes + PAGESIZE - 1))

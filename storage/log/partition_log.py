@@ -3,8 +3,9 @@
 A log is not thread-safe. For slow work, the `plan_*` methods capture the inputs and return an object whose `run` method
 may be called in another thread. I/O errors are raised as StorageFailure.
 
-On a topic with scheduled delivery, consumers may read only below the delivery watermark, the offset of the first batch
-whose timestamp is not yet due. The records below it are called released.
+On a topic with scheduled delivery, a batch's timestamp is the time from which consumers may read it. The delivery
+watermark is the offset of the first batch whose time has not come yet. A record is released, meaning visible to
+consumers, once it is below both the delivery watermark and the high watermark.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ from odradek.storage.log.timestamp_search import (
 )
 from odradek.storage.log.transactions import LogTransactions
 from odradek.storage.log.truncation import advance_log_start, truncate_fully, truncate_to
-from odradek.storage.log.validator import LATEST_REQUEST_VERSION, ValidatedBatch
+from odradek.storage.log.validator import UNRESTRICTED_PRODUCE_VERSION, ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
-from odradek.storage.producers.state import DEFAULT_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
+from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.names import MAX_OFFSET
 from odradek.storage.segment.open_files import OpenSegmentCache
@@ -99,7 +100,7 @@ class PartitionLog:
         log_start_offset: int = 0,
         high_watermark: int = 0,
         clean: bool = False,
-        producer_id_expiration_ms: int = DEFAULT_EXPIRATION_MS,
+        producer_id_expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS,
         stats: StorageStats | None = None,
         deletions: FileDeletionQueue | None = None,
         page_cache: PageCacheBudget | None = None,
@@ -121,11 +122,12 @@ class PartitionLog:
             high_watermark: Checkpointed high watermark.
             clean: Whether the last shutdown was clean, so that recovery can be skipped.
             producer_id_expiration_ms: Idle time after which a producer's state is removed.
-            stats: Shared counters, or None for private ones.
-            deletions: Shared queue of files to unlink, or None for a private one.
-            page_cache: Shared limit on page cache usage, or None for a private one.
-            open_files: Shared limit on open segments, or None for no limit.
-            progress: Receives recovery progress. If given, the caller must add it to `stats`.
+            stats: The broker's storage counters, or None to give the log its own.
+            deletions: The broker's queue of files to unlink, or None to give the log its own.
+            page_cache: The broker's limit on page cache usage, or None to give the log its own.
+            open_files: The broker's limit on open segments, or None for no limit.
+            progress: Counters that recovery updates as it runs. If given, the caller must pass them to
+                `stats.record_load` afterwards.
 
         Returns:
             The open log.
@@ -210,7 +212,7 @@ class PartitionLog:
 
     @property
     def released_end_offset(self) -> int:
-        """The lower of the high watermark and the delivery watermark. Records below it may be deleted."""
+        """The lower of the high watermark and the delivery watermark. Retention deletes only records below it."""
         return self._state.released_end_offset
 
     @property
@@ -235,7 +237,7 @@ class PartitionLog:
 
     @property
     def last_stable_offset(self) -> int:
-        """The offset below which all transactions are decided."""
+        """The offset below which every transaction has been committed or aborted."""
         return self._offsets.last_stable_offset
 
     @property
@@ -271,7 +273,7 @@ class PartitionLog:
 
     @property
     def log_start_to_checkpoint(self) -> int | None:
-        """The log start offset, or None if segment file names already imply it. Thread-safe."""
+        """The log start offset, or None if loading can derive it from the first segment's file name. Thread-safe."""
         start = self._offsets.log_start_offset
         return start if start > self.first_segment_base_offset else None
 
@@ -293,7 +295,7 @@ class PartitionLog:
         *,
         leader_epoch: int,
         origin: AppendOrigin = AppendOrigin.CLIENT,
-        request_version: int = LATEST_REQUEST_VERSION,
+        request_version: int = UNRESTRICTED_PRODUCE_VERSION,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
         """Append records atomically. On error the log is unchanged.
@@ -333,7 +335,7 @@ class PartitionLog:
             offset = min(offset, self._write_queue.written_end_offset)
         producers = self._state.producers
         if not producers.has_unstable_transactions:
-            return offsets.advance_stable_high_watermark(offset)
+            return offsets.advance_high_watermark_and_lso(offset)
         if not offsets.advance_high_watermark(offset):
             return False
         producers.on_high_watermark_updated(offsets.high_watermark)
@@ -440,7 +442,7 @@ class PartitionLog:
     # --- leader epochs ---
 
     def assign_epoch(self, epoch: int) -> None:
-        """Start a leader epoch at the log end offset. It is checkpointed when its first batch is flushed.
+        """Start a leader epoch at the log end offset. The epoch is checkpointed when its first batch is flushed.
 
         Args:
             epoch: The new leader epoch. Negative values are ignored.
@@ -462,9 +464,9 @@ class PartitionLog:
             epoch: The requested leader epoch.
 
         Returns:
-            The largest known epoch at or below `epoch` and its exclusive end offset. If `epoch` precedes all known
-            epochs, `epoch` and the start offset of the earliest one. (-1, -1) if it is negative or above the latest
-            epoch.
+            The largest known epoch at or below `epoch`, and its exclusive end offset. If `epoch` precedes all known
+            epochs, the result is `epoch` and the start offset of the earliest known epoch. If `epoch` is negative or
+            above the latest epoch, the result is (-1, -1).
         """
         return self._state.epochs.end_offset_for(epoch, self._offsets.log_end_offset)
 
@@ -576,12 +578,12 @@ class PartitionLog:
         page_cache: PageCacheBudget,
         open_files: OpenSegmentCache,
     ) -> None:
-        """Switch a future log from its own counters and caches to the broker-wide ones when it becomes current.
+        """Switch a future log to the broker's counters and caches, when it replaces the current log.
 
         Args:
             stats: The broker's storage counters.
-            deletions: The broker's queue of files to unlink. Files that this log has already queued become due
-                immediately.
+            deletions: The broker's queue of files to unlink. Files in the log's own queue move to it without a further
+                delay.
             page_cache: The broker's limit on page cache usage.
             open_files: The broker's limit on open segments.
         """
@@ -595,7 +597,7 @@ class PartitionLog:
         state.track_open_files(open_files)
 
     def mark_unverified_from(self, offset: int) -> None:
-        """Mark a loaded future log as possibly having gaps from `offset`, so that part is copied again.
+        """Record that a future log may have gaps from `offset` on, so that `LogCopier` copies that part again.
 
         Args:
             offset: The first offset that may not have been flushed before an unclean shutdown.

@@ -21,10 +21,13 @@ def read_txn_marker(header: BatchHeader, batch: Buffer) -> EndTxnMarker | None:
     return parse_marker(batch, 0, header) if header.is_control and header.has_producer_id else None
 
 
-def to_aborted_txn(completed: CompletedTxn) -> AbortedTxn:
+def to_aborted_txn(completed_txn: CompletedTxn) -> AbortedTxn:
     """Return the index entry of an aborted transaction."""
     return AbortedTxn(
-        completed.producer_id, completed.first_offset, completed.last_offset, completed.last_stable_offset
+        completed_txn.producer_id,
+        completed_txn.first_offset,
+        completed_txn.last_offset,
+        completed_txn.last_stable_offset,
     )
 
 
@@ -32,9 +35,9 @@ def apply_appended_batch(
     producers: ProducerStateManager, segment: LogSegment, header: BatchHeader, marker: EndTxnMarker | None
 ) -> None:
     """Update the producer state and transaction index for a written batch with its final offsets."""
-    completed = producers.append(header, marker)
-    if completed is not None and completed.is_aborted:
-        segment.txn_index.append(to_aborted_txn(completed))
+    completed_txn = producers.append(header, marker)
+    if completed_txn is not None and completed_txn.is_aborted:
+        segment.txn_index.append(to_aborted_txn(completed_txn))
 
 
 def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Buffer) -> CompletedTxn | None:
@@ -54,16 +57,17 @@ def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Bu
 def rebuild_producer_state(
     state: LogState, *, log_start_offset: int, end_offset: int, snapshot_offsets: Sequence[int] | None = None
 ) -> None:
-    """Load the latest snapshot at or below `end_offset` and replay the log up to that offset.
+    """Load the latest snapshot at or below `end_offset` and replay the log from the snapshot to `end_offset`.
 
-    Also takes snapshots at the base offsets of the last two segments to speed up the next truncation or startup. Pass
-    `snapshot_offsets` if the directory is already listed. Blocks on disk I/O and CPU.
+    Also takes snapshots at the base offsets of the last two segments to speed up the next truncation or startup. A
+    caller that knows which snapshot files exist can pass `snapshot_offsets` to save a directory listing. Blocks on disk
+    I/O and CPU.
 
     Raises:
         CorruptRecord: The log cannot be replayed.
     """
     producers = state.producers
-    start = truncate_and_reload(
+    replay_start_offset = truncate_and_reload(
         state.fs,
         state.path,
         producers,
@@ -73,8 +77,8 @@ def rebuild_producer_state(
         snapshot_offsets=snapshot_offsets,
     )
     offsets_to_snapshot = set(state.segments.base_offsets()[-2:])
-    for segment in state.segments.overlapping(start, end_offset):
-        from_offset = max(start, segment.base_offset, producers.map_end_offset)
+    for segment in state.segments.overlapping(replay_start_offset, end_offset):
+        from_offset = max(replay_start_offset, segment.base_offset, producers.map_end_offset)
         producers.map_end_offset = from_offset
         if segment.base_offset in offsets_to_snapshot and segment.base_offset == from_offset:
             take_snapshot(state.fs, state.path, producers, sync=False)
@@ -84,7 +88,10 @@ def rebuild_producer_state(
 
 
 def write_empty_snapshots(state: LogState, end_offset: int) -> None:
-    """Write empty snapshots for a log that was cleanly shut down by a broker without snapshots."""
+    """Write empty producer snapshots for a log that has none after a clean shutdown.
+
+    Kafka versions without idempotent producers leave such logs, so there is no producer state to rebuild.
+    """
     for offset in (*state.segments.base_offsets()[-2:], end_offset):
         if offset > state.producers.map_end_offset:
             state.producers.map_end_offset = offset

@@ -1,7 +1,7 @@
 """The read path: resolving an offset range to a file region, and finding aborted transactions.
 
-A small cache maps the offsets where reads ended to their segment and position, so sequential consumers need no index
-lookup. Only truncation and segment deletion invalidate it.
+A small cache maps the offset at which a read ended to its segment and file position, so a sequential consumer's next
+read needs no index lookup. The cache is cleared when the log is truncated or segments are removed.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ class LogReader:
         if state.is_closed:
             raise LogClosed(str(state.tp))
         offsets = state.offsets
-        end_offset = offsets.log_end_offset
-        if not offsets.log_start_offset <= start_offset <= end_offset:
-            raise OffsetOutOfRange(start_offset, offsets.log_start_offset, end_offset)
+        log_end_offset = offsets.log_end_offset
+        if not offsets.log_start_offset <= start_offset <= log_end_offset:
+            raise OffsetOutOfRange(start_offset, offsets.log_start_offset, log_end_offset)
         if start_offset >= max_offset:
-            if start_offset == end_offset:
+            if start_offset == log_end_offset:
                 active = self._state.segments.active
-                self._state.cache_position(end_offset, active, active.log.size)
+                self._state.cache_position(log_end_offset, active, active.log.size)
             return EMPTY_SLICE
         location = self._position_cache.get(start_offset)
         if location is None or location[1] >= location[0].log.size:
@@ -57,13 +57,13 @@ class LogReader:
             if location is None:
                 return EMPTY_SLICE
         segment, position = location
-        end = segment.log.size if max_offset >= end_offset else self._max_position(segment, max_offset)
-        if end - position > max_bytes:
-            end = self._apply_size_limit(segment, position, end, max_bytes, min_one_batch)
-        if end <= position:
+        end_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
+        if end_position - position > max_bytes:
+            end_position = self._apply_size_limit(segment, position, end_position, max_bytes, min_one_batch)
+        if end_position <= position:
             return EMPTY_SLICE
-        self._cache_end_position(segment, end, end_offset)
-        return FetchSlice(segment.log.region(position, end), end - position, segment.base_offset)
+        self._cache_end_position(segment, end_position, log_end_offset)
+        return FetchSlice(segment.log.region(position, end_position), end_position - position, segment.base_offset)
 
     def _locate(self, offset: int) -> tuple[LogSegment, int] | None:
         """Locate the first batch that ends at or above `offset` and cache the result."""
@@ -83,25 +83,26 @@ class LogReader:
         return location[1]
 
     def _apply_size_limit(
-        self, segment: LogSegment, position: int, end: int, max_bytes: int, min_one_batch: bool
+        self, segment: LogSegment, position: int, end_position: int, max_bytes: int, min_one_batch: bool
     ) -> int:
-        limited_end = segment.locate_end(position, max_bytes)
-        if limited_end == position and min_one_batch:
-            limited_end = segment.log.end_of_batches(position, position)[0]
-        return min(limited_end, end)
+        limited_end_position = segment.locate_end(position, max_bytes)
+        if limited_end_position == position and min_one_batch:
+            limited_end_position = segment.log.first_and_last_batch_ends(position, position)[0]
+        return min(limited_end_position, end_position)
 
-    def _cache_end_position(self, segment: LogSegment, end: int, end_offset: int) -> None:
-        if end < segment.log.size:
-            self._state.cache_position(segment.log.base_offset_at(end), segment, end)
+    def _cache_end_position(self, segment: LogSegment, end_position: int, log_end_offset: int) -> None:
+        """Cache the position at which a sequential consumer's next read will start."""
+        if end_position < segment.log.size:
+            self._state.cache_position(segment.log.base_offset_at(end_position), segment, end_position)
         elif segment.is_active:
-            self._state.cache_position(end_offset, segment, end)
+            self._state.cache_position(log_end_offset, segment, end_position)
 
     # --- transactions ---
 
     def aborted_transactions_for_fetch(self, start_offset: int, fetch_slice: FetchSlice) -> list[tuple[int, int]]:
-        """Return (producer ID, first offset) of exactly the aborted transactions that overlap a slice.
+        """Return (producer ID, first offset) of each aborted transaction that overlaps a slice.
 
-        The slice's end offset is looked up only if a transaction index has entries.
+        Finding the slice's end offset can cost a read, so it is skipped if the transaction indexes are empty.
         """
         segments = self._state.segments
         if fetch_slice.region is None or not any(
@@ -110,9 +111,9 @@ class LogReader:
             return []
         segment = segments.floor(fetch_slice.segment_base_offset)
         assert segment is not None, fetch_slice
-        end = fetch_slice.region.position + fetch_slice.size
-        if end < segment.log.size:
-            upper_bound = segment.log.base_offset_at(end)
+        end_position = fetch_slice.region.position + fetch_slice.size
+        if end_position < segment.log.size:
+            upper_bound = segment.log.base_offset_at(end_position)
         else:
             upper_bound = self._state.segment_end_offset(segment)
         return self.aborted_transactions(start_offset, upper_bound)

@@ -4,12 +4,12 @@
 
 1. Detach the segments (remove them from the in-memory log) on the event loop thread, so that no new read finds a file
    about to be renamed. File regions that readers already hold stay readable.
-2. Fsync the directory if it has unsynced entries. If a power failure kept the deletions but lost the newly rolled
-   segment, the log would restart at offset 0.
+2. Fsync the directory if it has unsynced entries. When every segment expires, the log has just rolled a new one. If a
+   power failure kept the deletions but lost that new segment, the log would restart at offset 0.
 3. Rename the files to `.deleted`, oldest segment first and `.log` before indexes. An interruption then leaves no
    gap, only orphaned indexes that loading removes.
-4. Fsync the directory. Only now may the checkpoint drop a log start offset that was within a deleted segment, and
-   only now may the file names be reused.
+4. Fsync the directory. Until then a power failure could bring the segments back, so the log start offset must stay in
+   its checkpoint file and the file names must not be reused.
 5. Schedule the unlink on the event loop thread.
 
 Steps 2 to 4 may run in any thread.
@@ -38,8 +38,8 @@ from odradek.storage.segment.segment import LogSegment
 MAX_SEGMENTS_PER_DECISION = 32
 """Maximum segments selected per retention check, since loading each segment's indexes takes about 50 µs."""
 
-FUTURE_TOLERANCE_MS = 3_600_000
-"""Timestamps further in the future than this cause a warning. The default config rejects them."""
+FUTURE_TIMESTAMP_TOLERANCE_MS = 3_600_000
+"""Retention warns about timestamps further in the future than this. By default, appends reject them."""
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class RetentionCandidate(Protocol):
         """The size of the batches in bytes."""
 
     def retention_timestamp(self) -> int:
-        """Return the largest timestamp, or else the modification time. May block, so it is called last."""
+        """Return the largest timestamp, or the modification time if there is none. May block on disk I/O."""
 
 
 class RetentionBounds(NamedTuple):
@@ -72,7 +72,7 @@ class RetentionBounds(NamedTuple):
 
     log_start_offset: int
     released_end_offset: int
-    """The high watermark or, with scheduled delivery, the first offset not yet visible to consumers if lower."""
+    """The first offset that consumers cannot see yet: the high watermark, or lower with scheduled delivery."""
     log_end_offset: int
 
 
@@ -117,12 +117,12 @@ def find_deletable_segments(
 class _SegmentSelector:
     """Selects segments oldest first. Each check continues where the previous one stopped."""
 
-    __slots__ = ("_bounds", "_limit", "_segments", "reasons")
+    __slots__ = ("_bounds", "_max_segments", "_segments", "reasons")
 
     def __init__(self, segments: Sequence[RetentionCandidate], bounds: RetentionBounds) -> None:
         self._segments = segments
         self._bounds = bounds
-        self._limit = min(len(segments), MAX_SEGMENTS_PER_DECISION)
+        self._max_segments = min(len(segments), MAX_SEGMENTS_PER_DECISION)
         self.reasons: list[SegmentDeletionReason] = []
 
     def select_below_log_start(self) -> None:
@@ -139,23 +139,23 @@ class _SegmentSelector:
             self.reasons.append(SegmentDeletionReason.SIZE)
 
     def select_by_time(self, now_ms: int, retention_ms: int) -> int | None:
-        """Select expired segments. Return the next segment's timestamp if it is far in the future."""
+        """Select expired segments. Return the first unexpired segment's timestamp if it is far in the future."""
         while (segment := self._next_candidate()) is not None:
             timestamp = segment.retention_timestamp()
             if now_ms - timestamp <= retention_ms:
-                return timestamp if timestamp - now_ms > FUTURE_TOLERANCE_MS else None
+                return timestamp if timestamp - now_ms > FUTURE_TIMESTAMP_TOLERANCE_MS else None
             self.reasons.append(SegmentDeletionReason.TIME)
         return None
 
     def _next_candidate(self) -> RetentionCandidate | None:
         """Return the oldest unselected segment, or None if it is not eligible."""
         index = len(self.reasons)
-        if index >= self._limit:
+        if index >= self._max_segments:
             return None
         segment = self._segments[index]
         is_last = index + 1 == len(self._segments)
-        upper_bound = self._bounds.log_end_offset if is_last else self._segments[index + 1].base_offset
-        if upper_bound > self._bounds.released_end_offset or (is_last and not segment.size):
+        segment_end_offset = self._bounds.log_end_offset if is_last else self._segments[index + 1].base_offset
+        if segment_end_offset > self._bounds.released_end_offset or (is_last and not segment.size):
             return None
         return segment
 
@@ -289,7 +289,8 @@ def detach_segments(
     deletion = SegmentDeletion(
         state.fs, state.path, segments, retained_snapshots=retained_snapshots, sync_before_rename=state.is_dir_dirty
     )
-    # Record this before removing the segments, because the checkpoint thread reads both concurrently.
+    # Record the offset before removing the segments. Otherwise the checkpoint thread could find them in neither list,
+    # and omit the log start offset from the checkpoint while their files still exist.
     state.pending_deletion_offsets.append(deletion.first_base_offset)
     for segment in segments:
         state.segments.remove(segment)
@@ -301,10 +302,10 @@ def detach_segments(
 
 
 def detach_segments_below_log_start(state: LogState) -> SegmentDeletion | None:
-    """Detach the segments entirely below the log start offset. Used for future logs."""
-    segments, start = state.segments.ascending(), state.offsets.log_start_offset
+    """Detach the segments entirely below the log start offset. `LogCopier` uses this instead of retention."""
+    segments, log_start_offset = state.segments.ascending(), state.offsets.log_start_offset
     count = 0
-    while count + 1 < len(segments) and segments[count + 1].base_offset <= start:
+    while count + 1 < len(segments) and segments[count + 1].base_offset <= log_start_offset:
         count += 1
     return detach_segments(state, segments[:count]) if count else None
 

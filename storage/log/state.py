@@ -1,10 +1,10 @@
 """The state shared by the components of one log.
 
-`config` may be replaced at any time, and `path` changes when the directory is renamed. The comments on the other fields
-say which component updates them.
+`config` may be replaced at any time, and `path` changes when the directory is renamed.
 
-On a topic with scheduled delivery, the delivery watermark is the offset of the first batch whose timestamp is not yet
-due. Batches below it are released, which means visible to consumers.
+On a topic with scheduled delivery, a batch's timestamp is the time from which consumers may read it. The delivery
+watermark is the offset of the first batch whose time has not come yet. Batches below the delivery watermark are called
+released.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _INT32_MIN: Final = -(1 << 31)
 
 
 class LogState(LocalLog):
-    """The internal state of a `PartitionLog`. Adds producer, leader epoch, delivery and flush state to its segments."""
+    """The internal state of a `PartitionLog`: its segments plus producer, leader epoch, delivery and flush state."""
 
     __slots__ = (
         "clock",
@@ -48,8 +48,8 @@ class LogState(LocalLog):
         "page_cache",
         "pending_deletion_offsets",
         "producers",
-        "released_offset",
         "rng",
+        "saved_delivery_watermark",
         "topic_id",
         "unsynced_files",
         "warned_segment_base_offset",
@@ -79,19 +79,19 @@ class LogState(LocalLog):
         self.is_dir_dirty = False  # files were created or renamed since the directory was last synced
         # The parent directory needs an fsync to make this directory durable. Set by the loader and cleared by a flush.
         self.is_parent_dir_dirty = False
-        self.unsynced_files: list[str] = []  # small files that the next flush must make durable
+        self.unsynced_files: list[str] = []  # paths of additional files for the next flush to fsync
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_truncated: Callable[[int], None] = ignore_truncation  # set by LogCopier
-        self.epochs = LeaderEpochCache(fs, path)  # written by assign_epoch, truncation and replicated appends
+        self.epochs = LeaderEpochCache(fs, path)  # updated by assign_epoch, appends, recovery and truncation
         self.delivery: DeliveryTracker | None = None  # None unless the topic uses scheduled delivery.
-        self.released_offset = 0  # the delivery watermark when scheduled delivery was last disabled
-        self.warned_segment_base_offset = -1  # last segment reported by retention for a future timestamp
+        self.saved_delivery_watermark = 0  # saved when scheduled delivery is disabled
+        self.warned_segment_base_offset = -1  # the last segment that caused a future timestamp warning
         # Future logs only: a power failure may have left gaps from this offset on. Set by PartitionLog after loading,
         # and cleared by LogCopier or when the future log becomes the current log.
         self.first_unverified_offset: int | None = None
-        self.pending_deletion_offsets: list[int] = []  # first base offset of each deletion not yet renamed
+        self.pending_deletion_offsets: list[int] = []  # first base offset of each unfinished SegmentDeletion
         self.producers = producers  # written by appends, recovery and truncation
 
     def reset(self) -> None:
@@ -123,39 +123,39 @@ class LogState(LocalLog):
         for segment in self.segments:
             segment.track_open_files(open_files)
 
-    def track_synced_pages(self, segment: LogSegment, end: int) -> None:
-        """Count the pages of a `.log` that was fsynced up to position `end` against the page cache limit.
+    def track_synced_pages(self, segment: LogSegment, end_position: int) -> None:
+        """Count the pages of a `.log` that was fsynced up to `end_position` against the page cache limit.
 
         Called after a flush or writeback. Segments removed from the log and direct I/O writes are not counted.
         """
         if segment.log.is_direct:
-            segment.page_cache_position = end
+            segment.page_cache_position = end_position
         elif self.segments.floor(segment.base_offset) is segment:
             segment.page_cache_position = self.page_cache.add(
                 segment.log,
                 segment.page_cache_position,
-                min(end, segment.log.size),
+                min(end_position, segment.log.size),
                 self.config.page_cache_budget_bytes,
             )
 
     def apply_delivery_mode(self) -> None:
-        """Create or remove the tracker to match delivery.mode. Released batches stay released."""
+        """Create or remove the `DeliveryTracker` to match delivery.mode. A new tracker resumes at the old watermark."""
         delivery = self.delivery
         if not self.config.is_scheduled:
             if delivery is not None:
-                self.released_offset, self.delivery = delivery.watermark, None
+                self.saved_delivery_watermark, self.delivery = delivery.watermark, None
         elif delivery is None:
-            self.delivery = DeliveryTracker(self, self.released_offset)
+            self.delivery = DeliveryTracker(self, self.saved_delivery_watermark)
 
     def inherit_delivery_state(self, previous: LogState) -> None:
         """Take over the delivery state of the `previous` log, which this log replaces in a log directory move."""
-        self.released_offset = previous.released_offset
+        self.saved_delivery_watermark = previous.saved_delivery_watermark
         if self.delivery is not None and previous.delivery is not None:
             self.delivery.inherit_from(previous.delivery)
 
     def truncate_delivery_state(self, offset: int) -> None:
         """Update the delivery state after the log was truncated to `offset`."""
-        self.released_offset = min(self.released_offset, offset)
+        self.saved_delivery_watermark = min(self.saved_delivery_watermark, offset)
         if self.delivery is not None:
             self.delivery.truncate_to(offset)
 
@@ -170,7 +170,7 @@ class LogState(LocalLog):
 
 
 def segment_jitter_ms(config: LogConfig, rng: Rng) -> int:
-    """Sample the roll jitter: uniform in [0, min(jitter, segment.ms))."""
+    """Return a random roll jitter, uniform in [0, min(segment.jitter.ms, segment.ms))."""
     bound = min(config.segment_jitter_ms, config.segment_ms)
     if bound <= 0:
         return 0

@@ -1,22 +1,26 @@
 """Crash-safe replacement of source segments with cleaned segments. Mirrors Kafka's LocalLog.replaceSegments.
 
-1. stage (any thread): rename `.cleaned` to `.swap`, highest base offset first. A crash during this step leaves a
-   `.cleaned` file at or below every `.swap` file of the group, so recovery removes them all and keeps the old segments.
-2. switch (event loop thread): replace the old segments with the `.swap` segments in memory. From now on, recovery
-   deletes the old segments and completes the renames.
-3. mark_sources_deleted (any thread): rename the old files to `.deleted`, along with producer snapshots that no longer
-   match a segment's base offset.
-4. commit (event loop thread): remove the `.swap` suffix, lowest base offset first and `.log` before its indexes,
-   because recovery deletes every unsuffixed file in the range of a `.log.swap`. Schedule the old files for deletion.
-5. sync (any thread): make the renames durable. Only then may the cleaner checkpoint cover the group.
+The cleaner rewrites a group of consecutive source segments into `.cleaned` files. These steps install the group, that
+is, make the cleaned segments part of the log:
+
+1. stage (any thread): rename `.cleaned` to `.swap`, highest base offset first. After a crash during this step, the
+   lowest base offset still has a `.cleaned` file, so recovery removes the group's new files and keeps the sources.
+   After a crash in any later step, recovery deletes the sources and completes the renames.
+2. switch (event loop thread): replace the sources with the `.swap` segments in memory.
+3. mark_sources_deleted (any thread): rename the source files to `.deleted`, along with producer snapshots that no
+   longer match a segment's base offset.
+4. commit (event loop thread): remove the `.swap` suffix, lowest base offset first and `.log` before its indexes. While
+   a `.log.swap` file exists, recovery would mistake its renamed indexes for source files and delete them. Then
+   schedule the source files for deletion.
+5. sync (any thread): make the renames durable. Only then may the cleaner checkpoint advance past the group.
 
 Groups must be installed sequentially in ascending order, and nothing else may remove or rename the log's segments in
-the meantime. No `.cleaned` file from an earlier pass may exist, because recovery would treat any `.swap` file above it
-as incomplete.
+the meantime. No `.cleaned` file from an earlier pass may exist, because recovery would treat any `.swap` file with a
+higher base offset as incomplete.
 
-Recovery unlinks `.deleted` files, `.cleaned` files, and every `.swap` file at or above the lowest `.cleaned` file. All
-other `.swap` files are complete. Their sources are deleted before they are renamed, so recovery is idempotent. Segment
-splitting relies on the same recovery.
+Recovery unlinks `.deleted` files, `.cleaned` files, and every `.swap` file whose base offset is at or above that of the
+lowest `.cleaned` file. All other `.swap` files are complete. Recovery first deletes their sources and then removes the
+`.swap` suffixes, so it can be repeated after another crash. Segment splitting relies on the same recovery.
 """
 
 from __future__ import annotations
@@ -53,7 +57,15 @@ logger = logging.getLogger(__name__)
 class SegmentSwap:
     """Installs one cleaned group. Call each step once, in the order given in the module docstring."""
 
-    __slots__ = ("_deletion", "_directory", "_group", "_has_missing_files", "_installed", "_state", "_truncation_count")
+    __slots__ = (
+        "_deletion",
+        "_directory",
+        "_group",
+        "_has_missing_files",
+        "_new_segments",
+        "_state",
+        "_truncation_count",
+    )
 
     def __init__(self, state: LogState, group: CleanedGroup, truncation_count: int) -> None:
         self._state = state
@@ -62,7 +74,7 @@ class SegmentSwap:
         self._directory = state.path
         self._has_missing_files = False  # set by stage
         self._deletion: SegmentDeletion | None = None  # set by switch
-        self._installed: list[LogSegment] = []  # set by switch
+        self._new_segments: list[LogSegment] = []  # set by switch
 
     def is_valid(self) -> bool:
         """Return whether the source segments are still in the log. Call on the thread that owns the log."""
@@ -118,7 +130,7 @@ class SegmentSwap:
             segment.set_index_sizes(cleaned.index_bytes, cleaned.time_index_bytes, cleaned.txn_index_bytes)
             segment.set_file_suffix(SWAP_SUFFIX)
             state.segments.add(segment)
-            self._installed.append(segment)
+            self._new_segments.append(segment)
         return True
 
     def mark_sources_deleted(self) -> None:
@@ -138,8 +150,8 @@ class SegmentSwap:
         """
         assert self._deletion is not None, "switch() must be called first"
         try:
-            for segment in self._installed:
-                segment.change_file_suffix("")
+            for segment in self._new_segments:
+                segment.rename_files("")
         except OSError as error:
             raise StorageFailure(f"cannot install cleaned segments: {error}", self._directory) from error
         complete_deletion(self._state, self._deletion)
@@ -176,7 +188,7 @@ class SegmentSwap:
             raise StorageFailure(f"cannot remove cleaned segments: {error}", self._directory) from error
 
     def run(self) -> bool:
-        """Run all steps synchronously. Return False if the group was stale and has been removed."""
+        """Run all steps synchronously. If the sources have changed, remove the cleaned files and return False."""
         self.stage()
         if not self.switch():
             self.abort()
@@ -198,10 +210,14 @@ def remove_temp_files(fs: FileSystem, directory: str) -> None:
 
     Retention can leave thousands of `.deleted` files at any shutdown, so they are logged as a single count.
     """
-    entries = [entry.name for entry in fs.list_dir(directory) if entry.is_file]
-    parsed = {name: parse_segment_file(name) for name in entries}
-    cleaned = [file.base_offset for file in parsed.values() if file is not None and file.suffix == CLEANED_SUFFIX]
-    leftovers = [name for name in entries if _is_leftover(name, parsed[name], min(cleaned, default=None))]
+    names = [entry.name for entry in fs.list_dir(directory) if entry.is_file]
+    parsed_names = {name: parse_segment_file(name) for name in names}
+    cleaned_base_offsets = [
+        file.base_offset for file in parsed_names.values() if file is not None and file.suffix == CLEANED_SUFFIX
+    ]
+    leftovers = [
+        name for name in names if _is_leftover(name, parsed_names[name], min(cleaned_base_offsets, default=None))
+    ]
     deleted_count = sum(name.endswith(DELETED_SUFFIX) for name in leftovers)
     if deleted_count:
         logger.info("removing files of pending deletions path=%s count=%d", directory, deleted_count)
@@ -228,18 +244,18 @@ def complete_swaps(state: LogState) -> None:
     """
     names = [entry.name for entry in state.fs.list_dir(state.path) if entry.is_file]
     files = {name: file for name in names if (file := parse_segment_file(name)) is not None}
-    swaps = {name: file for name, file in files.items() if file.suffix == SWAP_SUFFIX}
-    if not swaps:
+    swap_files = {name: file for name, file in files.items() if file.suffix == SWAP_SUFFIX}
+    if not swap_files:
         return
-    replaced = [_read_offset_range(state, file) for file in swaps.values() if file.extension == LOG_SUFFIX]
-    if replaced:
-        start, end = min(first for first, _ in replaced), max(last for _, last in replaced)
+    replaced_ranges = [_read_offset_range(state, file) for file in swap_files.values() if file.extension == LOG_SUFFIX]
+    if replaced_ranges:
+        start_offset, end_offset = min(first for first, _ in replaced_ranges), max(last for _, last in replaced_ranges)
         for name, file in files.items():
-            is_segment = file.extension == LOG_SUFFIX or file.extension in INDEX_SUFFIXES
-            if is_segment and not file.suffix and start <= file.base_offset < end:
+            is_segment_file = file.extension == LOG_SUFFIX or file.extension in INDEX_SUFFIXES
+            if is_segment_file and not file.suffix and start_offset <= file.base_offset < end_offset:
                 logger.info("removing file replaced by swap path=%s", os.path.join(state.path, name))
                 state.fs.unlink(os.path.join(state.path, name))
-    for name, file in swaps.items():
+    for name, file in swap_files.items():
         if file.extension != SNAPSHOT_SUFFIX:
             target = segment_file_name(file.base_offset, file.extension)
             state.fs.rename(os.path.join(state.path, name), os.path.join(state.path, target))
@@ -249,13 +265,13 @@ def complete_swaps(state: LogState) -> None:
 def _read_offset_range(state: LogState, swap: SegmentFileName) -> tuple[int, int]:
     """Return the [base offset, next offset) of a `.log.swap` file by scanning its batch headers."""
     path = os.path.join(state.path, segment_file_name(swap.base_offset, LOG_SUFFIX, SWAP_SUFFIX))
-    log = LogFile(state.fs, path, state.fs.file_size(path))
-    end = swap.base_offset + 1  # even an empty swap file replaces the segment with the same base offset
+    log_file = LogFile(state.fs, path, state.fs.file_size(path))
+    next_offset = swap.base_offset + 1  # even an empty swap file replaces the segment with the same base offset
     try:
-        for _, header in log.headers():
-            end = max(end, header.next_offset)
+        for _, header in log_file.headers():
+            next_offset = max(next_offset, header.next_offset)
     except CorruptBatch as error:
         logger.warning("corrupt batch in swap file path=%s reason=%s", path, error)
     finally:
-        log.close()
-    return swap.base_offset, end
+        log_file.close()
+    return swap.base_offset, next_offset

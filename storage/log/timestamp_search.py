@@ -42,7 +42,7 @@ UNKNOWN_TIMESTAMP = -1
 
 
 class _LookupTarget(NamedTuple):
-    """An offset, the first segment view to search, and the starting position if known."""
+    """An offset to look up, the index of its segment's view and, if known, the file position to scan from."""
 
     offset: int
     view_index: int
@@ -52,18 +52,19 @@ class _LookupTarget(NamedTuple):
 class RecordTimestampLookup:
     """A lookup of the timestamps at the given offsets, which reads only batch headers.
 
-    The result is the batch timestamp: the log append time on LogAppendTime topics, otherwise the create time of the
-    first record. An offset removed by compaction resolves to the next batch.
+    The result for an offset is the `batch_timestamp` of the batch that contains it. An offset removed by compaction
+    resolves to the next batch.
 
-    The active segment's index is searched during planning, because its newest entries are only in memory and reads keep
-    it cached. `run` reads the indexes of sealed segments and all batch headers.
+    The constructor searches the active segment's index, whose newest entries are not on disk yet. That search rarely
+    blocks, because fetches keep the index in the page cache. `run` reads the indexes of older segments and all batch
+    headers.
 
     Args:
         state: The log's internal state.
         offsets: The offsets to look up, in any order.
     """
 
-    __slots__ = ("_fs", "_targets", "_views")
+    __slots__ = ("_fs", "_log_view", "_targets")
 
     def __init__(self, state: LogState, offsets: Iterable[int]) -> None:
         """Plan the lookup. May block on an index page of the active segment."""
@@ -79,11 +80,11 @@ class RecordTimestampLookup:
                 segments += _with_next_segment(state, segment)
             position = segment.offset_index.lookup(offset) if segment.is_active else None
             self._targets.append(_LookupTarget(offset, view_index, position))
-        self._views = LogView(state, segments)
+        self._log_view = LogView(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
         """Return whether the captured segments are unchanged. Call on the event loop thread."""
-        return self._views.is_valid(state)
+        return self._log_view.is_valid(state)
 
     def run(self) -> dict[int, int | None]:
         """Look up the timestamps. Blocks on disk I/O; may run in any thread.
@@ -104,13 +105,13 @@ class RecordTimestampLookup:
                 header = self._find_header(files, target)
                 timestamps[target.offset] = None if header is None else batch_timestamp(header)
         except FileNotFoundError as error:
-            raise LogClosed(f"{self._views.path}: {error}") from error
+            raise LogClosed(f"{self._log_view.path}: {error}") from error
         except OSError as error:
             raise StorageFailure(
-                f"cannot read timestamps from {self._views.path}: {error}", self._views.path
+                f"cannot read timestamps from {self._log_view.path}: {error}", self._log_view.path
             ) from error
         except CorruptBatch as error:
-            raise CorruptRecord(f"{self._views.path}: {error}") from error
+            raise CorruptRecord(f"{self._log_view.path}: {error}") from error
         finally:
             for file in files.values():
                 file.close()
@@ -118,7 +119,7 @@ class RecordTimestampLookup:
 
     def _find_header(self, files: dict[int, LogFile], target: _LookupTarget) -> BatchHeader | None:
         """Return the header of the first batch that ends at or above the offset, in its segment or the one after."""
-        views = self._views.segment_views
+        views = self._log_view.segment_views
         for view_index in (target.view_index, target.view_index + 1):
             if view_index >= len(views):
                 break
@@ -146,8 +147,12 @@ def _with_next_segment(state: LogState, segment: LogSegment) -> list[LogSegment]
 
 
 def batch_timestamp(header: BatchHeader) -> int:
-    """Return the log append time of a batch, or else the create time of its first record."""
-    if header.attributes & (LOG_APPEND_TIME_BIT | DELETE_HORIZON_BIT):  # a delete horizon overwrites base_timestamp
+    """Return the timestamp of a batch's first record, as far as the header shows it.
+
+    This is normally the base timestamp. With LogAppendTime, every record has the batch's max timestamp. If the cleaner
+    has replaced the base timestamp with a delete horizon, the max timestamp serves as an approximation.
+    """
+    if header.attributes & (LOG_APPEND_TIME_BIT | DELETE_HORIZON_BIT):
         return header.max_timestamp
     return header.base_timestamp if header.base_timestamp > 0 else UNKNOWN_TIMESTAMP
 
@@ -174,10 +179,10 @@ class TimestampSearch:
     __slots__ = (
         "_config",
         "_fs",
+        "_log_view",
         "_max_offset",
         "_start_offset",
         "_timestamp",
-        "_views",
     )
 
     def __init__(
@@ -194,13 +199,13 @@ class TimestampSearch:
         self._timestamp = timestamp  # None searches for the largest timestamp
         self._start_offset = start_offset
         self._max_offset = max_offset
-        self._views = LogView(state, segments)
+        self._log_view = LogView(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
         """Return whether the captured segments and log start offset still apply. Call on the event loop thread."""
         if self._timestamp is not None and state.offsets.log_start_offset > self._start_offset:
             return False
-        return self._views.is_valid(state)
+        return self._log_view.is_valid(state)
 
     def run(self) -> TimestampAndOffset | None:
         """Run the search. Blocks on disk I/O and CPU; may run in any thread.
@@ -214,7 +219,7 @@ class TimestampSearch:
             StorageFailure: A read failed.
             CorruptRecord: A batch is corrupt.
         """
-        path = self._views.path
+        path = self._log_view.path
         try:
             result = self._find_max_timestamp() if self._timestamp is None else self._find_first(self._timestamp)
         except FileNotFoundError as error:
@@ -228,7 +233,7 @@ class TimestampSearch:
         return result if result is not None and result.offset < self._max_offset else None
 
     def _find_first(self, timestamp: int) -> TimestampAndOffset | None:
-        for view in self._views.segment_views:
+        for view in self._log_view.segment_views:
             lower_bound = view.base_offset
             with open_time_index(self._fs, view) as time_index:
                 if time_index is not None:
@@ -241,12 +246,12 @@ class TimestampSearch:
         return None
 
     def _find_max_timestamp(self) -> TimestampAndOffset | None:
-        best, timestamp, offset = None, NO_TIMESTAMP, 0
-        for view in self._views.segment_views:
-            largest, largest_offset = self._segment_max_timestamp(view)
-            if largest > timestamp:
-                best, timestamp, offset = view, largest, largest_offset
-        return self._scan(best, offset, timestamp) if best is not None else None
+        max_timestamp_view, timestamp, offset = None, NO_TIMESTAMP, 0
+        for view in self._log_view.segment_views:
+            segment_timestamp, segment_offset = self._segment_max_timestamp(view)
+            if segment_timestamp > timestamp:
+                max_timestamp_view, timestamp, offset = view, segment_timestamp, segment_offset
+        return self._scan(max_timestamp_view, offset, timestamp) if max_timestamp_view is not None else None
 
     def _segment_max_timestamp(self, view: SegmentView) -> tuple[int, int]:
         """Return a segment's largest timestamp and the last offset of the first batch that has it."""
@@ -369,15 +374,20 @@ def plan_timestamp_search(state: LogState, timestamp: int, max_offset: int) -> T
 
 def plan_max_timestamp_search(state: LogState, max_offset: int) -> TimestampSearch | None:
     """Plan a search for the first record with the largest timestamp. Return None for an empty log."""
-    best: LogSegment | None = None
-    unloaded = []
+    max_timestamp_segment: LogSegment | None = None
+    segments_with_unknown_timestamp = []
     for segment in state.segments:
         if not segment.log.size:
             continue
-        if segment.is_timestamp_known:
-            if best is None or segment.largest_timestamp > best.largest_timestamp:
-                best = segment
+        if segment.is_largest_timestamp_known:
+            if max_timestamp_segment is None or segment.largest_timestamp > max_timestamp_segment.largest_timestamp:
+                max_timestamp_segment = segment
         else:
-            unloaded.append(segment)
-    segments = sorted([best, *unloaded] if best is not None else unloaded, key=lambda segment: segment.base_offset)
+            segments_with_unknown_timestamp.append(segment)
+    segments = sorted(
+        [max_timestamp_segment, *segments_with_unknown_timestamp]
+        if max_timestamp_segment is not None
+        else segments_with_unknown_timestamp,
+        key=lambda segment: segment.base_offset,
+    )
     return TimestampSearch(state, segments, None, start_offset=0, max_offset=max_offset) if segments else None

@@ -22,7 +22,7 @@ class LogTransactions:
     # --- verification and markers ---
 
     def require_verification(self) -> None:
-        """Require verification for every transaction that starts from now on."""
+        """From now on, a transaction may start on this partition only after the coordinator has verified it."""
         self._state.producers.verifications.is_required = True
 
     def has_ongoing_transaction(self, producer_id: int, producer_epoch: int) -> bool:
@@ -97,6 +97,10 @@ class LogTransactions:
 
         Returns:
             (producer ID, first offset) pairs in offset order.
+
+        Raises:
+            StorageFailure: A read failed.
+            CorruptRecord: A transaction index or batch header is corrupt.
         """
         return self._state.with_storage_errors(
             "read aborted transactions of",
@@ -104,7 +108,19 @@ class LogTransactions:
         )
 
     def collect_aborted(self, start_offset: int, upper_bound: int) -> list[tuple[int, int]]:
-        """Return (producer ID, first offset) of aborted transactions in [start_offset, upper_bound)."""
+        """Find the aborted transactions that overlap an offset range.
+
+        Args:
+            start_offset: First offset of the range.
+            upper_bound: End offset of the range, exclusive.
+
+        Returns:
+            (producer ID, first offset) pairs in offset order.
+
+        Raises:
+            StorageFailure: A read failed.
+            CorruptRecord: A transaction index is corrupt.
+        """
         return self._state.with_storage_errors(
             "read aborted transactions of",
             lambda: self._reader.aborted_transactions(start_offset, upper_bound),

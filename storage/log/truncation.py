@@ -30,7 +30,8 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if offset < state.segments.first().base_offset:
         truncate_fully(state, offset)
         return True
-    # Lower the delivery watermark first, so that a failure below cannot leave it above the log end offset.
+    # With scheduled delivery, consumers may read up to the delivery watermark. Lower it first, so that it cannot stay
+    # above the log end offset if a later step fails.
     state.truncate_delivery_state(offset)
     LogDirectWriter(state).drain()
     later_segments = [segment for segment in state.segments if segment.base_offset > offset]
@@ -39,21 +40,21 @@ def truncate_to(state: LogState, offset: int) -> bool:
         segment.unlink()
     if later_segments:
         state.fs.sync_dir(state.path)
-    active = state.segments.active
-    active.truncate_to(offset)
-    for file in active.files_to_flush():
+    last_segment = state.segments.active
+    last_segment.truncate_to(offset)
+    for file in last_segment.files_to_flush():
         file.sync()
-    if not active.is_active:
-        active.activate()
-        active.apply_config(state.config)
+    if not last_segment.is_active:
+        last_segment.activate()
+        last_segment.apply_config(state.config)
     state.write_queue.written_end_offset = min(state.write_queue.written_end_offset, offset)
     state.epochs.truncate_from_end(offset)
     offsets.truncate(offset)
     producers = state.producers
-    unreplicated = producers.unreplicated_transactions()
+    unreplicated_txns = producers.unreplicated_transactions()
     rebuild_producer_state(state, log_start_offset=offsets.log_start_offset, end_offset=offset)
     take_snapshot(state.fs, state.path, producers, sync=False)
-    producers.restore_unreplicated_transactions(unreplicated, end_offset=offset)
+    producers.restore_unreplicated_transactions(unreplicated_txns, end_offset=offset)
     producers.on_high_watermark_updated(offsets.high_watermark)
     offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     state.is_dir_dirty = True
@@ -67,7 +68,8 @@ def truncate_to(state: LogState, offset: int) -> bool:
 def advance_log_start(state: LogState, offset: int) -> bool:
     """Advance the log start offset in memory, at most to the high watermark. Return whether it moved.
 
-    A restart restores it from the segment file names, or from the checkpoint if it is within a segment.
+    After a restart, the log start offset is the first segment's base offset or the checkpointed log start offset,
+    whichever is higher.
     """
     if not state.offsets.advance_log_start(offset):
         return False
@@ -81,14 +83,15 @@ def advance_log_start(state: LogState, offset: int) -> bool:
 def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = None) -> None:
     """Replace all data with one empty segment at `offset`. Blocks on disk I/O and may raise OSError."""
     assert not state.pending_deletion_offsets, "a pending deletion would rename the new segment's files"
-    is_new = not len(state.segments) and state.is_parent_dir_dirty  # the first flush fsyncs a new directory
+    is_new_log = not len(state.segments) and state.is_parent_dir_dirty  # the first flush fsyncs a new directory
     for segment in state.segments:
         segment.unlink()
     segment = state.new_segment(offset)
     segment.create_files()
     state.segments.replace_all(segment)
-    if not is_new:
-        # The new file name must be durable before the checkpoint omits the log start offset that the name implies.
+    if not is_new_log:
+        # The checkpoint omits a log start offset that equals the first segment's base offset. The segment's file name
+        # is then the only record of that offset, so the name must be durable.
         state.fs.sync_dir(state.path)
     state.write_queue.written_end_offset = min(state.write_queue.written_end_offset, offset)
     start = offset if log_start_offset is None else log_start_offset

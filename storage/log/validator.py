@@ -24,7 +24,7 @@ from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
-    CRC_START,
+    CRC_DATA_START,
     HEADER,
     HEADER_SIZE,
     LOG_APPEND_TIME_BIT,
@@ -58,12 +58,12 @@ from odradek.storage.errors import (
 )
 from odradek.storage.types import AppendOrigin
 
-LATEST_REQUEST_VERSION: Final = 99
-_ZSTD_SINCE_VERSION: Final = 7
+UNRESTRICTED_PRODUCE_VERSION: Final = 99
+_MIN_ZSTD_PRODUCE_VERSION: Final = 7
 _MAX_INT64: Final = (1 << 63) - 1
 _TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
 _DECOMPRESSED_SIZE_FACTOR: Final = 4
-"""Scales the decompression limit with max.message.bytes, so that raising it permits larger batches."""
+"""A batch may always decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
 _COPY_THRESHOLD_BYTES: Final = 4096
 """Batches below this size are copied to bytes, which is cheaper than slicing views of the request buffer."""
 _MAX_RECORD_ERRORS: Final = 1000
@@ -94,7 +94,7 @@ def may_compress(config: LogConfig) -> bool:
     """Return whether the broker compresses uncompressed batches under this config.
 
     Args:
-        config: The log config, whose compression.type decides.
+        config: The log config. Only compression.type is used.
     """
     return config.compression_type not in ("producer", "uncompressed")
 
@@ -105,7 +105,7 @@ def validate(
     config: LogConfig,
     now_ms: int,
     origin: AppendOrigin = _CLIENT,
-    request_version: int = LATEST_REQUEST_VERSION,
+    request_version: int = UNRESTRICTED_PRODUCE_VERSION,
     decompressed: Buffer | None = None,
 ) -> ValidatedBatch:
     """Validate one batch for a leader append. CPU-bound. On error the buffer is unchanged.
@@ -133,9 +133,21 @@ def validate(
     if size < HEADER_SIZE:
         _reject_partial_header(records)
     header = header_from_fields(HEADER.unpack_from(records))
-    base_offset, length, _, magic, crc, attributes, last_delta, base_timestamp, _, producer_id, _, sequence, count = (
-        header
-    )
+    (
+        base_offset,
+        length,
+        _,
+        magic,
+        crc,
+        attributes,
+        last_offset_delta,
+        base_timestamp,
+        _,
+        producer_id,
+        _,
+        sequence,
+        count,
+    ) = header
     if magic != MAGIC_V2 or length + LOG_OVERHEAD != size:
         _reject_framing(magic, length, size)
     codec = attributes & CODEC_MASK
@@ -148,51 +160,54 @@ def validate(
         raise RecordTooLarge(size, config.max_message_bytes)
     if size < _COPY_THRESHOLD_BYTES:
         data: Buffer = bytes(records)
-        computed_crc = crc32c(data[CRC_START:])
+        computed_crc = crc32c(data[CRC_DATA_START:])
     else:
         data = records
-        computed_crc = crc32c(memoryview(records)[CRC_START:])
+        computed_crc = crc32c(memoryview(records)[CRC_DATA_START:])
     if computed_crc != crc:
         raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
         return _accept_unchanged(header)
-    if count != last_delta + 1 or count <= 0 or attributes & CONTROL_BIT or (producer_id >= 0 and sequence < 0):
+    if count != last_offset_delta + 1 or count <= 0 or attributes & CONTROL_BIT or (producer_id >= 0 and sequence < 0):
         _check_header(header, is_client)
 
     if codec:
         data = _decompress_records(codec, memoryview(data)[HEADER_SIZE:], header, config, decompressed)
-    start = 0 if codec else HEADER_SIZE
+    records_start = 0 if codec else HEADER_SIZE
     try:
-        lowest, highest, first_null_key = scan_records(data, count, start)
+        min_timestamp_delta, max_timestamp_delta, first_null_key_index = scan_records(data, count, records_start)
     except InvalidBatch as error:
         raise InvalidRecord(f"Record batch is malformed: {error}") from error
-    if first_null_key >= 0 and config.is_compact and not attributes & CONTROL_BIT:
-        _reject_records(header, data, start, config, now_ms)
+    if first_null_key_index >= 0 and config.is_compact and not attributes & CONTROL_BIT:
+        _reject_records(header, data, records_start, config, now_ms)
     if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
-        # Scheduled delivery always uses the record timestamps.
+        # In a batch flagged LogAppendTime, the header's max timestamp applies to every record. A topic with scheduled
+        # delivery, where timestamps are delivery times, ignores the flag.
         if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:
-            lowest = highest = header.max_timestamp - base_timestamp
-        highest += base_timestamp
+            min_timestamp_delta = max_timestamp_delta = header.max_timestamp - base_timestamp
+        latest_timestamp = base_timestamp + max_timestamp_delta
         if (
-            now_ms - base_timestamp - lowest > config.message_timestamp_before_max_ms
-            or highest - now_ms > config.message_timestamp_after_max_ms
-            or (attributes & LOG_APPEND_TIME_BIT and highest == NO_TIMESTAMP)
+            now_ms - base_timestamp - min_timestamp_delta > config.message_timestamp_before_max_ms
+            or latest_timestamp - now_ms > config.message_timestamp_after_max_ms
+            or (attributes & LOG_APPEND_TIME_BIT and latest_timestamp == NO_TIMESTAMP)
         ):
-            _check_timestamps(header, data, start, config, now_ms, base_timestamp + lowest)
-        max_timestamp = highest if highest > NO_TIMESTAMP else NO_TIMESTAMP
+            _check_timestamps(header, data, records_start, config, now_ms, base_timestamp + min_timestamp_delta)
+        max_timestamp = latest_timestamp if latest_timestamp > NO_TIMESTAMP else NO_TIMESTAMP
         if max_timestamp > _MAX_INT64:
             raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         stored_attributes = attributes & ~LOG_APPEND_TIME_BIT
     else:
         if attributes & LOG_APPEND_TIME_BIT and is_client:
-            _reject_records(header, data, start, config, now_ms)
+            _reject_records(header, data, records_start, config, now_ms)
         max_timestamp = now_ms
         stored_attributes = attributes | LOG_APPEND_TIME_BIT
 
     if config.compression_type != "producer" and not attributes & CONTROL_BIT:
         target_codec = _CODECS[config.compression_type]
         if target_codec != codec:
-            return _recompress(header, memoryview(data)[start:], config, target_codec, stored_attributes, max_timestamp)
+            return _recompress(
+                header, memoryview(data)[records_start:], config, target_codec, stored_attributes, max_timestamp
+            )
     if max_timestamp == header.max_timestamp and stored_attributes == attributes:
         return _accept_unchanged(header)
     return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
@@ -222,7 +237,7 @@ def _reject_partial_header(records: Buffer) -> NoReturn:
 
 
 def _reject_framing(magic: int, length: int, size: int) -> NoReturn:
-    """Raise the same error as Kafka: a partial batch is invalid, and an unknown magic is corrupt."""
+    """Raise Kafka's error for bad framing, such as InvalidRecord for a partial batch."""
     if 0 <= magic < MAGIC_V2:
         raise InvalidMagic(f"Record batches must have magic 2, this one has magic {magic}")
     if magic != MAGIC_V2:
@@ -239,7 +254,7 @@ def _reject_framing(magic: int, length: int, size: int) -> NoReturn:
 def _check_codec(codec: int, request_version: int) -> None:
     if codec > CompressionType.ZSTD:
         raise InvalidRecord(f"Record batch has unknown compression codec {codec}")
-    if request_version < _ZSTD_SINCE_VERSION:
+    if request_version < _MIN_ZSTD_PRODUCE_VERSION:
         raise UnsupportedCompression(f"Produce version {request_version} must not carry zstd compressed batches")
 
 
@@ -285,34 +300,35 @@ def _decompress_records(
     limit = config.max_decompressed_message_bytes
     if limit < NO_DECOMPRESSED_LIMIT and len(record_bytes) > limit:
         try:
-            largest = max_record_body_size(record_bytes, header.record_count)
+            largest_record_bytes = max_record_body_size(record_bytes, header.record_count)
         except (InvalidBatch, IndexError) as length_error:
             raise InvalidRecord("Record batch is malformed: record lengths do not add up") from length_error
-        if largest > limit:
-            raise InvalidRecord(f"A compressed record of {largest} bytes exceeds the configured limit of {limit}")
+        if largest_record_bytes > limit:
+            raise InvalidRecord(
+                f"A compressed record of {largest_record_bytes} bytes exceeds the configured limit of {limit}"
+            )
     return record_bytes
 
 
 def _check_timestamps(
-    header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int, lowest: int
+    header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int, min_timestamp: int
 ) -> None:
     """Check each record's timestamp after the batch's minimum or maximum was found to be out of range.
 
     The batch may still be valid, because the range does not apply to timestamp -1 or to topics with scheduled delivery.
-
-    Delivery times are validated separately. A timestamp that underflows int64 is still rejected here, because it would
-    wrap around to the far future on a client.
+    On those topics, timestamps are delivery times, which the append checks. A timestamp that underflows int64 is still
+    rejected here, because it would wrap around to the far future on a client.
     """
     if config.is_scheduled and not header.attributes & LOG_APPEND_TIME_BIT:
-        if lowest < -_MAX_INT64 - 1:
+        if min_timestamp < -_MAX_INT64 - 1:
             raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         return
-    if _collect_record_errors(header, data, start, config, now_ms)[0]:
-        _reject_records(header, data, start, config, now_ms)
+    if _collect_record_errors(header, data, records_start, config, now_ms)[0]:
+        _reject_records(header, data, records_start, config, now_ms)
 
 
-def _reject_records(header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int) -> NoReturn:
-    errors, has_timestamp_error = _collect_record_errors(header, data, start, config, now_ms)
+def _reject_records(header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int) -> NoReturn:
+    errors, has_timestamp_error = _collect_record_errors(header, data, records_start, config, now_ms)
     assert errors, "expected at least one record error"
     if has_timestamp_error:
         raise InvalidTimestamp("One or more records have been rejected due to invalid timestamp", errors)
@@ -325,7 +341,7 @@ def _reject_records(header: BatchHeader, data: Buffer, start: int, config: LogCo
 
 
 def _collect_record_errors(
-    header: BatchHeader, data: Buffer, start: int, config: LogConfig, now_ms: int
+    header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int
 ) -> tuple[list[RecordError], bool]:
     """Return the per-record errors and whether any of them is a timestamp error."""
     is_compact = config.is_compact
@@ -337,7 +353,7 @@ def _collect_record_errors(
         earliest, latest = -_MAX_INT64, _MAX_INT64
     errors: list[RecordError] = []
     has_timestamp_error = False
-    for index, record in enumerate(iter_uncompressed_records(header, memoryview(data)[start:])):
+    for index, record in enumerate(iter_uncompressed_records(header, memoryview(data)[records_start:])):
         if len(errors) == _MAX_RECORD_ERRORS:
             break
         timestamp = record.timestamp

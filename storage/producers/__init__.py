@@ -1,1 +1,1 @@
-"""Producer state: idempotence and open transactions."""
+"""Producer state: idempotence and ongoing transactions."""

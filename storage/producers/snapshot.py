@@ -68,8 +68,10 @@ def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
         raise CorruptSnapshot(f"producer snapshot of {count} entries has {len(data)} bytes")
     entries = []
     for row in _ENTRY.iter_unpack(memoryview(data)[_HEADER.size :]):
-        producer_id, epoch, last_sequence, last_offset, offset_delta, timestamp, coordinator_epoch, txn_offset = row
-        entry = ProducerStateEntry(producer_id, epoch, coordinator_epoch, timestamp, max(txn_offset, -1))
+        producer_id, epoch, last_sequence, last_offset, offset_delta, timestamp, coordinator_epoch, txn_first_offset = (
+            row
+        )
+        entry = ProducerStateEntry(producer_id, epoch, coordinator_epoch, timestamp, max(txn_first_offset, -1))
         if last_offset >= 0:
             entry.batches.append(batch_metadata_from_snapshot(last_sequence, last_offset, offset_delta, timestamp))
         entries.append(entry)
@@ -81,12 +83,12 @@ def snapshot_path(directory: str, offset: int) -> str:
 
     Args:
         directory: Path of the partition directory.
-        offset: The exclusive log offset that the snapshot covers.
+        offset: Offset of the snapshot, which covers all batches below it.
     """
     return os.path.join(directory, segment_file_name(offset, SNAPSHOT_SUFFIX))
 
 
-def list_snapshots(fs: FileSystem, directory: str) -> list[int]:
+def list_snapshot_offsets(fs: FileSystem, directory: str) -> list[int]:
     """List the offsets of the snapshot files of a partition, ascending."""
     names = (parse_segment_file(entry.name) for entry in fs.list_dir(directory) if entry.is_file)
     return filter_snapshot_offsets(name for name in names if name is not None)
@@ -111,7 +113,7 @@ def take_snapshot(fs: FileSystem, directory: str, manager: ProducerStateManager,
         sync: Whether to fsync the file, which blocks on the disk.
 
     Returns:
-        False if the latest snapshot is already up to date.
+        True if a snapshot was written, or False if the latest one is already up to date.
     """
     offset = manager.map_end_offset
     if offset <= manager.last_snapshot_offset:
@@ -145,13 +147,13 @@ def truncate_and_reload(
     Returns:
         The offset from which the log must be replayed.
     """
-    usable = []
-    for offset in list_snapshots(fs, directory) if snapshot_offsets is None else snapshot_offsets:
+    usable_offsets = []
+    for offset in list_snapshot_offsets(fs, directory) if snapshot_offsets is None else snapshot_offsets:
         if log_start_offset < offset <= log_end_offset:
-            usable.append(offset)
+            usable_offsets.append(offset)
         else:
             fs.unlink(snapshot_path(directory, offset))
-    for offset in reversed(usable):
+    for offset in reversed(usable_offsets):
         path = snapshot_path(directory, offset)
         try:
             entries = decode_snapshot(fs.read_file(path))
@@ -169,19 +171,21 @@ def truncate_and_reload(
 def remove_stray_snapshots(
     fs: FileSystem, directory: str, segment_base_offsets: Collection[int], snapshot_offsets: Sequence[int] | None = None
 ) -> list[int]:
-    """Delete snapshots that match no segment base offset and return the remaining offsets.
+    """Delete stray snapshots, whose offset is not the base offset of any segment.
 
-    The latest stray snapshot is kept if it is above every base offset, since a clean shutdown writes one at the log
-    end.
+    The latest one is kept if it is above every base offset, since a clean shutdown writes a snapshot at the log end.
 
     Args:
         fs: The file system that holds the log.
         directory: Path of the partition directory.
         segment_base_offsets: Base offsets of the log's segments.
         snapshot_offsets: Offsets of the existing snapshots in ascending order, or None to list the directory.
+
+    Returns:
+        The offsets of the remaining snapshots, ascending.
     """
     base_offsets = set(segment_base_offsets)
-    offsets = list_snapshots(fs, directory) if snapshot_offsets is None else snapshot_offsets
+    offsets = list_snapshot_offsets(fs, directory) if snapshot_offsets is None else snapshot_offsets
     strays = [offset for offset in offsets if offset not in base_offsets]
     if strays and (not base_offsets or strays[-1] > max(base_offsets)):
         strays.pop()
@@ -198,6 +202,6 @@ def delete_snapshots_before(fs: FileSystem, directory: str, offset: int) -> None
         directory: Path of the partition directory.
         offset: The lowest snapshot offset to keep.
     """
-    for snapshot_offset in list_snapshots(fs, directory):
+    for snapshot_offset in list_snapshot_offsets(fs, directory):
         if snapshot_offset < offset:
             fs.unlink(snapshot_path(directory, snapshot_offset))

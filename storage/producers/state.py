@@ -37,7 +37,7 @@ NO_COORDINATOR_EPOCH: Final = -1
 logger: Final = logging.getLogger(__name__)
 
 
-DEFAULT_EXPIRATION_MS: Final = 86_400_000
+DEFAULT_PRODUCER_ID_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
 _CLIENT: Final = AppendOrigin.CLIENT
@@ -121,7 +121,7 @@ class ProducerStateEntry:
         return self.batches[-1].offset_delta if self.batches else 0
 
     @property
-    def has_open_transaction(self) -> bool:
+    def has_ongoing_transaction(self) -> bool:
         """Whether the producer has transactional records in this partition without a marker."""
         return self.current_txn_first_offset >= 0
 
@@ -178,11 +178,13 @@ class ProducerStateManager:
         "verifications",
     )
 
-    def __init__(self, topic_partition: TopicPartition, *, expiration_ms: int = DEFAULT_EXPIRATION_MS) -> None:
+    def __init__(
+        self, topic_partition: TopicPartition, *, expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS
+    ) -> None:
         self.topic_partition = topic_partition
         self.expiration_ms = expiration_ms
         self.producers: dict[int, ProducerStateEntry] = {}
-        # Log offset up to which the state is complete, exclusive; the log moves it after each append.
+        # The state reflects all batches below this offset. Kafka calls it mapEndOffset.
         self.map_end_offset = 0
         # Offset of the latest snapshot. Updated when one is written or loaded.
         self.last_snapshot_offset = 0
@@ -193,7 +195,7 @@ class ProducerStateManager:
         self._unreplicated_txns: dict[int, int] = {}
         self.verifications = VerificationTracker()
 
-    # -- append ------------------------------------------------------------------------------------------------
+    # --- appends ---
 
     def check(
         self, header: BatchHeader, origin: AppendOrigin = _CLIENT, marker: EndTxnMarker | None = None
@@ -202,11 +204,11 @@ class ProducerStateManager:
 
         Args:
             header: The batch header. Batches without a producer ID always pass.
-            origin: Source of the batch. REPLICATION only logs errors, since the leader has accepted the batch.
+            origin: Source of the batch. Errors are not raised for REPLICATION, since the leader has accepted it.
             marker: The transaction marker if this is a control batch.
 
         Returns:
-            The original batch if this one is a duplicate and must not be written, otherwise None.
+            The metadata of the original batch if this one is a duplicate and must not be written, otherwise None.
 
         Raises:
             InvalidProducerEpoch: The producer epoch is stale.
@@ -232,14 +234,14 @@ class ProducerStateManager:
                     duplicate = entry.find_duplicate(producer_epoch, first_sequence, last_sequence)
                     if duplicate is not None:
                         return duplicate
-                    self._reject_sequence(entry, header)
+                    self._handle_out_of_order_sequence(entry, header)
             else:
                 self._check_new_epoch(entry, header)
         elif producer_epoch < entry.producer_epoch:
-            self._reject_producer_epoch(entry, header, origin)
+            self._handle_stale_producer_epoch(entry, header, origin)
         if header.attributes & CONTROL_BIT:
             if marker is not None and marker.coordinator_epoch < entry.coordinator_epoch:
-                self._reject_coordinator_epoch(entry, marker, origin)
+                self._handle_stale_coordinator_epoch(entry, marker, origin)
         elif (
             entry.current_txn_first_offset >= 0
             and not header.attributes & TRANSACTIONAL_BIT
@@ -265,9 +267,9 @@ class ProducerStateManager:
                 return duplicate
         self.verifications.check_guard(header)
         if entry is not None and header.producer_epoch < entry.producer_epoch:
-            self._reject_producer_epoch(entry, header, origin)
+            self._handle_stale_producer_epoch(entry, header, origin)
         if origin is _CLIENT:
-            self.verifications.check_sequence(header, has_batches=entry is not None and bool(entry.batches))
+            self.verifications.check_sequence(header, producer_has_batches=entry is not None and bool(entry.batches))
         return None
 
     def check_marker_epoch(self, producer_id: int, producer_epoch: int, transaction_version: int) -> None:
@@ -306,8 +308,8 @@ class ProducerStateManager:
             The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
         base_offset = header.base_offset
-        attributes, last_delta = header.attributes, header.last_offset_delta
-        self.map_end_offset = base_offset + last_delta + 1
+        attributes, last_offset_delta = header.attributes, header.last_offset_delta
+        self.map_end_offset = base_offset + last_offset_delta + 1
         producer_id = header.producer_id
         if producer_id < 0:
             return None
@@ -319,10 +321,11 @@ class ProducerStateManager:
         timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)
-        last_sequence = (first_sequence + last_delta) & MAX_SEQUENCE if first_sequence >= 0 else first_sequence
+        last_sequence = (first_sequence + last_offset_delta) & MAX_SEQUENCE if first_sequence >= 0 else first_sequence
         entry.batches.append(
             tuple.__new__(
-                BatchMetadata, (first_sequence, last_sequence, base_offset + last_delta, last_delta, timestamp)
+                BatchMetadata,
+                (first_sequence, last_sequence, base_offset + last_offset_delta, last_offset_delta, timestamp),
             )
         )
         entry.last_timestamp = timestamp
@@ -364,11 +367,11 @@ class ProducerStateManager:
         last_stable_offset = next(iter(self._ongoing_txns), header.base_offset + 1)
         return CompletedTxn(entry.producer_id, first_offset, header.base_offset, marker.is_abort, last_stable_offset)
 
-    # -- validation errors --
+    # --- validation errors ---
 
     def _check_new_epoch(self, entry: ProducerStateEntry, header: BatchHeader) -> None:
         if header.producer_epoch < entry.producer_epoch:
-            self._reject_producer_epoch(entry, header, _CLIENT)
+            self._handle_stale_producer_epoch(entry, header, _CLIENT)
         if header.base_sequence != 0 and entry.producer_epoch != NO_PRODUCER_EPOCH:
             raise OutOfOrderSequence(
                 f"Invalid sequence number for new epoch of producer {entry.producer_id} in {self.topic_partition}: "
@@ -376,7 +379,8 @@ class ProducerStateManager:
                 f"{entry.producer_epoch} (current producer epoch)"
             )
 
-    def _reject_sequence(self, entry: ProducerStateEntry, header: BatchHeader) -> None:
+    def _handle_out_of_order_sequence(self, entry: ProducerStateEntry, header: BatchHeader) -> None:
+        """Raise OutOfOrderSequence, unless the producer's epoch is unknown."""
         if entry.producer_epoch == NO_PRODUCER_EPOCH:
             return
         raise OutOfOrderSequence(
@@ -384,7 +388,10 @@ class ProducerStateManager:
             f"{header.base_sequence} (incoming seq. number), {entry.last_sequence} (current end sequence number)"
         )
 
-    def _reject_producer_epoch(self, entry: ProducerStateEntry, header: BatchHeader, origin: AppendOrigin) -> None:
+    def _handle_stale_producer_epoch(
+        self, entry: ProducerStateEntry, header: BatchHeader, origin: AppendOrigin
+    ) -> None:
+        """Raise InvalidProducerEpoch, or only log it for a replicated batch."""
         message = (
             f"Epoch of producer {entry.producer_id} in {self.topic_partition} is {header.producer_epoch}, "
             f"which is smaller than the last seen epoch {entry.producer_epoch}"
@@ -393,7 +400,10 @@ class ProducerStateManager:
             raise InvalidProducerEpoch(message)
         logger.warning("replicated batch has an old producer epoch: %s", message)
 
-    def _reject_coordinator_epoch(self, entry: ProducerStateEntry, marker: EndTxnMarker, origin: AppendOrigin) -> None:
+    def _handle_stale_coordinator_epoch(
+        self, entry: ProducerStateEntry, marker: EndTxnMarker, origin: AppendOrigin
+    ) -> None:
+        """Raise TransactionCoordinatorFenced, or only log it for a replicated marker."""
         message = (
             f"Invalid coordinator epoch for producer {entry.producer_id} in {self.topic_partition}: "
             f"{marker.coordinator_epoch} (zombie), {entry.coordinator_epoch} (current)"
@@ -402,7 +412,7 @@ class ProducerStateManager:
             raise TransactionCoordinatorFenced(message)
         logger.info("replicated marker has an old coordinator epoch: %s", message)
 
-    # -- open transactions --------------------------------------------------------------------------------
+    # --- ongoing transactions ---
 
     def has_ongoing_transaction(self, producer_id: int, producer_epoch: int) -> bool:
         """Return whether a producer has an ongoing transaction in this partition at this epoch.
@@ -458,7 +468,9 @@ class ProducerStateManager:
         """
         if self._unreplicated_txns:
             self._unreplicated_txns = {
-                first: last for first, last in self._unreplicated_txns.items() if last >= high_watermark
+                first_offset: marker_offset
+                for first_offset, marker_offset in self._unreplicated_txns.items()
+                if marker_offset >= high_watermark
             }
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
@@ -470,14 +482,14 @@ class ProducerStateManager:
         self.on_high_watermark_updated(log_start_offset)
         self.map_end_offset = max(self.map_end_offset, log_start_offset)
 
-    # -- life cycle --------------------------------------------------------------------------------------------
+    # --- lifecycle ---
 
     def load(self, entries: Iterable[ProducerStateEntry], *, offset: int, now_ms: int) -> None:
         """Replace the state with a snapshot taken at `offset`, skipping expired producers.
 
         Args:
             entries: The decoded snapshot.
-            offset: The exclusive log offset that the snapshot covers.
+            offset: Offset of the snapshot, which covers all batches below it.
             now_ms: Current time in epoch milliseconds.
         """
         self.reset(offset)
@@ -485,7 +497,7 @@ class ProducerStateManager:
         for entry in entries:
             if not self._is_expired(entry, now_ms):
                 self.producers[entry.producer_id] = entry
-        ongoing = [entry for entry in self.producers.values() if entry.has_open_transaction]
+        ongoing = [entry for entry in self.producers.values() if entry.has_ongoing_transaction]
         for entry in sorted(ongoing, key=lambda producer: producer.current_txn_first_offset):
             self._ongoing_txns[entry.current_txn_first_offset] = entry.producer_id
 
@@ -502,25 +514,28 @@ class ProducerStateManager:
         self.last_snapshot_offset = 0
 
     def remove_expired(self, now_ms: int) -> int:
-        """Remove expired producers without an ongoing transaction and return their number.
+        """Remove expired producers without an ongoing transaction, and expired verifications.
 
-        Future timestamps are clamped to `now_ms`, so that a record with a timestamp far in the future does not delay
-        expiry.
+        A producer's `last_timestamp` is first lowered to `now_ms` if it is in the future. Otherwise one record with a
+        timestamp far in the future would keep the producer from expiring.
 
         Args:
             now_ms: Current time in epoch milliseconds.
+
+        Returns:
+            The number of producers removed.
         """
         for entry in self.producers.values():
             if entry.last_timestamp > now_ms:
                 entry.last_timestamp = now_ms
-        expired = [key for key, entry in self.producers.items() if self._is_expired(entry, now_ms)]
-        for producer_id in expired:
+        expired_ids = [key for key, entry in self.producers.items() if self._is_expired(entry, now_ms)]
+        for producer_id in expired_ids:
             del self.producers[producer_id]
         self.verifications.remove_expired(now_ms - self.expiration_ms)
-        return len(expired)
+        return len(expired_ids)
 
     def _is_expired(self, entry: ProducerStateEntry, now_ms: int) -> bool:
-        return not entry.has_open_transaction and now_ms - entry.last_timestamp >= self.expiration_ms
+        return not entry.has_ongoing_transaction and now_ms - entry.last_timestamp >= self.expiration_ms
 
     @property
     def is_empty(self) -> bool:

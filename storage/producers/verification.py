@@ -60,11 +60,12 @@ class VerificationRequest(NamedTuple):
 class VerificationTracker:
     """The verifications in progress for one partition. Not thread-safe."""
 
-    __slots__ = ("_by_producer", "current_guard", "is_required")
+    __slots__ = ("_guards_by_producer_id", "current_guard", "is_required")
 
     def __init__(self) -> None:
-        self._by_producer: dict[int, VerificationGuard] = {}
-        self.current_guard: VerificationGuard | None = None  # set by LogTransactions during an append
+        self._guards_by_producer_id: dict[int, VerificationGuard] = {}
+        # the guard passed with the batch being appended; set by LogTransactions
+        self.current_guard: VerificationGuard | None = None
         self.is_required = False  # set by the broker; false for a log that is only read or repaired
 
     def get_or_create_guard(self, request: VerificationRequest, now_ms: int) -> VerificationGuard:
@@ -74,12 +75,12 @@ class VerificationTracker:
             request: Producer fields of the batch to verify.
             now_ms: Current time in epoch milliseconds.
         """
-        guard = self._by_producer.get(request.producer_id)
+        guard = self._guards_by_producer_id.get(request.producer_id)
         if guard is None:
             guard = VerificationGuard(
                 request.producer_epoch, request.sequence, now_ms, supports_epoch_bump=request.supports_epoch_bump
             )
-            self._by_producer[request.producer_id] = guard
+            self._guards_by_producer_id[request.producer_id] = guard
         else:
             guard.update_lowest_sequence(request.producer_epoch, request.sequence)
         return guard
@@ -88,16 +89,16 @@ class VerificationTracker:
         """Raise InvalidTxnState if the first batch of a transaction lacks a valid guard."""
         if not self.is_required or self.current_guard is VERIFICATION_DISABLED:
             return
-        if self.current_guard is None or self._by_producer.get(header.producer_id) is not self.current_guard:
+        if self.current_guard is None or self._guards_by_producer_id.get(header.producer_id) is not self.current_guard:
             raise InvalidTxnState("Record was not part of an ongoing transaction")
 
-    def check_sequence(self, header: BatchHeader, *, has_batches: bool) -> None:
+    def check_sequence(self, header: BatchHeader, *, producer_has_batches: bool) -> None:
         """Raise OutOfOrderSequence if a batch would overtake an earlier batch of its transaction."""
-        guard = self._by_producer.get(header.producer_id)
+        guard = self._guards_by_producer_id.get(header.producer_id)
         if guard is None:
             return
         sequence = header.base_sequence
-        if guard.supports_epoch_bump and sequence != 0 and not has_batches:
+        if guard.supports_epoch_bump and sequence != 0 and not producer_has_batches:
             raise OutOfOrderSequence(
                 f"Invalid sequence number for producer {header.producer_id}: {sequence} (incoming seq. number), "
                 "expected 0 for the first batch of a new epoch"
@@ -110,12 +111,14 @@ class VerificationTracker:
 
     def invalidate(self, producer_id: int) -> None:
         """Invalidate a producer's guard because its transaction has started or ended in this partition."""
-        self._by_producer.pop(producer_id, None)
+        self._guards_by_producer_id.pop(producer_id, None)
 
     def remove_expired(self, cutoff_ms: int) -> None:
         """Remove abandoned verifications that started at or before `cutoff_ms`."""
-        self._by_producer = {
-            producer_id: guard for producer_id, guard in self._by_producer.items() if guard.started_ms > cutoff_ms
+        self._guards_by_producer_id = {
+            producer_id: guard
+            for producer_id, guard in self._guards_by_producer_id.items()
+            if guard.started_ms > cutoff_ms
         }
 
     def inherit_from(self, previous: "VerificationTracker") -> None:
@@ -124,7 +127,7 @@ class VerificationTracker:
         Args:
             previous: The tracker of the log that is replaced in a log directory move.
         """
-        self._by_producer, self.is_required = previous._by_producer, previous.is_required
+        self._guards_by_producer_id, self.is_required = previous._guards_by_producer_id, previous.is_required
 
     def __len__(self) -> int:
-        return len(self._by_producer)
+        return len(self._guards_by_producer_id)

@@ -1,12 +1,12 @@
 """Direct I/O appends to a `.log` (preallocate=true), and the in-memory "tail cache" of the latest appends.
 
 Direct writes must be block-aligned, so each consists of the previous partial block (kept in memory), the new bytes and
-zero padding. The file can therefore exceed its logical size by less than one block. The padding is never served, and
-recovery, roll, close and truncation remove it.
+zero padding. The file can therefore be up to one block longer than its logical size, the total size of its batches.
+Readers never see the padding, and recovery, roll, close and truncation remove it.
 
-Appends are either written synchronously or buffered in the tail cache for a `DirectWrite`, which may run in any thread,
-one at a time. Unwritten bytes are never evicted. A failed write leaves the written size and the partial block
-unchanged.
+An append is either written synchronously, or waits in the tail cache until a `DirectWrite` writes it. A `DirectWrite`
+may run in any thread, but only one per file runs at a time. Unwritten bytes are never evicted from the cache. A failed
+write leaves the written size and the partial block unchanged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from bisect import bisect_right
 
 from odradek.storage.env.fs import Buffer, DirectFile, File
 
-_MAX_EVICTED_SLOTS = 64  # evicted slots are removed in bulk to avoid shifting the list on every eviction
+_MAX_EVICTED_SLOTS = 64  # evicted chunks leave empty list slots, which are removed in bulk
 
 
 _UNSUPPORTED_ERRNOS = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
@@ -28,35 +28,40 @@ logger = logging.getLogger(__name__)
 class TailCache:
     """The most recent appends to a direct I/O file: bytes [start, end), where `end` is the logical size.
 
-    The oldest chunks are evicted first. The newest is always kept, so the size can exceed `max_bytes` by one append.
+    Each append is one chunk. The oldest chunks are evicted first. The newest chunk and all unwritten chunks are kept
+    even if they exceed `max_bytes`.
     """
 
-    __slots__ = ("_chunks", "_first", "_starts", "end", "max_bytes", "start")
+    __slots__ = ("_chunk_positions", "_chunks", "_oldest_slot", "end", "max_bytes", "start")
 
     def __init__(self, position: int, max_bytes: int) -> None:
         self.max_bytes = max_bytes  # updated on a config change
         self.start = self.end = position
         self._chunks: list[bytes] = []
-        self._starts: list[int] = []  # positions of the chunks
-        self._first = 0  # slot of the oldest chunk still held
+        self._chunk_positions: list[int] = []  # file position of each chunk
+        self._oldest_slot = 0  # slot of the oldest chunk still held
 
     def push(self, chunk: bytes) -> None:
         """Append a chunk. Call `evict` once it has been written."""
         self._chunks.append(chunk)
-        self._starts.append(self.end)
+        self._chunk_positions.append(self.end)
         self.end += len(chunk)
 
     def evict(self, written_bytes: int) -> None:
         """Evict the oldest chunks down to `max_bytes`, keeping the newest and any beyond `written_bytes`."""
-        starts, first, last = self._starts, self._first, len(self._starts) - 1
-        while self.end - self.start > self.max_bytes and first < last and starts[first + 1] <= written_bytes:
-            self._chunks[first] = b""
-            first += 1
-            self.start = starts[first]
-        self._first = first
-        if first > _MAX_EVICTED_SLOTS and first * 2 > last:
-            del self._chunks[:first], starts[:first]
-            self._first = 0
+        positions, oldest_slot, newest_slot = self._chunk_positions, self._oldest_slot, len(self._chunk_positions) - 1
+        while (
+            self.end - self.start > self.max_bytes
+            and oldest_slot < newest_slot
+            and positions[oldest_slot + 1] <= written_bytes
+        ):
+            self._chunks[oldest_slot] = b""
+            oldest_slot += 1
+            self.start = positions[oldest_slot]
+        self._oldest_slot = oldest_slot
+        if oldest_slot > _MAX_EVICTED_SLOTS and oldest_slot * 2 > newest_slot:
+            del self._chunks[:oldest_slot], positions[:oldest_slot]
+            self._oldest_slot = 0
 
     def covers(self, position: int, end: int) -> bool:
         """Return whether all of [position, end) is cached."""
@@ -66,9 +71,9 @@ class TailCache:
         """Return bytes [position, end) as memory views, without copying."""
         assert self.covers(position, end), (position, end, self)
         slices = []
-        index = bisect_right(self._starts, position, self._first) - 1
+        index = bisect_right(self._chunk_positions, position, self._oldest_slot) - 1
         while position < end:
-            chunk, start = self._chunks[index], self._starts[index]
+            chunk, start = self._chunks[index], self._chunk_positions[index]
             view = memoryview(chunk)[position - start : end - start]
             slices.append(view)
             position += len(view)
@@ -83,13 +88,13 @@ class TailCache:
         """Discard the cached bytes from file position `size` on."""
         if size <= self.start:
             self._chunks.clear()
-            self._starts.clear()
-            self._first = 0
+            self._chunk_positions.clear()
+            self._oldest_slot = 0
             self.start = self.end = size
             return
-        while size <= self._starts[-1]:
-            del self._chunks[-1], self._starts[-1]
-        self._chunks[-1] = self._chunks[-1][: size - self._starts[-1]]
+        while size <= self._chunk_positions[-1]:
+            del self._chunks[-1], self._chunk_positions[-1]
+        self._chunks[-1] = self._chunks[-1][: size - self._chunk_positions[-1]]
         self.end = size
 
     def __repr__(self) -> str:
@@ -97,16 +102,16 @@ class TailCache:
 
 
 class DirectWrite:
-    """A write of all buffered appends. With `should_trim` it also trims the file to its logical size.
+    """A write of all unwritten appends. With `should_trim` it also trims the file to its logical size.
 
     Args:
-        appender: The write state of the file. Its files stay open until `release` is called.
+        appender: The write state of the file. Its file handles stay open until `release` is called.
         should_trim: Whether this is the last write, which removes the padding and the preallocated space.
     """
 
     __slots__ = (
         "_buffers",
-        "_direct",
+        "_direct_file",
         "_file",
         "_position",
         "_reserve_bytes",
@@ -120,8 +125,8 @@ class DirectWrite:
         cache, block_bytes = appender.cache, appender.block_bytes
         self.should_trim = should_trim
         self.end = end = cache.end
-        self._direct, self._file = appender.direct, appender.file
-        self._direct.pin()
+        self._direct_file, self._file = appender.direct_file, appender.file
+        self._direct_file.pin()
         self._file.pin()
         self._reserve_bytes = appender.pop_pending_reservation()
         self.has_reservation_failed = False  # set by run
@@ -136,17 +141,17 @@ class DirectWrite:
         self.partial_block = prefix + cache.read(max(block_start, appender.written_bytes), end)
 
     def run(self) -> None:
-        """Reserve space, write and trim, from any thread. Blocks on disk I/O and may raise OSError."""
+        """Preallocate disk space, write and trim, from any thread. Blocks on disk I/O and may raise OSError."""
         if self._reserve_bytes:
             self.has_reservation_failed = not try_reserve(self._file, self._reserve_bytes)
-        self._direct.writev_at(self._buffers, self._position)
+        self._direct_file.writev_at(self._buffers, self._position)
         if self.should_trim:
             self._file.truncate(self.end)
 
     def release(self) -> None:
         """Drop the buffers and the references that keep the files open. Call on the event loop thread."""
         self._buffers = []
-        self._direct.unpin()
+        self._direct_file.unpin()
         self._file.unpin()
 
 
@@ -154,39 +159,41 @@ class DirectAppender:
     """The direct I/O write state of one file."""
 
     __slots__ = (
-        "_in_flight",
-        "_unreserved_bytes",
+        "_in_flight_write",
+        "_pending_reservation_bytes",
         "block_bytes",
         "cache",
-        "direct",
+        "direct_file",
         "file",
-        "is_closing",
+        "is_trim_pending",
         "partial_block",
         "reserve_bytes",
         "written_bytes",
     )
 
-    def __init__(self, file: File, direct: DirectFile, position: int, *, reserve_bytes: int, cache_bytes: int) -> None:
+    def __init__(
+        self, file: File, direct_file: DirectFile, position: int, *, reserve_bytes: int, cache_bytes: int
+    ) -> None:
         self.file = file  # The handle without O_DIRECT, used for reads, fsyncs and truncations.
-        self.direct = direct
-        self.block_bytes = direct.block_bytes
-        self.reserve_bytes = reserve_bytes  # 0 after a failed reservation, which is not retried
+        self.direct_file = direct_file
+        self.block_bytes = direct_file.block_bytes
+        self.reserve_bytes = reserve_bytes  # disk space to preallocate; 0 once preallocation has failed
         self.cache = TailCache(position, cache_bytes)  # cache.end is the logical file size
-        self.is_closing = False  # set by LogFile: trim the file and stop direct I/O once all data is written
+        self.is_trim_pending = False  # set by LogFile: the next write trims the file and ends direct I/O
         self.written_bytes = 0  # updated by rewind and on_write_completed
         self.partial_block = b""  # content of the last, incomplete block
-        self._unreserved_bytes = 0  # to be reserved by the next write
-        self._in_flight: DirectWrite | None = None
+        self._pending_reservation_bytes = 0  # disk space for the next write to preallocate
+        self._in_flight_write: DirectWrite | None = None
         self.rewind(position)
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether data is buffered or a write is in progress."""
-        return self.cache.end > self.written_bytes or self._in_flight is not None
+        """Whether any appends are still only in memory, or a write is in progress."""
+        return self.cache.end > self.written_bytes or self._in_flight_write is not None
 
     def rewind(self, size: int) -> None:
         """Resume writing at `size`, the new end of the file. Blocks on disk I/O and may raise OSError."""
-        assert self._in_flight is None, "cannot truncate during a write"
+        assert self._in_flight_write is None, "cannot truncate during a write"
         partial_size = size % self.block_bytes
         partial = self.file.read_at(partial_size, size - partial_size) if partial_size else b""
         if len(partial) != partial_size:
@@ -194,11 +201,11 @@ class DirectAppender:
         self.partial_block = partial
         self.written_bytes = size
         self.cache.truncate(size)
-        self._unreserved_bytes = self.reserve_bytes
+        self._pending_reservation_bytes = self.reserve_bytes
 
     def append(self, data: Buffer) -> None:
         """Append `data` synchronously. On OSError the state is unchanged."""
-        self.buffer_append(data)
+        self.append_deferred(data)
         write = self.plan()
         assert write is not None, "a write is running"
         try:
@@ -209,33 +216,33 @@ class DirectAppender:
             raise
         self.on_write_completed(write)
 
-    def buffer_append(self, data: Buffer) -> None:
-        """Buffer `data` for the next `DirectWrite`."""
+    def append_deferred(self, data: Buffer) -> None:
+        """Keep `data` in memory for the next `DirectWrite`."""
         self.cache.push(bytes(data))
 
-    def try_truncate_buffer(self, size: int) -> bool:
-        """Truncate to `size` in memory. Return False if written or in-flight data extends beyond it."""
-        if size < self.written_bytes or (self._in_flight is not None and size < self._in_flight.end):
+    def try_truncate_unwritten(self, size: int) -> bool:
+        """Discard unwritten bytes from position `size` on. Return False if a write already includes any of them."""
+        if size < self.written_bytes or (self._in_flight_write is not None and size < self._in_flight_write.end):
             return False
         self.cache.truncate(size)
         return True
 
     def plan(self) -> DirectWrite | None:
         """Return the next write, None when there is nothing to do or one is running."""
-        if self._in_flight is not None or not (self.is_closing or self.cache.end > self.written_bytes):
+        if self._in_flight_write is not None or not (self.is_trim_pending or self.cache.end > self.written_bytes):
             return None
-        self._in_flight = DirectWrite(self, should_trim=self.is_closing)
-        return self._in_flight
+        self._in_flight_write = DirectWrite(self, should_trim=self.is_trim_pending)
+        return self._in_flight_write
 
     def pop_pending_reservation(self) -> int:
-        """Return and clear the number of bytes to reserve, which is nonzero for a new or truncated file."""
-        size, self._unreserved_bytes = self._unreserved_bytes, 0
+        """Return and clear the number of bytes to preallocate, which is nonzero for a new or truncated file."""
+        size, self._pending_reservation_bytes = self._pending_reservation_bytes, 0
         return size
 
     def on_write_completed(self, write: DirectWrite) -> None:
         """Release the files of a successful write and advance the written size."""
         write.release()
-        self._in_flight = None
+        self._in_flight_write = None
         self.written_bytes = write.end
         self.partial_block = write.partial_block
         if write.has_reservation_failed:
@@ -245,7 +252,7 @@ class DirectAppender:
     def on_write_failed(self, write: DirectWrite) -> None:
         """Release the files of a failed write."""
         write.release()
-        self._in_flight = None
+        self._in_flight_write = None
 
     def read(self, position: int, end: int) -> bytes:
         """Return bytes [position, end), reading the file unless the whole range is cached."""
@@ -258,7 +265,7 @@ class DirectAppender:
 
     def close(self) -> None:
         """Close the direct I/O handle."""
-        self.direct.close()
+        self.direct_file.close()
 
 
 def try_reserve(file: File, size: int) -> bool:

@@ -1,11 +1,12 @@
-"""The sparse offset and time indexes of a segment, and the file structure they share.
+"""The offset and time indexes of a segment, and the file structure they share.
 
-An active segment's index is a sparse file of the maximum size and is trimmed on roll and close, so the entry count is
-kept in memory. Indexes use positional reads instead of mmap. An I/O error is then an exception instead of a fatal
-signal, and idle indexes do not add to resident memory.
+An active segment's index file is extended to its maximum size, and trimmed to the size of its entries on roll and
+close. The file size therefore does not show the entry count, which is kept in memory. Indexes use positional reads
+instead of mmap. An I/O error is then an exception instead of a fatal signal, and idle indexes do not add to resident
+memory.
 
-New entries are buffered to avoid a system call and an inode update per entry. The buffer is written before an fsync or
-trim, and lookups read it in place. Recovery rebuilds entries lost in a crash.
+New entries are buffered in memory to avoid a system call and an inode update per entry. Lookups include the buffered
+entries, and the buffer is written before an fsync or trim. Recovery rebuilds entries lost in a crash.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ class IndexFile:
         "_file",
         "_fs",
         "_write_buffer",
-        "cache_handle",
         "count",
         "entry_size",
         "max_entries",
+        "open_segment_handle",
         "path",
         "writable",
     )
@@ -66,7 +67,7 @@ class IndexFile:
         self._write_buffer = bytearray()  # entries not yet written to the file
         self.writable = False  # true while the file is extended to its maximum size
         self._file: File | None = None
-        self.cache_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
+        self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
     def load(self, size_bytes: int) -> None:
         """Initialize from the size of a trimmed file. Raises CorruptIndex if it has a partial entry."""
@@ -107,7 +108,7 @@ class IndexFile:
         self.max_entries = max(self.max_entries, self.count + 1)
 
     def append_entries(self, entries: bytes) -> None:
-        """Append encoded entries. Raises CorruptIndex if they do not fit, which a roll must prevent."""
+        """Append encoded entries. Raises CorruptIndex if they do not fit; the log must roll before that happens."""
         count = len(entries) // self.entry_size
         if self.count + count > self.max_entries:
             raise CorruptIndex(self.path, f"all {self.max_entries} entries are in use")
@@ -124,25 +125,28 @@ class IndexFile:
             self._write_buffer.clear()
         return file
 
-    def read_entries(self, first: int, count: int) -> bytes:
+    def read_entries(self, first_slot: int, count: int) -> bytes:
         """Read `count` entries starting at slot `first`. Raises CorruptIndex if the file is too short."""
-        start, size, written = first * self.entry_size, count * self.entry_size, self.written_bytes
+        start, size, written_bytes = first_slot * self.entry_size, count * self.entry_size, self.written_bytes
         data = b""
-        if start < written:
-            data = self._open().read_at(min(size, written - start), start)
-            start = written
-        buffer_start = start - written
+        if start < written_bytes:
+            data = self._open().read_at(min(size, written_bytes - start), start)
+            start = written_bytes
+        buffer_start = start - written_bytes
         data += self._write_buffer[buffer_start : buffer_start + size - len(data)]
         if len(data) != size:
-            raise CorruptIndex(self.path, f"entries {first}..{first + count} are missing")
+            raise CorruptIndex(self.path, f"entries {first_slot}..{first_slot + count} are missing")
         return data
 
-    def floor_slot(self, key: Struct, key_position: int, target: int) -> int:
-        """Return the slot of the last entry whose key is <= target, or -1."""
+    def floor_slot(self, key_format: Struct, key_position: int, target: int) -> int:
+        """Return the slot of the last entry whose key is <= target, or -1.
+
+        The key is the field that starts `key_position` bytes into each entry.
+        """
         low, high, size = 0, self.count, self.entry_size
         while high - low > PAGE_ENTRIES:
             middle = (low + high) >> 1
-            if key.unpack_from(self.read_entries(middle, 1), key_position)[0] <= target:
+            if key_format.unpack_from(self.read_entries(middle, 1), key_position)[0] <= target:
                 low = middle + 1
             else:
                 high = middle
@@ -150,7 +154,7 @@ class IndexFile:
             return low - 1
         first = low
         page = self.read_entries(first, high - low)
-        unpack = key.unpack_from
+        unpack = key_format.unpack_from
         while low < high:
             middle = (low + high) >> 1
             if unpack(page, (middle - first) * size + key_position)[0] <= target:
@@ -163,10 +167,10 @@ class IndexFile:
         """Keep the first `count` entries. A writable file keeps its size and is zero-filled after them."""
         if count >= self.count:
             return
-        written = self.written_bytes // self.entry_size
-        del self._write_buffer[max(count - written, 0) * self.entry_size :]
+        written_entries = self.written_bytes // self.entry_size
+        del self._write_buffer[max(count - written_entries, 0) * self.entry_size :]
         self.count = count
-        if count < written:
+        if count < written_entries:
             file = self._open()
             file.truncate(count * self.entry_size)
             if self.writable:
@@ -196,7 +200,7 @@ class IndexFile:
         """Open the existing file read-only, for use outside the event loop thread. May raise OSError."""
         self._file = self._fs.open(self.path, writable=False)
 
-    def release(self) -> None:
+    def close_without_trim(self) -> None:
         """Close the file without trimming it. Buffered entries are kept."""
         self._close_file()
 
@@ -207,8 +211,8 @@ class IndexFile:
     def _open(self) -> File:
         if self._file is None:
             self._file = self._fs.open(self.path, create=True)
-            if self.cache_handle is not None:
-                self.cache_handle.on_opened()
+            if self.open_segment_handle is not None:
+                self.open_segment_handle.on_opened()
         return self._file
 
     def _close_file(self) -> None:
@@ -280,7 +284,7 @@ class OffsetIndex:
         self.last_offset = offset
 
     def extend(self, entries: Sequence[tuple[int, int]]) -> None:
-        """Add (offset, position) entries with one write; offsets must ascend."""
+        """Add (offset, position) entries; offsets must ascend."""
         if not entries:
             return
         if self.file.count and entries[0][0] <= self.last_offset:
@@ -290,10 +294,17 @@ class OffsetIndex:
         self.last_offset = entries[-1][0]
 
     def lookup(self, offset: int) -> int:
-        """Return a position at or before the batch that holds `offset`.
+        """Find the position in the `.log` from which to scan for an offset.
 
         Args:
-            offset: An absolute offset. If it precedes the first entry, the result is 0.
+            offset: An absolute offset.
+
+        Returns:
+            The position of the batch that holds `offset` or of an earlier batch; 0 if `offset` precedes the first
+            entry.
+
+        Raises:
+            CorruptIndex: The index file is shorter than expected.
         """
         relative_offset = offset - self.base_offset
         page = self._page
@@ -353,21 +364,21 @@ class OffsetIndex:
         self.last_offset = self.entry(count - 1)[0] if count else self.base_offset
 
 
-def _page_covers(page: _IndexPage, column: array[int], target: int, count: int) -> bool:
+def _page_covers(page: _IndexPage, keys: array[int], target: int, entry_count: int) -> bool:
     """Return whether the page is known to contain the last entry that is at most `target`."""
-    if not column:
-        return count == 0
-    if target < column[0]:
+    if not keys:
+        return entry_count == 0
+    if target < keys[0]:
         return page.first_slot == 0
-    return target < column[-1] or page.first_slot + len(column) == count
+    return target < keys[-1] or page.first_slot + len(keys) == entry_count
 
 
 class IndexUpdate(NamedTuple):
     """The new index entries and segment state after a multi-batch append."""
 
-    offsets: list[tuple[int, int]]
+    offset_entries: list[tuple[int, int]]
     """(last offset, position)"""
-    times: list[tuple[int, int]]
+    time_entries: list[tuple[int, int]]
     """(timestamp, offset)"""
     bytes_since_index: int
     largest_timestamp: int
@@ -400,8 +411,8 @@ def compute_index_entries(
         last_indexed_timestamp: Timestamp of the last time index entry.
         free_slots: Remaining capacity of the offset index and of the time index.
     """
-    offsets: list[tuple[int, int]] = []
-    times: list[tuple[int, int]] = []
+    offset_entries: list[tuple[int, int]] = []
+    time_entries: list[tuple[int, int]] = []
     largest_timestamp, offset_of_largest = largest
     free_offset_slots, free_time_slots = free_slots
     last_indexed_position = -bytes_since_index
@@ -410,22 +421,28 @@ def compute_index_entries(
             largest_timestamp, offset_of_largest = timestamp, last_offset
         if (
             position - last_indexed_position > interval_bytes
-            and len(offsets) < free_offset_slots
-            and len(times) < free_time_slots
+            and len(offset_entries) < free_offset_slots
+            and len(time_entries) < free_time_slots
         ):
             last_indexed_position = position
-            offsets.append((last_offset, start + position))
+            offset_entries.append((last_offset, start + position))
             if largest_timestamp > last_indexed_timestamp:
                 last_indexed_timestamp = largest_timestamp
-                times.append((largest_timestamp, offset_of_largest))
-    return IndexUpdate(offsets, times, size - last_indexed_position, largest_timestamp, offset_of_largest)
+                time_entries.append((largest_timestamp, offset_of_largest))
+    return IndexUpdate(offset_entries, time_entries, size - last_indexed_position, largest_timestamp, offset_of_largest)
 
 
 class TimeIndex:
     """The `.timeindex` file: a sparse map from timestamp to offset. Mirrors Kafka's TimeIndex.
 
-    Each entry holds a timestamp (i64) and a relative offset (i32); no record up to that offset is newer. Timestamps
-    strictly increase and offsets never decrease.
+    Each entry holds a timestamp (i64) and a relative offset (i32); no record up to that offset has a larger timestamp.
+    Timestamps strictly increase and offsets never decrease.
+
+    Args:
+        fs: The file system that holds the log.
+        path: Path of the index file.
+        base_offset: Base offset of the segment.
+        max_bytes: Maximum file size (segment.index.bytes).
     """
 
     __slots__ = ("base_offset", "file", "last_offset", "last_timestamp")
@@ -437,12 +454,23 @@ class TimeIndex:
         self.last_offset = base_offset  # The offset in the last entry.
 
     def load(self, size_bytes: int) -> None:
-        """Initialize from an existing trimmed file of the given size. May raise CorruptIndex."""
+        """Initialize from an existing file that has been trimmed to the size of its entries.
+
+        Args:
+            size_bytes: Size of the file.
+
+        Raises:
+            CorruptIndex: The file has a partial entry or is shorter than `size_bytes`.
+        """
         self.file.load(size_bytes)
         self._reload_last_entry()
 
     def sanity_check(self) -> None:
-        """Raise CorruptIndex if the first and last entries are invalid or out of order."""
+        """Check the first and last entries.
+
+        Raises:
+            CorruptIndex: Those entries are invalid or out of order.
+        """
         if self.file.count == 0:
             return
         first_timestamp, _ = self.entry(0)
@@ -456,9 +484,11 @@ class TimeIndex:
         return self.file.count == 1 and self.last_timestamp == 0 and self.last_offset == self.base_offset
 
     def maybe_append(self, timestamp: int, offset: int, *, is_final: bool = False) -> None:
-        """Append an entry if the timestamp is newer than that of the last entry.
+        """Append an entry if the timestamp is larger than that of the last entry and the file has a free slot.
 
-        `is_final` marks the entry written when the segment rolls or closes. One slot is always kept free for it.
+        `is_final` marks the entry written when the segment rolls or closes. That entry must not be dropped, so a lack
+        of space raises CorruptIndex. The caller keeps a slot free by rolling once `is_full` is true, or by calling
+        `IndexFile.ensure_free_slot`.
         """
         if timestamp <= self.last_timestamp or (self.file.is_full() and not is_final):
             return
@@ -469,7 +499,7 @@ class TimeIndex:
         self.last_offset = offset
 
     def extend(self, entries: Sequence[tuple[int, int]]) -> None:
-        """Add (timestamp, offset) entries with one write; timestamps must ascend, and be newer than the last one."""
+        """Add (timestamp, offset) entries. Their timestamps must ascend and be larger than `last_timestamp`."""
         if not entries:
             return
         if self.file.count and entries[0][1] < self.last_offset:
@@ -478,7 +508,7 @@ class TimeIndex:
         self.file.append_entries(b"".join([TIME_ENTRY.pack(timestamp, offset - base) for timestamp, offset in entries]))
         self.last_timestamp, self.last_offset = entries[-1]
 
-    def is_full_for_roll(self) -> bool:
+    def is_full(self) -> bool:
         """Return whether only the slot reserved for the final entry is left."""
         return self.file.count >= self.file.max_entries - 1
 
@@ -490,6 +520,9 @@ class TimeIndex:
 
         Returns:
             The entry's (timestamp, offset), or (-1, base offset) if there is none.
+
+        Raises:
+            CorruptIndex: The index file is shorter than expected.
         """
         slot = self.file.floor_slot(_INT64, 0, timestamp)
         return self.entry(slot) if slot >= 0 else (NO_TIMESTAMP, self.base_offset)

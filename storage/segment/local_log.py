@@ -20,9 +20,10 @@ _T = TypeVar("_T")
 
 
 class LogOffsets:
-    """The offsets of one log. The methods maintain these invariants.
+    """The offsets of one log.
 
-    log_start_offset <= last_stable_offset <= high_watermark <= log_end_offset, and recovery_point <= log_end_offset.
+    The methods maintain two invariants: log_start_offset <= last_stable_offset <= high_watermark <= log_end_offset, and
+    recovery_point <= log_end_offset.
 
     Args:
         log_start_offset: The first offset that may be read.
@@ -63,7 +64,7 @@ class LogOffsets:
         self.high_watermark = offset
         return True
 
-    def advance_stable_high_watermark(self, offset: int) -> bool:
+    def advance_high_watermark_and_lso(self, offset: int) -> bool:
         """Advance the high watermark and the last stable offset together.
 
         Use this only if no transaction holds back the last stable offset.
@@ -88,10 +89,10 @@ class LogOffsets:
             first_unstable_offset: First offset of the oldest open or unreplicated transaction, or None if there is
                 none.
         """
-        stable = self.high_watermark
-        if first_unstable_offset is not None and first_unstable_offset < stable:
-            stable = max(first_unstable_offset, self.log_start_offset)
-        self.last_stable_offset = stable
+        last_stable_offset = self.high_watermark
+        if first_unstable_offset is not None and first_unstable_offset < last_stable_offset:
+            last_stable_offset = max(first_unstable_offset, self.log_start_offset)
+        self.last_stable_offset = last_stable_offset
 
     def advance_log_start(self, offset: int) -> bool:
         """Advance the log start offset, which must not pass the high watermark. Return whether it moved.
@@ -191,10 +192,11 @@ class LocalLog:
         self.is_closed = False  # set by PartitionLog on close, deletion or log directory failure
         # Lets background reads detect a truncation, after which an offset may refer to a different record.
         self.truncation_count = 0
-        self.write_queue = WriteQueue()  # modified by appends and log.direct_writes
+        self.write_queue = WriteQueue()  # modified by direct I/O appends and LogDirectWriter
         self.segments = segments  # written by the loader, roll, truncation and retention
         self.offsets = LogOffsets(0, 0, 0, 0)  # Set by the loader.
-        # Offset -> location of the first batch that ends at or above it. Written by reads; cleared on segment deletion.
+        # Maps an offset to the (segment, position) of the first batch that ends at or above that offset. Reads fill the
+        # cache; truncation and segment deletion clear it.
         self.position_cache: dict[int, tuple[LogSegment, int]] = {}
 
     @property

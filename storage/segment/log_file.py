@@ -1,10 +1,11 @@
 """The `.log` file of a segment: consecutive record batches with no file header.
 
-The logical size is kept in memory, because a preallocated file may be longer, and reads never go beyond it. Scans read
-forward in large chunks (windows) to avoid a system call per batch.
+The logical size, the total size of the batches, is kept in memory, because a preallocated file may be longer. Reads
+never go beyond the logical size. Scans read forward in large chunks (windows) to avoid a system call per batch.
 
 A preallocated file reserves space before its first append and uses direct I/O if the file system supports it (see
-`direct_io`). Reads, fsyncs and truncations always use the buffered handle.
+`direct_io`). Reads, fsyncs and truncations always use a second handle without O_DIRECT. Direct writes can be deferred:
+the appends then stay in memory, "unwritten", until another thread writes them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from zlib import crc32
 
 from odradek.protocol.records.batch import (
     CODEC_MASK,
-    CRC_START,
+    CRC_DATA_START,
     HEADER,
     HEADER_SIZE,
     LOG_APPEND_TIME_BIT,
@@ -51,7 +52,10 @@ _LEGACY_CRC_START: Final = 16
 MIN_LEGACY_SIZE: Final = LOG_OVERHEAD + MIN_LEGACY_LENGTH
 
 BatchCallback = Callable[[BatchHeader, memoryview], None]
-"""Receives batches in log order per producer. The bytes are valid only for control batches and only during the call."""
+"""Receives a batch's header and bytes. Each producer's batches arrive in log order.
+
+The callback may read the bytes only for a control batch, and only during the call.
+"""
 
 _NO_BYTES: Final = memoryview(b"")
 
@@ -64,21 +68,21 @@ class Preallocation(NamedTuple):
 
 
 class WriteQueue:
-    """A log's `.log` files that have buffered data, in write order (oldest first)."""
+    """A log's `.log` files that have unwritten appends, in write order (oldest first)."""
 
     __slots__ = ("files", "is_deferred", "written_end_offset")
 
     def __init__(self) -> None:
         self.is_deferred = False  # if false, every append is written synchronously
         self.files: list[LogFile] = []  # usually empty; files add and remove themselves
-        self.written_end_offset = 0  # meaningful only while files is not empty; updated by log.direct_writes
+        self.written_end_offset = 0  # meaningful only while files is not empty; updated by LogDirectWriter
 
 
 class AppendTarget(Protocol):
     """The destination of appended bytes."""
 
     def write_at(self, data: Buffer, position: int) -> None:
-        """Write or buffer all of `data` at `position`, the logical end of the file, or raise."""
+        """Write all of `data` at `position`, the logical end of the file, or raise. The write may be deferred."""
         ...
 
 
@@ -95,11 +99,11 @@ class LogFile:
 
     __slots__ = (
         "_fs",
-        "_is_reserved",
+        "_has_reserved_space",
         "_queue",
-        "cache_handle",
         "direct_appender",
         "file",
+        "open_segment_handle",
         "path",
         "preallocation",
         "size",
@@ -122,8 +126,8 @@ class LogFile:
         self.file: File | None = None  # open while in use
         self.writer: AppendTarget | None = None  # the file for buffered I/O, or self for direct I/O
         self.direct_appender: DirectAppender | None = None  # set while direct I/O is in use
-        self._is_reserved = False  # Whether the file has preallocated space that `trim` must free.
-        self.cache_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
+        self._has_reserved_space = False  # whether `trim` has preallocated space to free
+        self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
     def open(self, *, create: bool = False) -> File:
         """Return the open file, opening it when needed.
@@ -133,8 +137,8 @@ class LogFile:
         """
         if self.file is None:
             self.file = self._fs.open(self.path, create=create)
-            if self.cache_handle is not None:
-                self.cache_handle.on_opened()
+            if self.open_segment_handle is not None:
+                self.open_segment_handle.on_opened()
         return self.file
 
     @property
@@ -144,7 +148,7 @@ class LogFile:
 
     @property
     def written_bytes(self) -> int:
-        """The logical size, excluding buffered appends."""
+        """The logical size, excluding unwritten appends."""
         return self.size if self.direct_appender is None else self.direct_appender.written_bytes
 
     # --- append ---
@@ -157,16 +161,16 @@ class LogFile:
         return position
 
     def open_writer(self) -> AppendTarget:
-        """Choose direct or buffered I/O before the first append after opening. May raise OSError."""
+        """Choose direct or buffered I/O for the following appends and return the writer. May raise OSError."""
         file = self.open()
         self.writer = file
         if self.preallocation is not None:
-            self._is_reserved = True
+            self._has_reserved_space = True
             reserve_bytes, cache_bytes = self.preallocation
-            direct = self._open_direct()
-            if direct is not None:
+            direct_file = self._open_direct()
+            if direct_file is not None:
                 self.direct_appender = DirectAppender(
-                    file, direct, self.size, reserve_bytes=reserve_bytes, cache_bytes=cache_bytes
+                    file, direct_file, self.size, reserve_bytes=reserve_bytes, cache_bytes=cache_bytes
                 )
                 self.writer = self
             else:
@@ -183,13 +187,13 @@ class LogFile:
             return None
 
     def write_at(self, data: Buffer, position: int) -> None:
-        """Append with direct I/O, or buffer the data if writes are deferred."""
+        """Append with direct I/O, or keep the data in memory if writes are deferred."""
         appender, queue = self.direct_appender, self._queue
         assert appender is not None and appender.cache.end == position, (self, position)
         if not queue.is_deferred:
             appender.append(data)
             return
-        appender.buffer_append(data)
+        appender.append_deferred(data)
         self._enqueue()
 
     def _enqueue(self) -> None:
@@ -210,7 +214,7 @@ class LogFile:
         if not appender.has_unwritten:
             if write.should_trim:
                 self._stop_direct_io()
-            elif not appender.is_closing:
+            elif not appender.is_trim_pending:
                 self._dequeue()
 
     def _dequeue(self) -> None:
@@ -226,7 +230,7 @@ class LogFile:
         if preallocation is None:
             self.trim()
         elif self.direct_appender is not None:
-            self.direct_appender.is_closing = False
+            self.direct_appender.is_trim_pending = False
             self.direct_appender.cache.max_bytes = preallocation.cache_bytes
             self.direct_appender.cache.evict(self.direct_appender.written_bytes)
             if not self.direct_appender.has_unwritten:
@@ -237,13 +241,14 @@ class LogFile:
     def trim(self) -> None:
         """Truncate a preallocated file to its logical size and stop direct I/O.
 
-        If data is buffered, the next deferred write does this instead. Blocks on disk I/O and may raise OSError.
+        If there are unwritten appends, the next deferred write does this instead. Blocks on disk I/O and may raise
+        OSError.
         """
         appender = self.direct_appender
         if appender is not None and appender.has_unwritten:
-            appender.is_closing = True
+            appender.is_trim_pending = True
             self._enqueue()
-        elif self._is_reserved:
+        elif self._has_reserved_space:
             self.open().truncate(self.size)
             self._stop_direct_io()
 
@@ -251,7 +256,7 @@ class LogFile:
         if self.direct_appender is not None:
             self.direct_appender.close()
         self.direct_appender = self.writer = None
-        self._is_reserved = False
+        self._has_reserved_space = False
         self._dequeue()
 
     # --- read ---
@@ -305,10 +310,10 @@ class LogFile:
                 if len(window) < MIN_LEGACY_SIZE:
                     return None
                 window += bytes(HEADER_SIZE)  # a legacy message may be shorter than the struct
-            window_pos, limit = 0, len(window) - _OFFSET_FIELDS.size
-            while window_pos <= limit and position + window_pos < end:
-                base_offset, length, magic, delta = unpack(window, window_pos)
-                if (base_offset + delta if magic >= MAGIC_V2 else base_offset) >= offset:
+            window_pos, max_header_pos = 0, len(window) - _OFFSET_FIELDS.size
+            while window_pos <= max_header_pos and position + window_pos < end:
+                base_offset, length, magic, last_offset_delta = unpack(window, window_pos)
+                if (base_offset + last_offset_delta if magic >= MAGIC_V2 else base_offset) >= offset:
                     return position + window_pos
                 if length < MIN_LEGACY_LENGTH:
                     raise CorruptBatch(
@@ -318,14 +323,16 @@ class LogFile:
             position += window_pos
         return None
 
-    def end_of_batches(self, position: int, limit: int) -> tuple[int, int]:
-        """Return the end positions of the first batch and of the last batch that ends by `limit`.
-
-        The second value is `position` if the first batch does not fit.
+    def first_and_last_batch_ends(self, position: int, limit: int) -> tuple[int, int]:
+        """Find where the batch at `position` ends, and where the last batch within `limit` ends.
 
         Args:
             position: Byte position of the first batch.
             limit: Byte position that the last batch must not extend beyond.
+
+        Returns:
+            The two end positions. If the first batch extends beyond `limit`, the first value is still its end, and the
+            second value is `position`.
 
         Raises:
             CorruptBatch: A batch length is invalid.
@@ -352,10 +359,13 @@ class LogFile:
         return first_end, min(window_start, self.size)
 
     def base_offset_at(self, position: int) -> int:
-        """Return the offset field of the batch that starts at `position`.
+        """Read the offset field of a batch.
 
         Args:
-            position: Byte position of a batch.
+            position: Byte position of the batch.
+
+        Returns:
+            The base offset of a v2 batch, or the last offset of a v0 or v1 message.
         """
         offset: int = _INT64.unpack(self.read(position, 8))[0]
         return offset
@@ -375,13 +385,13 @@ class LogFile:
         return parse_header_any_magic(self.read(position, HEADER_SIZE), 0)
 
     def headers(self, position: int = 0) -> Iterator[tuple[int, BatchHeader]]:
-        """Yield (position, header) for each complete batch.
+        """Yield (position, header) for each batch. A last batch whose body is truncated is skipped.
 
         Args:
             position: Byte position of the first batch.
 
         Raises:
-            CorruptBatch: A header is invalid, or the file is shorter than its logical size.
+            CorruptBatch: A header is truncated or invalid, or the file is shorter than its logical size.
         """
         end = self.size
         while position < end:
@@ -401,39 +411,40 @@ class LogFile:
             position += window_pos
 
     def batches(self, position: int = 0, *, window_bytes: int = BATCH_WINDOW_BYTES) -> Iterator[ScannedBatch]:
-        """Yield (position, header, bytes) for each complete batch. Blocks on disk I/O.
+        """Yield (position, header, bytes) for each batch. Blocks on disk I/O.
 
-        The yielded memory views stay valid as long as they are referenced.
+        A last batch whose body is truncated is skipped. The yielded memory views stay valid as long as they are
+        referenced.
 
         Args:
             position: Batch boundary to start from.
             window_bytes: Read size; exceeded for a larger batch.
 
         Raises:
-            CorruptBatch: A batch header is invalid, or the file is shorter than its logical size.
+            CorruptBatch: A header is truncated or invalid, or the file is shorter than its logical size.
         """
         end = self.size
         needed_bytes = window_bytes
         while position < end:
-            read_bytes = min(max(needed_bytes, window_bytes), end - position)
-            window = memoryview(self.read(position, read_bytes))
+            requested_bytes = min(max(needed_bytes, window_bytes), end - position)
+            window = memoryview(self.read(position, requested_bytes))
             needed_bytes = window_bytes
-            window_pos, limit = 0, len(window)
-            while window_pos < limit:
-                if limit - window_pos < HEADER_SIZE and position + limit < end:
+            window_pos, window_end = 0, len(window)
+            while window_pos < window_end:
+                if window_end - window_pos < HEADER_SIZE and position + window_end < end:
                     break
                 header = parse_header_any_magic(window, window_pos)
                 batch_end = window_pos + header.batch_length + LOG_OVERHEAD
-                if batch_end > limit:
+                if batch_end > window_end:
                     if position + batch_end > end:
                         return
                     needed_bytes = batch_end - window_pos
                     break
                 yield position + window_pos, header, window[window_pos:batch_end]
                 window_pos = batch_end
-            if window_pos == 0 and limit < read_bytes:
+            if window_pos == 0 and window_end < requested_bytes:
                 raise CorruptBatch(f"{self.path} is shorter than its expected size of {end} bytes")
-            if window_pos == 0 and needed_bytes <= limit:
+            if window_pos == 0 and needed_bytes <= window_end:
                 return
             position += window_pos
 
@@ -446,7 +457,7 @@ class LogFile:
         appender = self.direct_appender
         if appender is None:
             self.open().truncate(size)
-        elif not appender.try_truncate_buffer(size):
+        elif not appender.try_truncate_unwritten(size):
             self.open().truncate(size)
             appender.rewind(size)
         self.size = size
@@ -454,7 +465,10 @@ class LogFile:
             self._dequeue()
 
     def close(self) -> None:
-        """Close the file and discard buffered data. The descriptor stays open while a region or flush still uses it."""
+        """Close the file and discard unwritten appends.
+
+        The descriptor stays open while a region or flush still uses it.
+        """
         if self.direct_appender is not None:
             self.direct_appender.close()
             self._dequeue()
@@ -466,39 +480,40 @@ class LogFile:
 
     def untrack_if_closed(self) -> None:
         """Remove the segment from the open segment cache unless the `.log` is open."""
-        if self.file is None and self.cache_handle is not None:
-            self.cache_handle.on_closed()
+        if self.file is None and self.open_segment_handle is not None:
+            self.open_segment_handle.on_closed()
 
     @property
     def has_pending_writes(self) -> bool:
         """Whether a deferred write or trim is outstanding."""
         return self.direct_appender is not None and (
-            self.direct_appender.has_unwritten or self.direct_appender.is_closing
+            self.direct_appender.has_unwritten or self.direct_appender.is_trim_pending
         )
 
 
 ScannedBatch = tuple[int, BatchHeader, memoryview]
 
 
-class RecentHeaders:
-    """Reduces a scan to the batches that affect producer state.
+class ProducerBatchFilter:
+    """Keeps each producer's last batch headers during a scan, so that the batches before them need no replay.
 
-    After a producer's first batch, only its most recent data batches matter. A scan appends their unpacked headers to
-    `buffers` directly and calls `emit` for any other batch.
+    The producer state depends only on a producer's first batch, its control batches and its last BATCHES_TO_RETAIN data
+    batches. If a data batch's producer has an entry in `headers_by_producer`, the scan appends the header there, which
+    drops the oldest one. The scan calls `emit` for any other batch of a producer, and `drain_all` at the end.
 
     Args:
-        on_batch: Called with each batch that affects producer state.
+        on_batch: Called with each batch that must be replayed.
     """
 
-    __slots__ = ("_on_batch", "buffers")
+    __slots__ = ("_on_batch", "headers_by_producer")
 
     def __init__(self, on_batch: BatchCallback) -> None:
         self._on_batch = on_batch
         # The key is the producer ID, bitwise inverted for transactional batches.
-        self.buffers: dict[int, deque[tuple[int, ...]]] = {}
+        self.headers_by_producer: dict[int, deque[tuple[int, ...]]] = {}
 
     def emit(self, header: BatchHeader, batch: memoryview) -> None:
-        """Pass a batch to the callback after its producer's buffered headers.
+        """Pass the headers kept for this batch's producer to the callback, and then the batch itself.
 
         Args:
             header: Header of the batch.
@@ -509,15 +524,15 @@ class RecentHeaders:
         self._drain(~key)
         self._on_batch(header, batch)
         if header.producer_id >= 0 and not header.is_control:
-            self.buffers[key] = deque(maxlen=BATCHES_TO_RETAIN)
+            self.headers_by_producer[key] = deque(maxlen=BATCHES_TO_RETAIN)
 
     def drain_all(self) -> None:
-        """Pass all buffered headers to the callback."""
-        for key in tuple(self.buffers):
+        """Pass the headers kept for all producers to the callback."""
+        for key in tuple(self.headers_by_producer):
             self._drain(key)
 
     def _drain(self, key: int) -> None:
-        for fields in self.buffers.pop(key, ()):
+        for fields in self.headers_by_producer.pop(key, ()):
             self._on_batch(header_from_fields(fields), _NO_BYTES)
 
 
@@ -558,5 +573,5 @@ def has_valid_crc(header: BatchHeader, batch: memoryview) -> bool:
         batch: The whole encoded batch, including the header.
     """
     if header.magic == MAGIC_V2:
-        return crc32c(batch[CRC_START:]) == header.crc
+        return crc32c(batch[CRC_DATA_START:]) == header.crc
     return crc32(batch[_LEGACY_CRC_START:]) == header.crc

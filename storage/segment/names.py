@@ -3,8 +3,9 @@
 Segment files are named after the base offset, padded to 20 digits. An extra suffix marks a file that is pending
 deletion (`.deleted`), being written by the log cleaner (`.cleaned`) or being swapped in (`.swap`).
 
-Partition directories are named `<topic>-<partition>` and split at the last dash. Deleted, future and stray logs append
-`.<32 hex digits>` and `-delete`, `-future` or `-stray`.
+Partition directories are named `<topic>-<partition>`, where the topic may itself contain dashes. The directory of a
+deleted, future or stray log is named `<topic>-<partition>.<32 hex digits>` followed by `-delete`, `-future` or
+`-stray`.
 """
 
 from __future__ import annotations
@@ -84,10 +85,13 @@ def segment_file_name(base_offset: int, extension: str, suffix: str = "") -> str
 
 
 def parse_segment_file(name: str) -> SegmentFileName | None:
-    """Parse a segment file name, or return None if it is not one.
+    """Parse the name of a segment file or producer snapshot.
 
     Args:
         name: A file name without its directory.
+
+    Returns:
+        The parts of the name, or None for any other kind of file.
     """
     match = _SEGMENT_FILE.fullmatch(name)
     if match is None or int(match[1]) > MAX_OFFSET:
@@ -96,7 +100,7 @@ def parse_segment_file(name: str) -> SegmentFileName | None:
 
 
 def is_kraft_snapshot(name: str) -> bool:
-    """Return whether a file is a KRaft metadata snapshot, which the log never modifies.
+    """Return whether a file is a KRaft metadata snapshot, which log loading and recovery ignore.
 
     Args:
         name: A file name without its directory.
@@ -142,10 +146,13 @@ def is_valid_topic_name(topic: str) -> bool:
 
 
 def parse_partition_dir(name: str) -> PartitionDirName | None:
-    """Parse a partition directory name, or return None if it is not one.
+    """Parse a partition directory name.
 
     Args:
         name: A directory name without its parent path.
+
+    Returns:
+        The partition and suffix, or None if this is not the name of a partition directory.
     """
     if name.endswith((DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, STRAY_DIR_SUFFIX)):
         match = _SUFFIXED_DIR.fullmatch(name)

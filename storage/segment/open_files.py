@@ -1,8 +1,9 @@
 """A broker-wide limit on the number of segments with open files.
 
 Closing an idle segment is cheap and reopening it takes about ten microseconds, so a broker can host many partitions
-with few descriptors. Eviction is second-chance FIFO: the oldest segment is closed unless it has grown, in which case it
-moves to the back.
+with few descriptors. Segments are queued in the order in which they were opened. When the limit is exceeded, the first
+segment in the queue is evicted: its files are closed. A segment that was appended to since it was queued moves to the
+back instead.
 
 Only the event loop thread evicts. Eviction does not affect other threads, because they either hold a reference that
 keeps the file open or open it themselves by path.
@@ -28,7 +29,7 @@ class OpenSegment(Protocol):
 
     @property
     def has_pending_writes(self) -> bool:
-        """Whether a deferred write or trim is outstanding."""
+        """Whether a direct I/O write is still outstanding, so that the files must stay open."""
         ...
 
     def release_files(self) -> None:
@@ -44,20 +45,20 @@ class OpenSegmentCache:
         is_owner_thread: Returns whether the calling thread owns the logs.
     """
 
-    __slots__ = ("_is_owner_thread", "_sizes", "max_segments")
+    __slots__ = ("_is_owner_thread", "_size_by_segment", "max_segments")
 
     def __init__(self, max_segments: int | None = None, is_owner_thread: Callable[[], bool] = lambda: True) -> None:
         self.max_segments = max_segments
         self._is_owner_thread = is_owner_thread
-        self._sizes: OrderedDict[OpenSegment, int] = OrderedDict()  # size of each segment when last checked
+        self._size_by_segment: OrderedDict[OpenSegment, int] = OrderedDict()  # size of each segment when last checked
 
     def __len__(self) -> int:
-        return len(self._sizes)
+        return len(self._size_by_segment)
 
     def add(self, segment: OpenSegment) -> None:
         """Track a segment that opened a file, evicting others if the limit is exceeded."""
-        self._sizes[segment] = segment.size
-        if self.max_segments is not None and len(self._sizes) > self.max_segments and self._is_owner_thread():
+        self._size_by_segment[segment] = segment.size
+        if self.max_segments is not None and len(self._size_by_segment) > self.max_segments and self._is_owner_thread():
             self._evict(self.max_segments, exclude=segment)
 
     def disable_eviction(self) -> None:
@@ -66,33 +67,33 @@ class OpenSegmentCache:
 
     def remove(self, segment: OpenSegment) -> None:
         """Stop tracking a segment."""
-        self._sizes.pop(segment, None)
+        self._size_by_segment.pop(segment, None)
 
     def _evict(self, max_segments: int, *, exclude: OpenSegment) -> None:
         """Close idle segments until the limit is met, visiting each at most twice."""
-        for _ in range(2 * len(self._sizes)):
-            segment, size = self._sizes.popitem(last=False)
-            if segment is exclude or segment.has_pending_writes or segment.size != size:
-                self._sizes[segment] = segment.size
+        for _ in range(2 * len(self._size_by_segment)):
+            segment, previous_size = self._size_by_segment.popitem(last=False)
+            if segment is exclude or segment.has_pending_writes or segment.size != previous_size:
+                self._size_by_segment[segment] = segment.size
                 continue
             segment.release_files()
-            if len(self._sizes) <= max_segments:
+            if len(self._size_by_segment) <= max_segments:
                 return
 
 
 class OpenSegmentHandle:
     """Reports the opening and closing of one segment's files to the `OpenSegmentCache`."""
 
-    __slots__ = ("_open_files", "_segment")
+    __slots__ = ("_cache", "_segment")
 
     def __init__(self, open_files: OpenSegmentCache, segment: OpenSegment) -> None:
-        self._open_files = open_files
+        self._cache = open_files
         self._segment = segment
 
     def on_opened(self) -> None:
         """Track the segment, even if only one of its indexes is open."""
-        self._open_files.add(self._segment)
+        self._cache.add(self._segment)
 
     def on_closed(self) -> None:
         """Stop tracking the segment."""
-        self._open_files.remove(self._segment)
+        self._cache.remove(self._segment)

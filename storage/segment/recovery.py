@@ -15,7 +15,7 @@ from odradek.storage.segment.segment import LogSegment
 from odradek.storage.stats import LoadProgress
 
 PADDING_PROBE_BYTES = 4096
-"""The number of bytes after the last batch that must be zero for the rest of the file to count as padding."""
+"""`repair_rolled_segment` treats the space after the last batch as padding if it starts with this many zeros."""
 
 logger = logging.getLogger(__name__)
 
@@ -88,9 +88,9 @@ def _is_zero_from(file: File, position: int) -> bool:
 def repair_rolled_segment(segment: LogSegment, next_base_offset: int) -> None:
     """Redo the changes made when a segment rolled, which a machine crash may have lost. Blocks on disk I/O.
 
-    If the segment was fully flushed before it rolled, recovery starts at the next segment. This one may still have
-    untrimmed bytes after its last batch or lack its final time index entry. Both are repaired by scanning from the last
-    offset index entry.
+    A roll trims the `.log` and writes the final time index entry. If all of the segment's records were flushed before
+    the roll, recovery starts at the next segment and would not notice that those two changes were lost. This function
+    scans from the last offset index entry to repeat both.
 
     Args:
         segment: The last segment before those that are recovered.
@@ -100,13 +100,13 @@ def repair_rolled_segment(segment: LogSegment, next_base_offset: int) -> None:
         OffsetOverflow: The segment must be split.
     """
     segment.ensure_indexes_loaded()
-    log = segment.log
-    end, next_offset = segment.last_indexed_position(), segment.base_offset
+    log_file = segment.log
+    valid_bytes, next_offset = segment.last_indexed_position(), segment.base_offset
     with suppress(CorruptBatch):
-        for position, header in log.headers(end):
+        for position, header in log_file.headers(valid_bytes):
             if header.last_offset >= next_base_offset:
                 break
-            end, next_offset = position + header.size_bytes, header.next_offset
+            valid_bytes, next_offset = position + header.size_bytes, header.next_offset
             if header.max_timestamp > segment.largest_timestamp:
                 segment.largest_timestamp = header.max_timestamp
                 segment.offset_of_largest_timestamp = header.last_offset
@@ -114,7 +114,12 @@ def repair_rolled_segment(segment: LogSegment, next_base_offset: int) -> None:
         logger.warning("appending missing time index entry path=%s", segment.time_index.file.path)
         segment.time_index.file.ensure_free_slot()
         segment.write_final_time_entry()
-    trailing_bytes = log.size - end
-    if trailing_bytes and (next_offset == next_base_offset or not any(log.read(end, PADDING_PROBE_BYTES))):
-        logger.warning("trimming unused space path=%s valid_bytes=%d truncated_bytes=%d", log.path, end, trailing_bytes)
-        log.truncate(end)
+    trailing_bytes = log_file.size - valid_bytes
+    if trailing_bytes and (next_offset == next_base_offset or not any(log_file.read(valid_bytes, PADDING_PROBE_BYTES))):
+        logger.warning(
+            "trimming unused space path=%s valid_bytes=%d truncated_bytes=%d",
+            log_file.path,
+            valid_bytes,
+            trailing_bytes,
+        )
+        log_file.truncate(valid_bytes)

@@ -1,8 +1,8 @@
-"""Byte ranges of a segment that pass through the protocol codec without being copied.
+"""Byte ranges of a segment that can be put in a Fetch response without being copied.
 
 A `FileRegion` is sent with sendfile. It pins its file (holds a reference that keeps it open), so the descriptor
 survives a roll, deletion, truncation or close. A `MemoryRegion` holds recent direct I/O appends that are still cached
-in memory. The holder of a region must release it exactly once.
+in memory. The holder of a region must release it.
 """
 
 from __future__ import annotations

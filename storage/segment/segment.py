@@ -55,7 +55,7 @@ logger: Final = logging.getLogger(__name__)
 
 
 # Maximum sealed segments with open files per log. Lagging consumers read only a few old segments at a time.
-MAX_OPEN_SEALED: Final = 4
+MAX_OPEN_SEALED_SEGMENTS: Final = 4
 
 
 class TimeIndexState(Enum):
@@ -166,7 +166,7 @@ class LogSegment:
         self.jitter_ms = jitter_ms  # sampled once so that roll decisions are consistent
         self.file_suffix = ""  # set while the files are being deleted or swapped in
         self.is_active = False
-        self.is_index_full = False  # no space for another batch's entry plus the final entry
+        self.is_index_full = False  # an index cannot take another batch's entry, so the log must roll
         index_bytes = config.segment_index_bytes
         self.log = LogFile(fs, self._path(LOG_SUFFIX), log_size, _preallocation_from_config(config), queue)
         self.offset_index = OffsetIndex(fs, self._path(INDEX_SUFFIX), base_offset, index_bytes)
@@ -175,11 +175,12 @@ class LogSegment:
         self._unloaded_index_sizes: tuple[int, int] | None = None  # file sizes; None once the indexes are loaded
         self.rolling_timestamp = NO_TIMESTAMP  # max timestamp of the first batch; -1 if unknown or absent
         self.largest_timestamp = NO_TIMESTAMP  # valid after ensure_indexes_loaded
-        self.offset_of_largest_timestamp = base_offset  # last offset of the batch that holds it
+        self.offset_of_largest_timestamp = base_offset  # last offset of the batch with largest_timestamp
         self.time_index_state = TimeIndexState.VERIFIED  # also updated by delivery.timestamp_scan
         self.bytes_since_index = 0  # bytes appended after the newest offset index entry
         self.writeback_threshold = LONG_MAX  # The `.log` size at which the next background fsync (writeback) is due.
-        # Bytes below this position are not counted against the page cache limit again. Updated by LogState.
+        # The `.log` position up to which pages have already been added to the PageCacheBudget, or need not be. Updated
+        # by LogState after each fsync.
         self.page_cache_position = 0
 
     def track_open_files(self, open_files: OpenSegmentCache) -> None:
@@ -189,7 +190,9 @@ class LogSegment:
             open_files: The broker-wide limit on segments with open files.
         """
         handle = OpenSegmentHandle(open_files, self)
-        self.log.cache_handle = self.offset_index.file.cache_handle = self.time_index.file.cache_handle = handle
+        self.log.open_segment_handle = self.offset_index.file.open_segment_handle = (
+            self.time_index.file.open_segment_handle
+        ) = handle
 
     # --- lifecycle and index loading ---
 
@@ -219,7 +222,7 @@ class LogSegment:
         self.txn_index.load(txn_index_size)
 
     def has_invalid_index_sizes(self) -> bool:
-        """Return whether the listed file sizes show that an index is missing or corrupt."""
+        """Return whether the sizes given to `set_index_sizes` show that an index is missing or corrupt."""
         if self._unloaded_index_sizes is None:
             return False
         index_size, time_index_size = self._unloaded_index_sizes
@@ -259,7 +262,10 @@ class LogSegment:
         self._unloaded_index_sizes, self.time_index_state = None, TimeIndexState.UNVERIFIED
 
     def _is_time_entry_missing(self, time_index_size: int) -> bool:
-        """Return whether the time index is missing, or is empty although the batches have timestamps (unlike v0)."""
+        """Return whether the time index is missing, or is empty although the first batch has a timestamp.
+
+        An empty time index is normal for v0 messages, which have no timestamps.
+        """
         if time_index_size or not self.log.size:
             return False
         if not self._fs.exists(self.time_index.file.path):
@@ -279,8 +285,8 @@ class LogSegment:
         max_bytes = self._config.segment_index_bytes
         self.offset_index.file.make_writable(max_bytes)
         self.time_index.file.make_writable(max_bytes)
-        self.offset_index.file.release()
-        self.time_index.file.release()
+        self.offset_index.file.close_without_trim()
+        self.time_index.file.close_without_trim()
         self.log.untrack_if_closed()
         self.is_active = True
         self._update_index_full()
@@ -288,7 +294,10 @@ class LogSegment:
         self.start_writeback_window()
 
     def start_writeback_window(self) -> None:
-        """Set the size at which the next background fsync is due, counting from the current size, if enabled."""
+        """Make the next background fsync (writeback) due after another `writeback_window_bytes` are appended.
+
+        None becomes due if that setting is 0 or the log flushes on every append.
+        """
         config = self._config
         window_bytes = config.writeback_window_bytes
         self.writeback_threshold = (
@@ -351,10 +360,10 @@ class LogSegment:
             data: The encoded batches with their final offsets.
             batches: (position in `data`, last offset, max timestamp) of each batch.
         """
-        start, offset_index, time_index = self.log.append(data), self.offset_index, self.time_index
-        entries = compute_index_entries(
+        start_position, offset_index, time_index = self.log.append(data), self.offset_index, self.time_index
+        update = compute_index_entries(
             batches,
-            start,
+            start_position,
             len(data),
             interval_bytes=self.index_interval_bytes,
             bytes_since_index=self.bytes_since_index,
@@ -365,14 +374,14 @@ class LogSegment:
                 time_index.file.max_entries - 1 - time_index.file.count,
             ),
         )
-        offset_index.extend(entries.offsets)
-        time_index.extend(entries.times)
-        self.bytes_since_index = entries.bytes_since_index
+        offset_index.extend(update.offset_entries)
+        time_index.extend(update.time_entries)
+        self.bytes_since_index = update.bytes_since_index
         self.largest_timestamp, self.offset_of_largest_timestamp = (
-            entries.largest_timestamp,
-            entries.offset_of_largest_timestamp,
+            update.largest_timestamp,
+            update.offset_of_largest_timestamp,
         )
-        if not start:
+        if not start_position:
             self.rolling_timestamp = batches[0][2]
         self._update_index_full()
 
@@ -383,7 +392,7 @@ class LogSegment:
         self._update_index_full()
 
     def _update_index_full(self) -> None:
-        self.is_index_full = self.offset_index.file.is_full() or self.time_index.is_full_for_roll()
+        self.is_index_full = self.offset_index.file.is_full() or self.time_index.is_full()
 
     def undo_append(self, size: int, base_offset: int) -> None:
         """Truncate to `size` bytes after a failed write, so that no batch follows a partial one.
@@ -397,7 +406,7 @@ class LogSegment:
         self.time_index.truncate_to(base_offset)
 
     def first_timestamp(self) -> int:
-        """Return the max timestamp of the first batch, -1 when the segment is empty or has none."""
+        """Return the max timestamp of the first batch, or -1 if the segment is empty or the batch has no timestamp."""
         if self.rolling_timestamp < 0 and self.log.size:
             self.rolling_timestamp = self.log.header_at(0).max_timestamp
         return self.rolling_timestamp
@@ -405,8 +414,8 @@ class LogSegment:
     def time_waited_for_roll_ms(self, now_ms: int, incoming_timestamp: int) -> int:
         """Return the age of the segment, for comparison with segment.ms.
 
-        The age is measured between batch timestamps. If the first batch has none, it is the time since the segment was
-        created.
+        The age is `incoming_timestamp` minus the first batch's max timestamp. If the first batch has no timestamp, the
+        age is the time since the segment was created.
 
         Args:
             now_ms: Current time in epoch milliseconds.
@@ -423,7 +432,7 @@ class LogSegment:
     # --- locate ---
 
     @property
-    def is_timestamp_known(self) -> bool:
+    def is_largest_timestamp_known(self) -> bool:
         """Whether `largest_timestamp` is valid without loading the time index."""
         return self._unloaded_index_sizes is None
 
@@ -436,7 +445,7 @@ class LogSegment:
         return self.log.size > 0 and (self._unloaded_index_sizes is not None or self.largest_timestamp >= timestamp)
 
     def view(self) -> SegmentView:
-        """Return an immutable view for reads in other threads. Buffered data is excluded."""
+        """Return an immutable view for reads in other threads. It excludes data that is still only in memory."""
         if self._unloaded_index_sizes is not None:
             index_bytes, time_index_bytes = self._unloaded_index_sizes
             largest_timestamp = None
@@ -471,20 +480,24 @@ class LogSegment:
         return self.log.find_batch(offset, self.offset_index.lookup(offset))
 
     def locate_end(self, position: int, max_bytes: int) -> int:
-        """Return the end of the complete batches from `position` within `max_bytes`, or `position` if none.
+        """Find the batch boundary at which a read of at most `max_bytes` should end.
 
-        Uses a batch boundary from the offset index, and scans only if the range contains no index entry.
+        To avoid reading the `.log`, this uses the last boundary in range that the offset index knows, even if a few
+        more batches would fit. Batch headers are scanned only if the range contains no index entry.
 
         Args:
             position: Byte position of the first batch.
             max_bytes: Maximum total size of the batches.
+
+        Returns:
+            The end position of the read, or `position` if the first batch does not fit.
         """
         limit = position + max_bytes
         if limit >= self.log.size:
             return self.log.size
         self.ensure_indexes_loaded()
         boundary = self.offset_index.boundary_at_or_before(limit)
-        return boundary if boundary > position else self.log.end_of_batches(position, limit)[1]
+        return boundary if boundary > position else self.log.first_and_last_batch_ends(position, limit)[1]
 
     def next_offset(self) -> int:
         """Return the offset after the last batch, scanning from the last index entry. May raise CorruptBatch."""
@@ -605,11 +618,11 @@ class LogSegment:
         """Close the files. The next use reopens them."""
         self.log.close()
         self.offset_index.clear_cached_page()
-        self.offset_index.file.release()
-        self.time_index.file.release()
+        self.offset_index.file.close_without_trim()
+        self.time_index.file.close_without_trim()
         self.txn_index.close()
 
-    def change_file_suffix(self, suffix: str) -> None:
+    def rename_files(self, suffix: str) -> None:
         """Rename all of the segment's files to end in `suffix`.
 
         Args:
@@ -762,7 +775,7 @@ class LogSegments:
         return [segment for segment in self.from_offset(start) if segment.base_offset < end]
 
     def ascending(self) -> Sequence[LogSegment]:
-        """Return the live list of segments, oldest first. Copy it before adding or removing segments."""
+        """Return the internal list of segments, oldest first. It changes when segments are added or removed."""
         return self._segments
 
     def first(self) -> LogSegment:
@@ -779,10 +792,10 @@ class LogSegments:
             return
         self._open_sealed.pop(segment.base_offset, None)
         self._open_sealed[segment.base_offset] = segment
-        if len(self._open_sealed) > MAX_OPEN_SEALED:
-            oldest = self._open_sealed.pop(next(iter(self._open_sealed)))
-            if not oldest.log.has_pending_writes:  # otherwise it is closed after its next use
-                oldest.release_files()
+        if len(self._open_sealed) > MAX_OPEN_SEALED_SEGMENTS:
+            least_recently_used = self._open_sealed.pop(next(iter(self._open_sealed)))
+            if not least_recently_used.log.has_pending_writes:  # closing would discard appends that are only in memory
+                least_recently_used.release_files()
 
     def size_bytes(self) -> int:
         """Return the total size of the `.log` files."""

@@ -142,7 +142,7 @@ class TransactionIndex:
             self.size = retained_bytes
 
     def replace(self, transactions: Iterable[AbortedTxn]) -> bool:
-        """Atomically replace all entries.
+        """Atomically replace all entries by writing a new file and renaming it.
 
         A crash during an in-place rewrite could leave an incomplete index that looks valid.
 
@@ -150,7 +150,7 @@ class TransactionIndex:
             transactions: The new entries in the order of their abort markers.
 
         Returns:
-            True if the file was replaced. The caller must then fsync the directory.
+            False if the file already had these entries. After True, the caller must fsync the directory.
         """
         data = encode_aborted_txns(transactions)
         if self.read_bytes() == data:

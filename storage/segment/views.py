@@ -1,7 +1,8 @@
 """Point-in-time views of segments for reads outside the event loop thread.
 
-Appends and rolls do not affect a view. Deletion, compaction and truncation do. The event loop thread detects these
-afterwards and discards the read's result or error.
+A view stays valid across appends and rolls, but not if its segments are deleted, compacted, moved or truncated. After a
+read, the event loop thread calls `LogView.is_valid`, and discards the read's result or error if the view is no longer
+valid.
 """
 
 from __future__ import annotations
@@ -49,12 +50,15 @@ class LogView:
 
 
 def lookup_position(fs: FileSystem, view: SegmentView, offset: int) -> int:
-    """Read the offset index for a position at or before `offset`. Return 0 if the index is unusable.
+    """Use the offset index to find the position in the `.log` from which to scan for an offset.
 
     Args:
         fs: The file system that holds the log.
         view: Point-in-time view of the segment.
         offset: The offset to look up.
+
+    Returns:
+        The position of the batch that holds `offset` or of an earlier batch; 0 if the index is empty or corrupt.
     """
     if offset <= view.base_offset or not view.index_bytes:
         return 0
@@ -67,7 +71,7 @@ def lookup_position(fs: FileSystem, view: SegmentView, offset: int) -> int:
     except CorruptIndex:
         return 0
     finally:
-        index.file.release()
+        index.file.close_without_trim()
 
 
 @contextmanager
@@ -95,4 +99,4 @@ def open_time_index(fs: FileSystem, view: SegmentView) -> Iterator[TimeIndex | N
             is_usable = False
         yield index if is_usable else None
     finally:
-        index.file.release()
+        index.file.close_without_trim()

@@ -13,7 +13,7 @@ import pytest
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.features import bootstrap_records
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.metadata.loader import verify_and_find_records
+from odradek.broker.metadata.loader import verify_and_check_has_records
 from odradek.broker.metadata.log import MetadataLog, Voter, format_metadata_dir
 from odradek.broker.metadata.snapshot import MetadataRetention, snapshot_deletion_reason
 from odradek.config.views import LogConfig
@@ -60,7 +60,7 @@ class MetadataSimulation:
         plan, end_offset = self.log.plan_flush(), self.log.end_offset
         assert plan is not None
         plan.run()
-        self.log.on_committed(plan, end_offset)
+        self.log.on_flush_completed(plan, end_offset)
         self.committed |= self.written
         builder = MetadataImageBuilder(self.image)
         for offset, record in enumerate(records, base_offset):
@@ -99,7 +99,7 @@ def run_scenario(fs, root: str, simulations: list[MetadataSimulation]) -> None:
 
 def check(root: str, simulations: list[MetadataSimulation], context: str) -> None:
     fs = PosixFileSystem()
-    verify_and_find_records(fs, os.path.join(root, str(TP)))
+    verify_and_check_has_records(fs, os.path.join(root, str(TP)))
     committed = simulations[0].committed if simulations else set()
     written = simulations[0].written if simulations else set()
     reopened = MetadataSimulation(fs, root)

@@ -96,12 +96,12 @@ class Broker:
         """Begin or resume a move, then replace the current log with the future log."""
         self.copy_to_future_log(dir_name)
         self.assigned_dir = dir_name
-        retired = self.manager.retire(TP)
+        retired = self.manager.retire_current_log(TP)
         retired.log_dir.sync()
         try:
-            self.manager.promote(TP, retired)
+            self.manager.promote_future_log(TP, retired)
         except StorageFailure:
-            self.manager.restore(TP, retired)
+            self.manager.restore_retired_log(TP, retired)
             retired.log_dir.sync()
             self.assigned_dir = self.current_dir
             return
@@ -111,7 +111,7 @@ class Broker:
     def copy_to_future_log(self, dir_name: str) -> None:
         future = self.manager.future_logs.get(TP)
         if future is not None and future.log_dir.path != str(self.root / dir_name):
-            self.manager.drop_future(TP)
+            self.manager.drop_future_log(TP)
             future = None
         if future is None:
             future = begin_move(self.manager, TP, str(self.root / dir_name))
@@ -151,10 +151,10 @@ def redirect(broker: Broker) -> None:
 
 def cancel_and_restart(broker: Broker) -> None:
     broker.copy_to_future_log("b")
-    broker.manager.drop_future(TP)
+    broker.manager.drop_future_log(TP)
     broker.append_and_flush(2)
     broker.copy_to_future_log("b")
-    broker.manager.drop_future(TP)
+    broker.manager.drop_future_log(TP)
     broker.purge()
     broker.move("b")
 

@@ -169,7 +169,7 @@ def test_log_recovers_from_crash_during_swap_recovery(tmp_path, steps):
     log = open_log(posix, str(root), clean=True)
     expected = latest_values(log)
     result = run_cleaning(plan_cleaning(log, NOW), posix, FixedClock())
-    swap = log.cleaning.begin_swap(result.groups[1], result.truncation_count)
+    swap = log.cleaning.plan_swap(result.groups[1], result.truncation_count)
     for step in (swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit)[:steps]:
         step()
     for name in os.listdir(log.path):
@@ -203,7 +203,7 @@ def test_log_recovers_from_crash_during_swap_recovery(tmp_path, steps):
 
 @pytest.mark.pure  # the patched constant is inlined in compiled builds
 def test_multi_segment_group_is_installed_atomically(tmp_path, monkeypatch):
-    monkeypatch.setattr("odradek.storage.compaction.output.MAX_LOG_BYTES", 400)
+    monkeypatch.setattr("odradek.storage.compaction.output.MAX_SEGMENT_BYTES", 400)
     root = tmp_path / "root"
     (root / "t-0").mkdir(parents=True)
     fill(str(root))
@@ -221,7 +221,7 @@ def test_multi_segment_group_is_installed_atomically(tmp_path, monkeypatch):
             segment.base_offset for segment in group.sources
         }
         for later in result.groups[1:]:
-            log.cleaning.begin_swap(later, result.truncation_count).abort()
+            log.cleaning.plan_swap(later, result.truncation_count).abort()
         return fs, log, result._replace(groups=(group,))
 
     fs, log, result = begin(None)

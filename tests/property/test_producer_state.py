@@ -113,7 +113,7 @@ def test_first_unstable_offset_is_oldest_ongoing_transaction(steps):
     state = new_state()
     apply_steps(state, steps)
     ongoing_offsets = [
-        entry.current_txn_first_offset for entry in state.producers.values() if entry.has_open_transaction
+        entry.current_txn_first_offset for entry in state.producers.values() if entry.has_ongoing_transaction
     ]
     assert state.first_undecided_offset == min(ongoing_offsets, default=None)
     state.on_high_watermark_updated(state.map_end_offset)

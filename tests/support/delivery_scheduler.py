@@ -22,7 +22,7 @@ class FakeScheduledPartition:
         self.is_lagging = False
         self.keeps_lagging = False  # if set, searches never bring the delivery watermark up to date
         self.has_unmeasured_ranges = False
-        self.has_failed = False
+        self.has_read_error = False
         self.log = self
         self.delivery: FakeScheduledPartition | None = self
         self.fails = False
@@ -87,7 +87,7 @@ class DeliverySchedulerHarness:
         """Run the event loop until all searches have finished."""
         for _ in range(20):
             await asyncio.sleep(0)
-        assert not self.scheduler._searcher._running_count
+        assert not self.scheduler._searcher._worker_count
 
     def call_later(self, delay_ms: float, callback: Callable[[], None]) -> DeliverySchedulerHarness:
         self.pending_timers.append((delay_ms, callback))

@@ -73,7 +73,7 @@ class LogDirMoveHarness:
             executors=self.executors,
             monotonic_ns=self.clock.monotonic_ns,
             config=config,
-            assign=self._assign,
+            assign_directories=self._assign,
         )
 
     async def _assign(self, directories: Mapping[TopicPartition, bytes]) -> None:
@@ -145,4 +145,4 @@ def normalized_dir_names(path: Path) -> list[str]:
 
 def cleaner_pause_count(harness: LogDirMoveHarness, topic: str) -> int:
     """Return the partition's pause count in the log cleaner."""
-    return harness.cleaner._paused[TopicPartition(topic, 0)]
+    return harness.cleaner._pause_counts[TopicPartition(topic, 0)]

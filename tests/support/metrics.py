@@ -59,7 +59,7 @@ class MetricsHarness:
         self.stats = BrokerStats()
         self.stats.deliveries = host.delivery_stats
         self.config = MetricsConfig()
-        self.phase = SimpleNamespace(current="running")
+        self.phase = SimpleNamespace(current_phase="running")
         self.group_stats, self.runtime_stats = GroupCoordinatorMetrics(), CoordinatorRuntimeMetrics()
         self.coordinators: Any = SimpleNamespace(
             image=host.current_image,
@@ -70,8 +70,8 @@ class MetricsHarness:
             ),
             transactions=SimpleNamespace(
                 count_by_state=lambda: {"Ongoing": 3},
-                completing_count=5,
-                retrying_count=2,
+                completing_transaction_count=5,
+                retrying_marker_count=2,
                 timed_out_count=7,
                 count_partitions=lambda: Counter(loading=1, active=49),
                 stats=CoordinatorRuntimeMetrics(),
@@ -114,7 +114,7 @@ class MetricsHarness:
             clock=cast(Any, SimpleNamespace(monotonic_ns=lambda: self.now_ns)),
             started_ns=0,
             retention=cast(Any, SimpleNamespace(last_run_seconds=0.25)),
-            coordinators=lambda: self.coordinators,
+            get_coordinators=lambda: self.coordinators,
         )
         lag = LagMonitor(host.manager, host.executors, host.clock)
         lag.latest = _lag_snapshot()
@@ -155,14 +155,14 @@ def _lag_snapshot() -> LagSnapshot:
     snapshot.group_labels, snapshot.state_labels = [("g",)], [("g", "classic", "Stable")]
     snapshot.member_counts, snapshot.epochs, snapshot.last_commit_seconds = [2], [7], [NOW_MS / 1000]
     snapshot.max_lags, snapshot.max_lag_seconds = [5], [0.5]
-    snapshot.topic_labels, snapshot.topic_committed, snapshot.topic_lags = [("g", "t")], [11], [5]
-    snapshot.partition_labels, snapshot.committed, snapshot.lags, snapshot.lag_seconds = (
+    snapshot.topic_labels, snapshot.topic_offset_sums, snapshot.topic_lag_sums = [("g", "t")], [11], [5]
+    snapshot.partition_labels, snapshot.committed_offsets, snapshot.lags, snapshot.lag_seconds = (
         [("g", "t", "0")],
         [11],
         [5],
         [0.5],
     )
-    snapshot.oldest_labels, snapshot.oldest_timestamp_seconds = [("t", "0")], [NOW_MS / 1000]
+    snapshot.oldest_timestamp_labels, snapshot.oldest_timestamp_seconds = [("t", "0")], [NOW_MS / 1000]
     snapshot.omitted_counts["partitions"] = 3
     return snapshot
 
@@ -206,20 +206,20 @@ class _FakeLogDirMoves:
     """Reports one log directory move in progress."""
 
     failing_count, completed_count, copied_bytes = 1, 5, 900
-    throttle = SimpleNamespace(limit=1000)
+    throttle = SimpleNamespace(max_bytes_per_second=1000)
     move = SimpleNamespace(
         tp=TopicPartition("t", 0),
         source=SimpleNamespace(path="/a"),
         destination=SimpleNamespace(path="/b"),
-        completed_bytes=300,
+        future_log_bytes=300,
         remaining_bytes=100,
-        lag=7,
-        rate=lambda now_ns: now_ns / 2,
+        offset_lag=7,
+        bytes_per_second=lambda now_ns: now_ns / 2,
         remaining_seconds=lambda now_ns: 2.0,
     )
 
     def active_moves(self) -> list[Any]:
         return [self.move]
 
-    def now_ns(self) -> int:
+    def monotonic_ns(self) -> int:
         return 100

@@ -19,7 +19,7 @@ from odradek.broker.metadata.image import (
     MetadataImage,
     PartitionImage,
     TopicImage,
-    iter_partitions,
+    iter_partition_deltas,
 )
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.delivery import DeliveryScheduler
@@ -116,17 +116,17 @@ class RecordingDiskIo:
     def __init__(self) -> None:
         self.requests: list[tuple[str, int, int]] = []  # (operation, partition, offset)
 
-    def flush(self, partition: Partition, below: int) -> None:
+    def request_flush(self, partition: Partition, below: int) -> None:
         self.requests.append(("flush", partition.tp.partition, below))
 
     def schedule_timed_flush(self, partition: Partition) -> None:
         if partition.log.durability.ms_until_flush(NOW_MS) is not None:
             self.requests.append(("timed flush", partition.tp.partition, -1))
 
-    def write(self, partition: Partition) -> None:
+    def start_direct_write(self, partition: Partition) -> None:
         self.requests.append(("write", partition.tp.partition, partition.log.log_end_offset))
 
-    def write_back(self, partition: Partition) -> None:
+    def start_writeback(self, partition: Partition) -> None:
         self.requests.append(("write back", partition.tp.partition, partition.log.log_end_offset))
 
 
@@ -148,7 +148,7 @@ class PartitionHost:
         self.page_cache_evictions: list[tuple[str, int, int]] = []  # (path, position, size)
         self.delivery_stats = DeliveryStats()
         storage_stats = StorageStats()
-        storage_stats.on_batch_released = self.delivery_stats.observe_lateness
+        storage_stats.observe_delivery_lateness = self.delivery_stats.observe_lateness
         self.logs = LogManager(
             self.fs,
             self.clock,
@@ -214,7 +214,7 @@ class PartitionHost:
         topic = TopicImage(name, topic_id_for(name, incarnation), (partition_image,) * partitions)
         self._publish(
             {**self.current_image.topics_by_name, name: topic},
-            MetadataDelta(created_topics=(topic,), created_partitions=tuple(iter_partitions(topic))),
+            MetadataDelta(created_topics=(topic,), created_partitions=tuple(iter_partition_deltas(topic))),
         )
         return self.manager.find((name, 0))  # type: ignore[return-value]
 
@@ -228,7 +228,7 @@ class PartitionHost:
             for name, incarnation in incarnations.items()
         }
         created = tuple(topics.values())
-        partitions = tuple(entry for topic in created for entry in iter_partitions(topic))
+        partitions = tuple(entry for topic in created for entry in iter_partition_deltas(topic))
         self._publish(topics, MetadataDelta(created_topics=created, created_partitions=partitions))
 
     def set_leader(self, name: str, leader: int, epoch: int, isr: tuple[int, ...] = (NODE_ID,)) -> None:
@@ -240,7 +240,7 @@ class PartitionHost:
         topic = TopicImage(name, previous.topic_id, partitions)
         self._publish(
             {**self.current_image.topics_by_name, name: topic},
-            MetadataDelta(changed_partitions=tuple(iter_partitions(topic))),
+            MetadataDelta(changed_partitions=tuple(iter_partition_deltas(topic))),
         )
 
     def configure(self, name: str, config: LogConfig) -> None:
@@ -262,7 +262,7 @@ class PartitionHost:
         topics = dict(self.current_image.topics_by_name)
         deleted = topics.pop(name)
         self._publish(
-            topics, MetadataDelta(deleted_topics=(deleted,), deleted_partitions=tuple(iter_partitions(deleted)))
+            topics, MetadataDelta(deleted_topics=(deleted,), deleted_partitions=tuple(iter_partition_deltas(deleted)))
         )
 
     def _publish(self, topics: Mapping[str, TopicImage], delta: MetadataDelta) -> None:

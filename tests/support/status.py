@@ -74,11 +74,11 @@ def fake_move(host: PartitionHost, **fields: Any) -> Any:
         "tp": TopicPartition("t", 0),
         "source": source,
         "destination": destination,
-        "completed_bytes": 100,
+        "future_log_bytes": 100,
         "remaining_bytes": 300,
         "last_error": "",
         "started_ns": 0,
-        "rate": lambda now_ns: 50.0,
+        "bytes_per_second": lambda now_ns: 50.0,
         "remaining_seconds": lambda now_ns: 6.0,
     }
     return SimpleNamespace(**{**defaults, **fields})
@@ -106,7 +106,7 @@ class StatusHarness:
         )
         self.transaction_partitions: Counter[str] = Counter(active=50)
         self.coordinators: Any = _FakeCoordinators(self)
-        self.phase = SimpleNamespace(current="running")
+        self.phase = SimpleNamespace(current_phase="running")
         self.moves: list[Any] = []
         self.spaces: dict[Any, DiskSpace] = {}
         self.cleaner = CleanerHarness(self.host).cleaner
@@ -128,7 +128,7 @@ class StatusHarness:
             durability=self.host.disk,
             cleaner=self.cleaner,
             log_dir_moves=cast(
-                Any, SimpleNamespace(active_moves=lambda: self.moves, now_ns=lambda: 0, completed_count=2)
+                Any, SimpleNamespace(active_moves=lambda: self.moves, monotonic_ns=lambda: 0, completed_count=2)
             ),
             log_manager=self.host.logs,
             log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces)),
@@ -138,7 +138,7 @@ class StatusHarness:
             fsync_stats=unused,
             config=BrokerConfig(node_id=1),
             retention=cast(Any, self.retention),
-            coordinators=lambda: self.coordinators,
+            get_coordinators=lambda: self.coordinators,
             clock=self.host.clock,
             started_ns=self.host.clock.monotonic_ns() - 90 * SECOND_NS,
         )

@@ -51,15 +51,16 @@ class ClusterAdminApi:
     Args:
         controller: Validates metadata changes and commits them to the metadata log.
         now_ms: Wall clock in milliseconds since the epoch, used for the voter's timestamps.
-        listeners: The bound controller listeners. If empty, DescribeQuorum reports the controller's own voter endpoint.
+        controller_listeners: The listeners whose advertised addresses DescribeQuorum reports. If there are none, it
+            reports the address in `controller.voter`.
     """
 
     def __init__(
-        self, controller: Controller, now_ms: Callable[[], int], listeners: Sequence[ListenerConfig] = ()
+        self, controller: Controller, now_ms: Callable[[], int], controller_listeners: Sequence[ListenerConfig] = ()
     ) -> None:
         self._controller = controller
         self._now_ms = now_ms
-        self._controller_listeners = listeners
+        self._controller_listeners = controller_listeners
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -71,13 +72,13 @@ class ClusterAdminApi:
 
     async def describe_quorum(self, request: DescribeQuorumRequest, context: RequestContext) -> DescribeQuorumResponse:
         """Describe the quorum of the metadata partition."""
-        requested = [
+        requested_partitions = [
             (topic.topic_name, entry.partition_index) for topic in request.topics for entry in topic.partitions
         ]
-        if requested != [(CLUSTER_METADATA, 0)] or len(request.topics) != 1:
+        if requested_partitions != [(CLUSTER_METADATA, 0)] or len(request.topics) != 1:
             return _build_unknown_partition_response(request)
         image, now_ms, local_voter = self._controller.image, self._now_ms(), self._controller.voter
-        voter = ReplicaState(
+        voter_state = ReplicaState(
             replica_id=local_voter.node_id,
             replica_directory_id=local_voter.directory_id,
             log_end_offset=image.end_offset,
@@ -89,7 +90,7 @@ class ClusterAdminApi:
             leader_id=local_voter.node_id,
             leader_epoch=self._controller.epoch,
             high_watermark=image.end_offset,
-            current_voters=[voter],
+            current_voters=[voter_state],
         )
         endpoints = [
             Listener(name=entry.name, host=entry.advertised_host, port=entry.advertised_port)
@@ -142,7 +143,7 @@ def _to_upgrade_type(allow_downgrade: bool) -> UpgradeType:
 
 
 def _build_unknown_partition_response(request: DescribeQuorumRequest) -> DescribeQuorumResponse:
-    unknown = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     return DescribeQuorumResponse(
         error_message=None,
         topics=[
@@ -151,7 +152,7 @@ def _build_unknown_partition_response(request: DescribeQuorumRequest) -> Describ
                 partitions=[
                     ResponsePartitionData(
                         partition_index=partition.partition_index,
-                        error_code=unknown,
+                        error_code=error_code,
                         error_message=f"Only partition 0 of {CLUSTER_METADATA} has a quorum to describe.",
                     )
                     for partition in topic.partitions

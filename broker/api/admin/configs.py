@@ -3,8 +3,8 @@
 DescribeConfigs (key 32), versions 1 to 4:
 
 - v1 adds the config source and synonyms, v3 adds the type and documentation, and v4 is flexible.
-- An empty broker name selects the cluster-wide dynamic defaults. Groups and client metrics subscriptions need not
-  exist, in which case the inherited values are returned.
+- An empty broker name selects the cluster-wide dynamic defaults. For a group or client metrics subscription that does
+  not exist, the response contains the default values instead of an error.
 
 ListConfigResources (key 74), versions 0 to 1:
 
@@ -17,7 +17,7 @@ AlterConfigs (key 33), versions 0 to 2, and IncrementalAlterConfigs (key 44), ve
 - AlterConfigs replaces all overrides of a resource, so omitted keys revert to their inherited values.
 - A change is durable, in effect and visible in DescribeConfigs before the response is sent.
 - Log levels are local to this process. They are not persisted and revert on restart.
-- An unknown operation type gets INVALID_REQUEST for every resource type. Kafka does not do this for topics.
+- An unknown operation type gets INVALID_REQUEST for every resource type. Kafka skips this check for topics.
 
 See Kafka's ConfigHelper, ConfigAdminManager and RuntimeLoggerManager.
 """
@@ -140,7 +140,7 @@ class DescribeConfigsApi:
         if requested_type == TOPIC_RESOURCE:
             return image.topics_by_name
         if requested_type in (BROKER_RESOURCE, BROKER_LOGGER_RESOURCE):
-            return [str(broker.broker_id) for broker in image.active_brokers()]
+            return [str(broker.broker_id) for broker in image.unfenced_brokers()]
         return [name for resource_type, name in image.configs if resource_type == requested_type]
 
     def _describe(
@@ -227,7 +227,7 @@ def _build_config_result(
         if include_synonyms
         else [],
         config_type=entry.type_code,
-        # Empty documentation (as for loggers) is returned even if it was not requested.
+        # Documentation that was not requested is null, but empty documentation (as for loggers) stays "".
         documentation=entry.documentation if include_documentation or not entry.documentation else None,
     )
 
@@ -253,7 +253,7 @@ class AlterConfigsApi:
 
     async def alter_configs(self, request: AlterConfigsRequest, context: RequestContext) -> AlterConfigsResponse:
         """Replace all config overrides of each resource."""
-        entries = [
+        resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
                 tuple(ConfigChange(config.name, config.value) for config in resource.configs),
@@ -262,7 +262,7 @@ class AlterConfigsApi:
             for resource in request.resources
         ]
         responses = []
-        for result in await self._alter(entries, validate_only=request.validate_only):
+        for result in await self._alter(resource_changes, validate_only=request.validate_only):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -276,7 +276,7 @@ class AlterConfigsApi:
         self, request: IncrementalAlterConfigsRequest, context: RequestContext
     ) -> IncrementalAlterConfigsResponse:
         """Alter individual config keys of each resource."""
-        entries = [
+        resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
                 tuple(ConfigChange(config.name, config.value, config.config_operation) for config in resource.configs),
@@ -284,7 +284,7 @@ class AlterConfigsApi:
             for resource in request.resources
         ]
         responses = []
-        for result in await self._alter(entries, validate_only=request.validate_only):
+        for result in await self._alter(resource_changes, validate_only=request.validate_only):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -294,27 +294,38 @@ class AlterConfigsApi:
             )
         return IncrementalAlterConfigsResponse(responses=responses)
 
-    async def _alter(self, entries: Sequence[ResourceChange], *, validate_only: bool) -> list[AlterConfigResult]:
-        """Apply persistent changes through the controller and log levels locally. Results are in request order."""
-        persistent_changes = [entry for entry in entries if not _is_logger_change(entry)]
+    async def _alter(
+        self, resource_changes: Sequence[ResourceChange], *, validate_only: bool
+    ) -> list[AlterConfigResult]:
+        """Apply the changes and return their results in request order.
+
+        Log levels are set directly in this process. The controller persists all other changes.
+        """
+        persistent_changes = [
+            resource_change for resource_change in resource_changes if not _is_logger_change(resource_change)
+        ]
         try:
-            results = iter(await self._controller.alter_configs(persistent_changes, validate_only=validate_only))
+            controller_results = iter(
+                await self._controller.alter_configs(persistent_changes, validate_only=validate_only)
+            )
         except MetadataError as exc:
-            return [AlterConfigResult(entry.resource, exc) for entry in entries]
+            return [AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes]
         return [
-            AlterConfigResult(entry.resource, self._alter_loggers(entry, validate_only=validate_only))
-            if _is_logger_change(entry)
-            else next(results)
-            for entry in entries
+            AlterConfigResult(
+                resource_change.resource, self._alter_loggers(resource_change, validate_only=validate_only)
+            )
+            if _is_logger_change(resource_change)
+            else next(controller_results)
+            for resource_change in resource_changes
         ]
 
-    def _alter_loggers(self, entry: ResourceChange, *, validate_only: bool) -> MetadataError | None:
+    def _alter_loggers(self, resource_change: ResourceChange, *, validate_only: bool) -> MetadataError | None:
         """Apply log level changes atomically. Return the validation error, or None on success."""
         try:
-            self._validate_logger_changes(entry)
+            self._validate_logger_resource(resource_change)
         except MetadataError as exc:
             return exc
-        for change in () if validate_only else entry.changes:
+        for change in () if validate_only else resource_change.changes:
             if change.operation == AlterConfigOpType.SET and change.value is not None:
                 loggers.set_level(change.name, change.value)
             else:
@@ -322,21 +333,24 @@ class AlterConfigsApi:
             logger.warning("log level changed logger=%s level=%s", change.name, loggers.get_levels()[change.name])
         return None
 
-    def _validate_logger_changes(self, entry: ResourceChange) -> None:
-        _, name = entry.resource
+    def _validate_logger_resource(self, resource_change: ResourceChange) -> None:
+        _, name = resource_change.resource
         try:
             node_id = int(name)
         except ValueError:
             raise InvalidRequest(f"Node id must be an integer, but it is: {name}") from None
         if node_id != self._node_id:
             raise InvalidRequest(f"Unexpected node id. Expected {self._node_id}, but received {name}")
-        for change in entry.changes:
+        for change in resource_change.changes:
             _validate_logger_change(change)
 
 
-def _is_logger_change(entry: ResourceChange) -> bool:
-    """Return True for an incremental logger change. The controller rejects non-incremental ones."""
-    return entry.resource[0] == BROKER_LOGGER_RESOURCE and not entry.replaces_all
+def _is_logger_change(resource_change: ResourceChange) -> bool:
+    """Return True if an IncrementalAlterConfigs request is changing log levels.
+
+    AlterConfigs cannot change log levels. Such a request is passed to the controller, which rejects it.
+    """
+    return resource_change.resource[0] == BROKER_LOGGER_RESOURCE and not resource_change.replaces_all
 
 
 def _validate_logger_change(change: ConfigChange) -> None:
@@ -352,7 +366,7 @@ def _validate_logger_change(change: ConfigChange) -> None:
             f"Cannot set the log level of {change.name} to {change.value} as it is not a supported log level. "
             f"Valid log levels are {', '.join(loggers.LEVELS)}"
         )
-    if change.operation == AlterConfigOpType.DELETE and change.name == loggers.ROOT:
+    if change.operation == AlterConfigOpType.DELETE and change.name == loggers.ROOT_LOGGER_NAME:
         raise InvalidRequest("Removing the log level of the root logger is not allowed")
 
 

@@ -6,8 +6,8 @@ DescribeLogDirs (key 35), versions 1 to 5:
   flag is reported at every metadata.version.
 - Every configured directory has a result, even if it is empty. An offline or inaccessible directory reports only
   KAFKA_STORAGE_ERROR. Unknown partitions are ignored.
-- A partition that is being moved is listed twice. The future log reports its lag behind the current log, or -1 if the
-  current log is offline. A current log has a lag of 0.
+- A partition that is being moved is listed twice: its current log with a lag of 0, and its future log (the copy in the
+  destination directory) with its lag behind the current log. That lag is -1 if the current log is offline.
 
 AlterReplicaLogDirs (key 34), versions 1 to 2:
 
@@ -61,7 +61,10 @@ The moves in a batch share their directory fsyncs, and other tasks can run betwe
 """
 
 AlterLogDir = Callable[[TopicPartition, str], Awaitable[None]]
-"""Starts, redirects or cancels a partition's move to a log directory. Raises if the move is rejected."""
+"""Starts moving a partition to the log directory at a path, and raises if the move is rejected.
+
+If a move is in progress, another path changes its destination, and the path of the current directory cancels it.
+"""
 
 UNKNOWN_LAG = -1
 ITEMS_PER_YIELD = 300
@@ -72,11 +75,11 @@ class AlterLogDirsApi:
     """Handles AlterReplicaLogDirs.
 
     Args:
-        alter: Starts, redirects or cancels the move of one partition to the log directory at the given path.
+        alter_log_dir: Starts moving one partition to the log directory at the given path. See `AlterLogDir`.
     """
 
-    def __init__(self, alter: AlterLogDir) -> None:
-        self._alter = alter
+    def __init__(self, alter_log_dir: AlterLogDir) -> None:
+        self._alter_log_dir = alter_log_dir
         self._tasks = TaskOwner("alter log dirs")
 
     def routes(self) -> tuple[Route, ...]:
@@ -93,7 +96,7 @@ class AlterLogDirsApi:
         while batch := list(islice(destinations, MOVE_BATCH_SIZE)):
             results = [AlterReplicaLogDirPartitionResult(partition_index=tp.partition) for tp, _ in batch]
             tasks = [
-                self._tasks.spawn(str(tp), self._alter_partition(tp, path, result, context))
+                self._tasks.spawn(str(tp), self._start_move(tp, path, result, context))
                 for (tp, path), result in zip(batch, results, strict=True)
             ]
             await asyncio.wait(tasks)
@@ -102,11 +105,11 @@ class AlterLogDirsApi:
                 topic.partitions.append(result)
         return AlterReplicaLogDirsResponse(results=list(topics.values()))
 
-    async def _alter_partition(
+    async def _start_move(
         self, tp: TopicPartition, path: str, result: AlterReplicaLogDirPartitionResult, context: RequestContext
     ) -> None:
         try:
-            await self._alter(tp, path)
+            await self._alter_log_dir(tp, path)
         except Exception as failure:
             result.error_code = to_error_code(failure, context)
 
@@ -132,12 +135,12 @@ class DescribeLogDirsApi:
     """Handles DescribeLogDirs.
 
     Args:
-        logs: Provides the log directories and the logs in them.
+        log_manager: Provides the log directories and the logs in them.
         run_io: Runs a blocking call in the I/O executor of the given log directory.
     """
 
-    def __init__(self, logs: LogManager, run_io: RunIo) -> None:
-        self._logs = logs
+    def __init__(self, log_manager: LogManager, run_io: RunIo) -> None:
+        self._log_manager = log_manager
         self._run_io = run_io
 
     def routes(self) -> tuple[Route, ...]:
@@ -149,10 +152,12 @@ class DescribeLogDirsApi:
     ) -> DescribeLogDirsResponse:
         """Describe every log directory and the requested partitions in it."""
         requested = None if request.topics is None else await self._filter_existing(request.topics)
-        spaces = await asyncio.gather(*map(self._get_disk_space, self._logs.dirs), return_exceptions=True)
-        # There is no await between these two steps, so directory states and log lists are consistent.
+        disk_spaces = await asyncio.gather(*map(self._get_disk_space, self._log_manager.dirs), return_exceptions=True)
+        # Do not await between building `results` and `logs_by_dir`. A directory that failed in between would be
+        # reported as healthy but empty.
         results = [
-            self._describe_dir(log_dir, space, context) for log_dir, space in zip(self._logs.dirs, spaces, strict=True)
+            self._describe_dir(log_dir, space, context)
+            for log_dir, space in zip(self._log_manager.dirs, disk_spaces, strict=True)
         ]
         logs_by_dir = self._group_logs_by_dir(requested)
         for result in results:
@@ -163,14 +168,14 @@ class DescribeLogDirsApi:
     async def _filter_existing(self, topics: Iterable[DescribableLogDirTopic]) -> Iterable[TopicPartition]:
         """Return the distinct requested partitions that have a local log.
 
-        Unknown partitions are dropped immediately, so the size of the result does not grow with the request.
+        The result is bounded by the number of local logs, however many partitions the request lists.
         """
-        logs, item_count = self._logs, 0
+        log_manager, item_count = self._log_manager, 0
         existing: dict[TopicPartition, None] = {}
         for topic in topics:
             for partition_index in topic.partitions:
                 tp = TopicPartition(topic.topic, partition_index)
-                if tp in logs.logs or tp in logs.future_logs:
+                if tp in log_manager.logs or tp in log_manager.future_logs:
                     existing[tp] = None
                 item_count += 1
                 if item_count % ITEMS_PER_YIELD == 0:
@@ -183,31 +188,33 @@ class DescribeLogDirsApi:
         return await self._run_io(log_dir.path, log_dir.disk_space)
 
     def _describe_dir(
-        self, log_dir: LogDir, space: DiskSpace | BaseException, context: RequestContext
+        self, log_dir: LogDir, space_or_error: DiskSpace | BaseException, context: RequestContext
     ) -> DescribeLogDirsResult:
         """Build a directory's result without its topics."""
-        result = DescribeLogDirsResult(log_dir=log_dir.path, is_cordoned=log_dir.path in self._logs.cordoned)
+        result = DescribeLogDirsResult(
+            log_dir=log_dir.path, is_cordoned=log_dir.path in self._log_manager.cordoned_paths
+        )
         if log_dir.failure is not None:
-            space = log_dir.failure
-        if isinstance(space, BaseException):
-            result.error_code = to_error_code(space, context)
+            space_or_error = log_dir.failure
+        if isinstance(space_or_error, BaseException):
+            result.error_code = to_error_code(space_or_error, context)
             result.is_cordoned = False
         else:
-            result.total_bytes, result.usable_bytes = (min(size, LONG_MAX) for size in space)
+            result.total_bytes, result.usable_bytes = (min(size, LONG_MAX) for size in space_or_error)
         return result
 
     def _group_logs_by_dir(self, requested: Iterable[TopicPartition] | None) -> Mapping[str, Sequence[_ReplicaLog]]:
         """Return the requested logs (all if None) by log directory path."""
-        logs = self._logs
-        logs_by_dir: dict[str, list[_ReplicaLog]] = {log_dir.path: [] for log_dir in logs.dirs}
-        for tp in logs.logs if requested is None else requested:
-            log, log_dir = logs.logs.get(tp), logs.dir_for_partition(tp)
+        log_manager = self._log_manager
+        logs_by_dir: dict[str, list[_ReplicaLog]] = {log_dir.path: [] for log_dir in log_manager.dirs}
+        for tp in log_manager.logs if requested is None else requested:
+            log, log_dir = log_manager.logs.get(tp), log_manager.dir_for_partition(tp)
             if log is not None and log_dir is not None:
                 logs_by_dir[log_dir.path].append(_ReplicaLog(tp, log, is_future=False))
-        for tp in logs.future_logs if requested is None else requested:
-            future = logs.future_logs.get(tp)
-            if future is not None:
-                logs_by_dir[future.log_dir.path].append(_ReplicaLog(tp, future.log, is_future=True))
+        for tp in log_manager.future_logs if requested is None else requested:
+            future_replica = log_manager.future_logs.get(tp)
+            if future_replica is not None:
+                logs_by_dir[future_replica.log_dir.path].append(_ReplicaLog(tp, future_replica.log, is_future=True))
         return logs_by_dir
 
     async def _describe_topics(self, logs: Sequence[_ReplicaLog]) -> list[DescribeLogDirsTopic]:
@@ -230,5 +237,5 @@ class DescribeLogDirsApi:
         return list(topics.values())
 
     def _compute_offset_lag(self, tp: TopicPartition, future_log: PartitionLog) -> int:
-        current = self._logs.logs.get(tp)
-        return UNKNOWN_LAG if current is None else max(current.log_end_offset - future_log.log_end_offset, 0)
+        current_log = self._log_manager.logs.get(tp)
+        return UNKNOWN_LAG if current_log is None else max(current_log.log_end_offset - future_log.log_end_offset, 0)

@@ -116,7 +116,7 @@ class DeleteRecordsApi:
             context.survives_disconnect = True
             await self._checkpoint_log_start_offsets()
         for partition, result in accepted:
-            if partition.log.is_closed:  # deleted concurrently, or the checkpoint failed in its log directory
+            if partition.log.is_closed:  # the topic was deleted, or the checkpoint write failed
                 result.error_code = to_error_code(LogClosed(str(partition.tp)), context)
             else:
                 result.low_watermark = partition.log.log_start_offset
@@ -128,7 +128,9 @@ class DeleteRecordsApi:
             raise InvalidTopic(f"Cannot delete records of internal topic {topic}.")
         await partition.wait_for_delivery_watermark(deadline)
         partition = self._partitions.get(topic, requested.partition_index)
-        while partition.durability.is_replacing_log:  # wait, or the future log could keep the deleted records
+        # A move to another log directory is about to replace the log with its copy. Delete afterwards, or the copy
+        # could keep the deleted records.
+        while partition.durability.is_replacing_log:
             await partition.durability.wait_for_append_capacity()
             partition = self._partitions.get(topic, requested.partition_index)
         partition.delete_records(requested.offset)
@@ -160,8 +162,8 @@ class ElectLeadersApi:
             TopicPartition(topic.topic, partition_index) for topic in requested for partition_index in topic.partitions
         ]
         try:
-            requested_type = parse_election_type(request.election_type)
-            results = await self._controller.execute(lambda image: plan_elections(image, requested_type, partitions))
+            election_type = parse_election_type(request.election_type)
+            results = await self._controller.execute(lambda image: plan_elections(image, election_type, partitions))
         except MetadataError as exc:
             results = [ElectionResult(tp, exc) for tp in partitions]
             response = ElectLeadersResponse(error_code=to_error_code(exc, context))
@@ -181,9 +183,9 @@ class ElectLeadersApi:
         self, request: ElectLeadersRequest, context: RequestContext
     ) -> ElectLeadersResponse:
         try:
-            requested_type = parse_election_type(request.election_type)
+            election_type = parse_election_type(request.election_type)
             results = await self._controller.execute(
-                lambda image: plan_elections(image, requested_type, list(all_partitions(image)))
+                lambda image: plan_elections(image, election_type, list(all_partitions(image)))
             )
         except MetadataError as exc:
             return ElectLeadersResponse(error_code=to_error_code(exc, context))
@@ -231,7 +233,7 @@ class ReassignmentsApi:
         """Start or cancel partition reassignments."""
         if not request.topics:
             return AlterPartitionReassignmentsResponse(error_message="")
-        targets = [
+        reassignments = [
             Reassignment(
                 topic.name, requested.partition_index, None if requested.replicas is None else tuple(requested.replicas)
             )
@@ -245,7 +247,7 @@ class ReassignmentsApi:
         try:
             results = iter(
                 await self._controller.alter_partition_reassignments(
-                    targets, allow_replication_factor_change=allow_replication_factor_change
+                    reassignments, allow_replication_factor_change=allow_replication_factor_change
                 )
             )
         except MetadataError as exc:

@@ -98,10 +98,10 @@ class ClientQuotasApi:
             )
             for entry in request.entries
         ]
-        unknown_hosts = await _find_unresolvable_hosts(alteration.entity for alteration in alterations)
+        unresolvable_hosts = await _find_unresolvable_hosts(alteration.entity for alteration in alterations)
         try:
             results = await self._controller.execute(
-                lambda image: plan_alter_quotas(image, alterations, unknown_hosts),
+                lambda image: plan_alter_quotas(image, alterations, unresolvable_hosts),
                 validate_only=request.validate_only,
             )
         except MetadataError as exc:
@@ -125,7 +125,7 @@ def _build_response_entry(result: QuotaResult, context: RequestContext) -> Respo
 
 
 async def _find_unresolvable_hosts(entities: Iterable[QuotaEntity]) -> set[str]:
-    """Return the IP entity names that are neither IP addresses nor resolvable host names."""
+    """Return the names of the `ip` quota entities that are neither IP addresses nor resolvable host names."""
     names = {name for entity in entities for entity_type, name in entity if entity_type == IP and name}
     return {name for name in names if not _is_ip_address(name) and not await _is_resolvable(name)}
 

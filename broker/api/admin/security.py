@@ -5,7 +5,8 @@ DescribeAcls (key 29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3:
 - v1 adds pattern types, v2 is flexible, and v3 adds the user resource type.
 - Without `authorizer.class.name`, every request fails with SECURITY_DISABLED. With it, ACLs are stored and listed but
   not yet enforced, and the broker logs a warning at startup.
-- An unknown enum value, including 0, is an invalid request. Kafka closes the connection or fails instead.
+- An unknown enum value (such as resource type 0) gets INVALID_REQUEST in CreateAcls and DeleteAcls, and matches nothing
+  in DescribeAcls. Kafka closes the connection or fails the request instead.
 
 DescribeUserScramCredentials (key 50) and AlterUserScramCredentials (51), version 0:
 
@@ -152,7 +153,7 @@ class AclsApi:
     Args:
         controller: Validates metadata changes and commits them to the metadata log.
         image: Returns the current metadata image.
-        new_id: Generates the 16-byte UUID of a new ACL.
+        new_acl_id: Generates the 16-byte UUID of a new ACL.
         has_authorizer: Whether authorizer.class.name is set. If False, every request gets SECURITY_DISABLED.
     """
 
@@ -160,13 +161,13 @@ class AclsApi:
         self,
         controller: Controller,
         image: Callable[[], MetadataImage],
-        new_id: Callable[[], bytes],
+        new_acl_id: Callable[[], bytes],
         *,
         has_authorizer: bool,
     ) -> None:
         self._controller = controller
         self._image = image
-        self._new_id = new_id
+        self._new_acl_id = new_acl_id
         self._has_authorizer = has_authorizer
 
     def routes(self) -> tuple[Route, ...]:
@@ -180,8 +181,8 @@ class AclsApi:
     async def describe_acls(self, request: DescribeAclsRequest, context: RequestContext) -> DescribeAclsResponse:
         """Return the ACLs that match the filter, grouped by resource."""
         if not self._has_authorizer:
-            disabled = SecurityDisabled("No Authorizer is configured on the broker")
-            return DescribeAclsResponse(error_code=to_error_code(disabled, context), error_message=str(disabled))
+            error = SecurityDisabled("No Authorizer is configured on the broker")
+            return DescribeAclsResponse(error_code=to_error_code(error, context), error_message=str(error))
         acl_filter = AclFilter(
             request.resource_type_filter,
             request.resource_name_filter,
@@ -193,10 +194,10 @@ class AclsApi:
         )
         resources: dict[tuple[int, str, int], DescribeAclsResource] = {}
         for acl in find_acls(self._image(), acl_filter):
-            resource_type, name, pattern = acl[:3]
+            resource_type, name, pattern_type = acl[:3]
             resource = resources.setdefault(
-                (resource_type, name, pattern),
-                DescribeAclsResource(resource_type=resource_type, resource_name=name, pattern_type=pattern),
+                (resource_type, name, pattern_type),
+                DescribeAclsResource(resource_type=resource_type, resource_name=name, pattern_type=pattern_type),
             )
             resource.acls.append(
                 AclDescription(
@@ -222,13 +223,13 @@ class AclsApi:
             )
             for creation in request.creations
         ]
-        results: list[MetadataError | None]
+        errors: list[MetadataError | None]
         try:
-            self._ensure_authorizer()
-            results = await self._controller.execute(lambda image: plan_create_acls(image, acls, self._new_id))
+            self._require_authorizer()
+            errors = await self._controller.execute(lambda image: plan_create_acls(image, acls, self._new_acl_id))
         except MetadataError as exc:
-            results = [exc] * len(acls)
-        return CreateAclsResponse(results=[_build_creation_result(error, context) for error in results])
+            errors = [exc] * len(acls)
+        return CreateAclsResponse(results=[_build_creation_result(error, context) for error in errors])
 
     async def delete_acls(self, request: DeleteAclsRequest, context: RequestContext) -> DeleteAclsResponse:
         """Delete the ACLs that match the filters."""
@@ -245,13 +246,13 @@ class AclsApi:
             for acl_filter in request.filters
         ]
         try:
-            self._ensure_authorizer()
+            self._require_authorizer()
             results = await self._controller.execute(lambda image: plan_delete_acls(image, filters))
         except MetadataError as exc:
             results = [AclDeleteResult(error=exc)] * len(filters)
         return DeleteAclsResponse(filter_results=[_build_filter_result(result, context) for result in results])
 
-    def _ensure_authorizer(self) -> None:
+    def _require_authorizer(self) -> None:
         if not self._has_authorizer:
             raise SecurityDisabled("No Authorizer is configured.")
 

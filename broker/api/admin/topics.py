@@ -1,12 +1,12 @@
 """Handlers for creating and deleting topics and adding partitions.
 
-- CreateTopics (key 19), versions 2 to 7: v4 accepts -1 for defaults. v5 is flexible and returns the partition count,
-  replication factor and effective configs. v7 returns the topic id.
+- CreateTopics (key 19), versions 2 to 7: v4 accepts -1 to select the default partition count or replication factor. v5
+  is flexible and returns the partition count, replication factor and effective configs. v7 returns the topic id.
 - DeleteTopics (key 20), versions 1 to 6: v4 is flexible, v5 adds an error message and v6 deletion by id.
 - CreatePartitions (key 37), versions 0 to 3: v2 is flexible.
 
 From CreateTopics v6, DeleteTopics v5 and CreatePartitions v3 on, operations that exceed the controller mutation quota
-are rejected. Earlier versions are only throttled.
+are rejected. In earlier versions the operations succeed, and the client is throttled afterwards.
 
 Each topic succeeds or fails independently. A change is durable and visible in Metadata before the response is sent, so
 `timeout_ms` is ignored.
@@ -42,15 +42,15 @@ from odradek.protocol.messages.create_topics import (
 )
 from odradek.protocol.messages.delete_topics import DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse
 
-FIRST_DELETE_VERSION_WITH_IDS = 6
+FIRST_DELETE_VERSION_WITH_TOPIC_IDS = 6
 FIRST_VERSION_WITH_DELETION_DISABLED_ERROR = 3
 
-FIRST_STRICT_CREATE_VERSION = 6
-FIRST_STRICT_DELETE_VERSION = 5
-FIRST_STRICT_CREATE_PARTITIONS_VERSION = 3
-"""From the FIRST_STRICT_* versions on, a request over the mutation quota gets THROTTLING_QUOTA_EXCEEDED."""
+FIRST_CREATE_VERSION_WITH_STRICT_QUOTA = 6
+FIRST_DELETE_VERSION_WITH_STRICT_QUOTA = 5
+FIRST_CREATE_PARTITIONS_VERSION_WITH_STRICT_QUOTA = 3
+"""With a strict quota, a request that exceeds the controller mutation quota gets THROTTLING_QUOTA_EXCEEDED."""
 
-DescribeTopic = Callable[[Mapping[str, str]], Iterable[ConfigEntry]]
+DescribeTopicConfig = Callable[[Mapping[str, str]], Iterable[ConfigEntry]]
 """Returns a topic's full effective config, given its overrides."""
 
 
@@ -59,12 +59,12 @@ class TopicsApi:
 
     Args:
         controller: Validates metadata changes and commits them to the metadata log.
-        describe_topic: Returns a topic's effective config, given its overrides. CreateTopics responses include it.
+        describe_config: Returns a topic's effective config, given its overrides. CreateTopics responses include it.
     """
 
-    def __init__(self, controller: Controller, describe_topic: DescribeTopic) -> None:
+    def __init__(self, controller: Controller, describe_config: DescribeTopicConfig) -> None:
         self._controller = controller
-        self._describe_topic = describe_topic
+        self._describe_config = describe_config
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -80,7 +80,7 @@ class TopicsApi:
             results = await self._controller.create_topics(
                 [_to_new_topic(topic) for topic in request.topics],
                 validate_only=request.validate_only,
-                charge_quota=_get_mutation_recorder(context, FIRST_STRICT_CREATE_VERSION),
+                charge_quota=_create_quota_callback(context, FIRST_CREATE_VERSION_WITH_STRICT_QUOTA),
             )
         except MetadataError as exc:
             names = dict.fromkeys(topic.name for topic in request.topics)
@@ -89,13 +89,13 @@ class TopicsApi:
 
     async def delete_topics(self, request: DeleteTopicsRequest, context: RequestContext) -> DeleteTopicsResponse:
         """Delete topics by name or, from v6 on, by id."""
-        if context.api_version >= FIRST_DELETE_VERSION_WITH_IDS:
-            entries = [TopicToDelete(topic.name, topic.topic_id) for topic in request.topics]
+        if context.api_version >= FIRST_DELETE_VERSION_WITH_TOPIC_IDS:
+            topics_to_delete = [TopicToDelete(topic.name, topic.topic_id) for topic in request.topics]
         else:
-            entries = [TopicToDelete(name) for name in request.topic_names]
+            topics_to_delete = [TopicToDelete(name) for name in request.topic_names]
         try:
             results = await self._controller.delete_topics(
-                entries, charge_quota=_get_mutation_recorder(context, FIRST_STRICT_DELETE_VERSION)
+                topics_to_delete, charge_quota=_create_quota_callback(context, FIRST_DELETE_VERSION_WITH_STRICT_QUOTA)
             )
         except MetadataError as exc:
             code, message = _to_code_and_message(exc, context)
@@ -109,7 +109,7 @@ class TopicsApi:
                     DeletableTopicResult(
                         name=entry.name, topic_id=entry.topic_id, error_code=code, error_message=message
                     )
-                    for entry in entries
+                    for entry in topics_to_delete
                 ]
             )
         responses = []
@@ -138,7 +138,7 @@ class TopicsApi:
             results = await self._controller.create_partitions(
                 requested,
                 validate_only=request.validate_only,
-                charge_quota=_get_mutation_recorder(context, FIRST_STRICT_CREATE_PARTITIONS_VERSION),
+                charge_quota=_create_quota_callback(context, FIRST_CREATE_PARTITIONS_VERSION_WITH_STRICT_QUOTA),
             )
             errors = {result.name: result.error for result in results}
         except MetadataError as exc:
@@ -169,13 +169,13 @@ class TopicsApi:
                     config_source=entry.source,
                     is_sensitive=entry.is_sensitive,
                 )
-                for entry in sorted(self._describe_topic(result.configs or {}))
+                for entry in sorted(self._describe_config(result.configs or {}))
             ],
         )
 
 
-def _get_mutation_recorder(context: RequestContext, strict_since_version: int) -> ChargeMutationQuota:
-    """Return the callback that records partition mutations against the client's quota."""
+def _create_quota_callback(context: RequestContext, strict_since_version: int) -> ChargeMutationQuota:
+    """Return a callback that charges created or deleted partitions to the client's controller mutation quota."""
     if context.meter is None:
         return unlimited_quota
     quota = context.meter.new_mutation_quota(strict=context.api_version >= strict_since_version)

@@ -124,7 +124,7 @@ class FetchApi:
         reader = _FetchReader(self, request, context, fetch_context.partitions)
         try:
             reader.read_all()
-            if not reader.is_satisfied() and request.max_wait_ms > 0 and not self._is_stopping:
+            if not reader.can_respond() and request.max_wait_ms > 0 and not self._is_stopping:
                 await self._wait_for_min_bytes(reader, fetch_context, request.max_wait_ms)
             if fetch_context.is_stale():
                 reader.release()
@@ -136,8 +136,8 @@ class FetchApi:
             reader.release()
             raise
 
-    async def _wait_for_min_bytes(self, reader: _FetchReader, fetch_context: FetchContext, wait_ms: int) -> None:
-        waiter = AwaitableOperation(self._purgatory, self._loop, wait_ms)
+    async def _wait_for_min_bytes(self, reader: _FetchReader, fetch_context: FetchContext, max_wait_ms: int) -> None:
+        waiter = AwaitableOperation(self._purgatory, self._loop, max_wait_ms)
         partitions = [partition for partition in reader.partitions.values() if partition is not None]
         for partition in partitions:
             partition.waiters.add(waiter)
@@ -146,7 +146,7 @@ class FetchApi:
                 if fetch_context.is_stale() or self._is_stopping:
                     return
                 reader.reread(waiter.take_changes())
-                if reader.is_satisfied():
+                if reader.can_respond():
                     return
             reader.advance_delivery_watermarks()  # a batch may be due although its timer has not fired yet
             reader.reread(waiter.take_changes())
@@ -158,10 +158,14 @@ class FetchApi:
     def _build_metered_response(
         self, meter: RequestMeter, reader: _FetchReader, fetch_context: FetchContext, context: RequestContext
     ) -> FetchResponse:
-        """Build the response. If the client is throttled, return an empty one and do not update its session."""
+        """Build the response for a client that has a quota.
+
+        If the client is throttled, the response is empty. The session's cached offsets then stay as they are, so that
+        the next response still reports the changes.
+        """
 
         def compute_response_size() -> int:
-            """Return the response size excluding the header, as Kafka counts it."""
+            """Return the size that Kafka charges to the quota: the size prefix and the body, without the header."""
             response = self._build_response(reader, fetch_context, context, update_state=False)
             return SIZE_PREFIX_BYTES + sum(map(len, encode(response, context.api_version)))
 
@@ -173,7 +177,10 @@ class FetchApi:
     def _build_response(
         self, reader: _FetchReader, fetch_context: FetchContext, context: RequestContext, *, update_state: bool = True
     ) -> FetchResponse:
-        """Build the response from the read results. Has no side effects if `update_state` is False."""
+        """Build the response from the read results.
+
+        If `update_state` is True, also create or update the fetch session and update the partition statistics.
+        """
         session = fetch_context.session
         is_incremental = session is not None
         if fetch_context.should_create_session and update_state:
@@ -187,8 +194,8 @@ class FetchApi:
                 partition.stats.fetch_requests += 1
                 partition.stats.bytes_out += len(data.records or b"")
             if session is not None:
-                must_respond = fetch_context.partitions[key].must_respond(data, update_state)
-                if is_incremental and not must_respond:
+                must_include_partition = fetch_context.partitions[key].must_include_in_response(data, update_state)
+                if is_incremental and not must_include_partition:
                     continue
                 if data.records:
                     keys_with_records.append(key)
@@ -199,21 +206,25 @@ class FetchApi:
         if session is not None and update_state:
             session.move_to_end(keys_with_records)
         response = FetchResponse(session_id=session.id if session is not None else 0, responses=topics)
-        if reader.leader_ids and context.api_version >= FIRST_VERSION_WITH_NODE_ENDPOINTS:
-            response.node_endpoints = self._leader_hints.build_node_endpoints(reader.leader_ids, NodeEndpoint, context)
+        if reader.hinted_leader_ids and context.api_version >= FIRST_VERSION_WITH_NODE_ENDPOINTS:
+            response.node_endpoints = self._leader_hints.build_node_endpoints(
+                reader.hinted_leader_ids, NodeEndpoint, context
+            )
         return response
 
     # --- per-partition helpers ---
 
     def get_partition(self, requested: CachedPartition) -> Partition:
-        """Resolve a requested partition by topic name or id, or raise the matching partition error."""
-        name_or_id, index = requested.key
+        """Look up a requested partition by topic name or id. Raise an exception if it is unknown or unavailable."""
+        name_or_id, partition_index = requested.key
         if isinstance(name_or_id, str):
-            return self._partitions.find((name_or_id, index)) or self._partitions.get(name_or_id, index)
+            return self._partitions.find((name_or_id, partition_index)) or self._partitions.get(
+                name_or_id, partition_index
+            )
         topic = self._image().topics_by_id.get(name_or_id)
         if topic is None:
             raise UnknownTopicId
-        partition = self._partitions.get(topic.name, index)
+        partition = self._partitions.get(topic.name, partition_index)
         if partition.topic_id != name_or_id:
             raise InconsistentTopicIdRequested
         return partition
@@ -229,7 +240,7 @@ class FetchApi:
         if code is ErrorCode.KAFKA_STORAGE_ERROR and context.api_version < FIRST_VERSION_WITH_STORAGE_ERROR:
             code = ErrorCode.NOT_LEADER_OR_FOLLOWER
         data = PartitionData(
-            partition_index=requested.index,
+            partition_index=requested.partition_index,
             error_code=code,
             high_watermark=-1,
             last_stable_offset=-1,
@@ -282,9 +293,9 @@ class _FetchReader:
         "_min_bytes",
         "_must_respond_now",
         "_regions",
-        "_requested",
+        "_requested_partitions",
         "_scan_budget",
-        "leader_ids",
+        "hinted_leader_ids",
         "partitions",
         "results",
     )
@@ -294,7 +305,7 @@ class _FetchReader:
         api: FetchApi,
         request: FetchRequest,
         context: RequestContext,
-        requested: dict[FetchPartitionKey, CachedPartition],
+        requested_partitions: dict[FetchPartitionKey, CachedPartition],
     ) -> None:
         max_bytes = min(request.max_bytes, api.max_bytes)
         if context.meter is not None:
@@ -302,24 +313,24 @@ class _FetchReader:
         self._api = api
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._context = context
-        self._requested = requested
+        self._requested_partitions = requested_partitions
         self._isolation_level = request.isolation_level
         self._max_bytes = max_bytes
         self._bytes_read = 0
         self._min_bytes = min(request.min_bytes, max_bytes)
-        self._must_respond_now = not requested  # also set by an error or a diverging epoch
-        self._regions: dict[FetchPartitionKey, Region] = {}  # released here only if the response is not sent
+        self._must_respond_now = not requested_partitions  # also set by an error or a diverging epoch
+        self._regions: dict[FetchPartitionKey, Region] = {}  # once the response is queued, the connection releases them
         self.results: dict[FetchPartitionKey, PartitionData] = {}
         self.partitions: dict[FetchPartitionKey, Partition | None] = {}
-        self.leader_ids: set[int] = set()
+        self.hinted_leader_ids: set[int] = set()
 
-    def is_satisfied(self) -> bool:
+    def can_respond(self) -> bool:
         """Return True if the response can be sent without waiting."""
         return self._must_respond_now or self._bytes_read >= self._min_bytes
 
     def read_all(self) -> None:
         """Read every partition, in order."""
-        for key, requested in self._requested.items():
+        for key, requested in self._requested_partitions.items():
             self.results[key] = self._read(key, requested)
 
     def reread(self, changed: set[Partition]) -> None:
@@ -327,7 +338,7 @@ class _FetchReader:
         for key, partition in self.partitions.items():
             if partition in changed:
                 self._release_region(key)
-                self.results[key] = self._read(key, self._requested[key])
+                self.results[key] = self._read(key, self._requested_partitions[key])
 
     def advance_delivery_watermarks(self) -> None:
         """Make the batches that have become due visible, and wake the fetches that wait on their partitions."""
@@ -348,14 +359,14 @@ class _FetchReader:
             self.partitions.setdefault(key, None)
             data = self._api.handle_partition_error(requested, partition, failure, self._context)
             if data.current_leader.leader_id >= 0:
-                self.leader_ids.add(data.current_leader.leader_id)
+                self.hinted_leader_ids.add(data.current_leader.leader_id)
             return data
 
     def _read_log(self, key: FetchPartitionKey, requested: CachedPartition, partition: Partition) -> PartitionData:
         partition.ensure_leader(requested.leader_epoch)
         log = partition.log
         data = PartitionData(
-            partition_index=requested.index,
+            partition_index=requested.partition_index,
             high_watermark=log.high_watermark,
             last_stable_offset=log.last_stable_offset,
             log_start_offset=log.log_start_offset,

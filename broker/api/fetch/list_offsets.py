@@ -1,15 +1,16 @@
 """Handlers for ListOffsets (key 2, versions 1 to 11) and OffsetForLeaderEpoch (key 23, versions 2 to 4).
 
 - ListOffsets v2 adds the isolation level and v4 leader epochs. v6 is flexible. v7 adds MAX_TIMESTAMP, v8
-  EARLIEST_LOCAL, v9 LATEST_TIERED, v10 a timeout and v11 EARLIEST_PENDING_UPLOAD. Without tiered storage,
-  EARLIEST_LOCAL is the log start offset and the two tiered lookups find nothing.
-- Timestamp and MAX_TIMESTAMP lookups return only offsets below the limit for the isolation level. If nothing matches,
-  the result is offset -1 with no error.
-- On a topic with delivery.mode=scheduled, records are hidden until their timestamp. LATEST then returns the first
-  hidden offset (the delivery watermark), but timestamp lookups can return later offsets. Finding the watermark may
-  require a log scan. If that times out, only that partition gets REQUEST_TIMED_OUT.
-- Only each segment's largest timestamp is held in memory. If that is not enough to answer a lookup, the segment files
-  are searched in the log directory's I/O executor, one partition at a time.
+  EARLIEST_LOCAL, v9 LATEST_TIERED, v10 a timeout and v11 EARLIEST_PENDING_UPLOAD.
+- This broker has no tiered storage. EARLIEST_LOCAL is therefore the log start offset, and LATEST_TIERED and
+  EARLIEST_PENDING_UPLOAD find nothing.
+- A consumer's timestamp and MAX_TIMESTAMP lookups return only offsets below the high watermark, or below the last
+  stable offset with read_committed. If nothing matches, the result is offset -1 with no error.
+- On a topic with delivery.mode=scheduled, records are hidden from consumers until their timestamp. LATEST then returns
+  the first hidden offset (the delivery watermark), but timestamp lookups can return later offsets. Finding the delivery
+  watermark may require a log scan. A partition whose scan times out gets REQUEST_TIMED_OUT.
+- Only each segment's largest timestamp is held in memory. If a lookup needs more, the segment files are searched in the
+  log directory's I/O executor, one partition at a time.
 
 See KIP-320, KIP-734, KIP-1005, KIP-1023, KafkaApis.handleListOffsetRequest and UnifiedLog.fetchOffsetByTimestamp.
 """
@@ -51,7 +52,7 @@ EARLIEST_LOCAL = -4
 LATEST_TIERED = -5
 EARLIEST_PENDING_UPLOAD = -6
 
-MIN_VERSION_BY_TIMESTAMP = {
+MIN_VERSION_BY_SPECIAL_TIMESTAMP = {
     LATEST: 1,
     EARLIEST: 1,
     MAX_TIMESTAMP: 7,
@@ -62,16 +63,16 @@ MIN_VERSION_BY_TIMESTAMP = {
 """The request version that introduced each special timestamp."""
 
 DEFAULT_TIMEOUT_MS = 30_000
-"""Kafka's default timeout for remote lookups. Used when the request has none, as is always the case before v10."""
+"""Timeout for a request that specifies none (always before v10). Equals Kafka's default for remote log lookups."""
 
 CONSUMER_REPLICA_ID = -1
 """Requests with any other replica id (followers and debugging tools) can see up to the log end offset."""
 
 MAX_SEARCH_ATTEMPTS = 4
-"""Limit on the attempts of one timestamp search.
+"""Maximum number of times that one timestamp search is run.
 
-A search is repeated if the log is compacted, truncated or moved to another log directory while it runs. One segment
-replacement by the log cleaner can invalidate two attempts.
+A search is repeated if the log is compacted, truncated or moved to another log directory during the search. The log
+cleaner replaces a segment in several steps, so a single replacement can cause two retries.
 """
 
 OffsetLookupResult = tuple[int, int, int]
@@ -114,13 +115,16 @@ class ListOffsetsApi:
                 )
                 if occurrences[topic.name, entry.partition_index] > 1:
                     partition_response.error_code = ErrorCode.INVALID_REQUEST
-                elif entry.timestamp < 0 and MIN_VERSION_BY_TIMESTAMP.get(entry.timestamp, 99) > context.api_version:
+                elif (
+                    entry.timestamp < 0
+                    and MIN_VERSION_BY_SPECIAL_TIMESTAMP.get(entry.timestamp, 99) > context.api_version
+                ):
                     partition_response.error_code = ErrorCode.UNSUPPORTED_VERSION
                 else:
                     try:
-                        lookup = await self._find_offset(topic.name, entry, request, deadline)
+                        result = await self._find_offset(topic.name, entry, request, deadline)
                         partition_response.timestamp, partition_response.offset, partition_response.leader_epoch = (
-                            lookup
+                            result
                         )
                     except Exception as failure:
                         partition_response.error_code = self._handle_error(failure, context)
@@ -136,26 +140,26 @@ class ListOffsetsApi:
         Partition and storage errors propagate to the caller.
 
         Raises:
-            LogClosed: Every attempt was invalidated.
+            LogClosed: The log changed during every attempt.
         """
         if entry.timestamp == LATEST:
             await self._partitions.get(topic, entry.partition_index).wait_for_delivery_watermark(deadline)
         for _ in range(MAX_SEARCH_ATTEMPTS):
             partition = self._partitions.get(topic, entry.partition_index)
             partition.ensure_leader(entry.current_leader_epoch)
-            lookup = _lookup_or_plan_search(partition, entry.timestamp, request)
-            if not isinstance(lookup, TimestampSearch):
-                return lookup
-            log, outcome = partition.log, None
+            result_or_search = _lookup_or_plan_search(partition, entry.timestamp, request)
+            if not isinstance(result_or_search, TimestampSearch):
+                return result_or_search
+            log, search_result = partition.log, None
             try:
-                outcome = await self._executors.run_io(os.path.dirname(log.path), lookup.run)
+                search_result = await self._executors.run_io(os.path.dirname(log.path), result_or_search.run)
             except LogClosed:
                 continue  # a segment file was renamed during the search
             except StorageError:
-                if log.is_search_valid(lookup):
+                if log.is_search_valid(result_or_search):
                     raise
-            if log.is_search_valid(lookup) and partition.is_leader:
-                return outcome or NOT_FOUND
+            if log.is_search_valid(result_or_search) and partition.is_leader:
+                return search_result or NOT_FOUND
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
 
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:

@@ -4,7 +4,7 @@ Sessions are held in memory and are independent of connections. After a restart,
 and send a full fetch.
 
 The cache is limited by max.incremental.fetch.session.cache.slots. When it is full, a new session evicts one that has
-been idle for two minutes or has fewer partitions. If there is none, the fetch is sessionless.
+been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ NO_SESSION_ID: Final = 0
 INITIAL_EPOCH: Final = 0
 FINAL_EPOCH: Final = -1
 MAX_EPOCH: Final = 2**31 - 1
-EVICTABLE_AFTER_MS: Final = 120_000
+EVICTABLE_AFTER_IDLE_MS: Final = 120_000
 
 FetchPartitionKey = tuple[TopicKey, int]
 """(topic, partition index). The topic is a name, or an id from v13 on."""
@@ -36,17 +36,17 @@ class CachedPartition:
         "fetch_offset",
         "had_error",
         "high_watermark",
-        "index",
         "key",
         "last_fetched_epoch",
         "leader_epoch",
         "log_start_offset",
         "max_bytes",
+        "partition_index",
     )
 
     def __init__(self, key: FetchPartitionKey, params: FastFetchPartition) -> None:
         self.key = key
-        self.index, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
+        self.partition_index, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
         self.high_watermark = -1
         self.log_start_offset = -1
         self.had_error = False
@@ -55,15 +55,19 @@ class CachedPartition:
         """Update the fetch parameters from an incremental request."""
         _, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
 
-    def must_respond(self, data: PartitionData, update_cache: bool) -> bool:
+    def must_include_in_response(self, data: PartitionData, update_cache: bool) -> bool:
         """Return True if an incremental response must include this partition.
 
-        A partition with an error is always included, and once more after the error clears. If `update_cache` is set,
-        `data` is recorded as the state last returned.
+        A partition is included if it has records, an error or changed offsets. It is also included in the first
+        response after an error clears.
+
+        Args:
+            data: The partition's read result.
+            update_cache: Whether to store the offsets and error state of `data`, for comparison with the next result.
         """
-        failed = bool(data.error_code)
-        must_respond = (
-            failed
+        has_error = bool(data.error_code)
+        must_include = (
+            has_error
             or self.had_error
             or bool(data.records)
             or data.high_watermark != self.high_watermark
@@ -72,10 +76,10 @@ class CachedPartition:
             or data.diverging_epoch.epoch >= 0
         )
         if update_cache:
-            self.had_error = failed
+            self.had_error = has_error
             self.high_watermark = data.high_watermark
             self.log_start_offset = data.log_start_offset
-        return must_respond
+        return must_include
 
 
 class FetchSession:
@@ -129,10 +133,10 @@ class FetchContext(NamedTuple):
     session: FetchSession | None
     should_create_session: bool
     epoch: int = INITIAL_EPOCH
-    """The session's epoch after this request."""
+    """The epoch that the session expects in the client's next request."""
 
     def is_stale(self) -> bool:
-        """Return True if another request advanced the session while this one was delayed."""
+        """Return True if the session received a newer request while this request was delayed."""
         return self.session is not None and self.session.epoch != self.epoch
 
 
@@ -149,14 +153,14 @@ class FetchSessionCache:
     """The broker's fetch sessions.
 
     Args:
-        slots: Maximum number of sessions.
-        random_id: Generates candidate session ids.
+        max_sessions: Maximum number of sessions.
+        new_session_id: Returns a random session id. It is called again if the id is 0 or already in use.
         now_ms: Clock in milliseconds, used for idle eviction.
     """
 
-    def __init__(self, slots: int, random_id: Callable[[], int], now_ms: Callable[[], float]) -> None:
-        self._slots = slots
-        self._random_id = random_id
+    def __init__(self, max_sessions: int, new_session_id: Callable[[], int], now_ms: Callable[[], float]) -> None:
+        self._max_sessions = max_sessions
+        self._new_session_id = new_session_id
         self._now_ms = now_ms
         self._sessions: dict[int, FetchSession] = {}  # least recently used first
         self.evicted_count = 0
@@ -172,7 +176,8 @@ class FetchSessionCache:
     def new_context(self, request: FetchRequest, version: int) -> FetchContext:
         """Create a request's fetch context, updating or closing its session.
 
-        An error in the context is a top-level error, after which the client sends a full fetch.
+        If the context's `error` is set, the caller must return it as the response's top-level error. The client then
+        retries with a full fetch.
         """
         uses_topic_ids = version >= FIRST_VERSION_WITH_TOPIC_IDS
         epoch = request.session_epoch
@@ -188,14 +193,14 @@ class FetchSessionCache:
         if session.uses_topic_ids != uses_topic_ids:
             return _build_error_context(ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR)
         session.update(topics, extract_forgotten_partitions(request, uses_topic_ids))
-        self.advance(session)
+        self.advance_epoch(session)
         if not session.partitions:
             del self._sessions[session.id]
             return FetchContext(ErrorCode.NONE, {}, None, False)
         return FetchContext(ErrorCode.NONE, session.partitions, session, False, session.epoch)
 
     def find(self, session_id: int, epoch: int, version: int) -> FetchSession | None:
-        """Return an incremental request's session, or None if the request must get a session error."""
+        """Return a request's session, or None if the id, the epoch or the use of topic ids does not match."""
         session = self._sessions.get(session_id)
         if (
             session is None
@@ -205,7 +210,7 @@ class FetchSessionCache:
             return None
         return session
 
-    def advance(self, session: FetchSession) -> None:
+    def advance_epoch(self, session: FetchSession) -> None:
         """Increment the session's epoch and mark it as most recently used."""
         session.increment_epoch()
         session.last_used_ms = self._now_ms()
@@ -213,22 +218,22 @@ class FetchSessionCache:
 
     def create(self, partitions: dict[FetchPartitionKey, CachedPartition], version: int) -> FetchSession | None:
         """Create a session for a full fetch. Return None if the cache is full and nothing can be evicted."""
-        if len(self._sessions) >= self._slots and not self._try_evict(len(partitions)):
+        if len(self._sessions) >= self._max_sessions and not self._try_evict(len(partitions)):
             return None
-        session_id = self._random_id()
+        session_id = self._new_session_id()
         while session_id == NO_SESSION_ID or session_id in self._sessions:
-            session_id = self._random_id()
+            session_id = self._new_session_id()
         session = FetchSession(session_id, version >= FIRST_VERSION_WITH_TOPIC_IDS, partitions, self._now_ms())
         self._sessions[session_id] = session
         return session
 
-    def _try_evict(self, new_session_size: int) -> bool:
+    def _try_evict(self, new_partition_count: int) -> bool:
         if not self._sessions:
             return False
         candidate = next(iter(self._sessions.values()))
-        if self._now_ms() - candidate.last_used_ms <= EVICTABLE_AFTER_MS:
+        if self._now_ms() - candidate.last_used_ms <= EVICTABLE_AFTER_IDLE_MS:
             candidate = min(self._sessions.values(), key=lambda session: len(session.partitions))
-            if len(candidate.partitions) >= new_session_size:
+            if len(candidate.partitions) >= new_partition_count:
                 return False
         del self._sessions[candidate.id]
         self.evicted_count += 1

@@ -4,7 +4,8 @@
 - DescribeGroups (key 15), versions 0 to 6: v3 adds authorized operations and v4 static members. An unknown or
   non-classic group is an error in v6 and is reported as Dead in earlier versions. Member metadata is returned only
   while the group is stable, but the last assignment is always returned.
-- DeleteGroups (key 42), versions 0 to 2: duplicate group ids get one result. Deleting a group also deletes its offsets.
+- DeleteGroups (key 42), versions 0 to 2: a repeated group id is listed once in the response. Deleting a group also
+  deletes its offsets.
 
 See KIP-518, KIP-848, KIP-1043 and Kafka's KafkaApis, GroupMetadataManager.describeGroups and listGroups.
 """
@@ -84,11 +85,11 @@ class GroupAdminApi:
             group = self._coordinator.get_group(group_id)
             if not isinstance(group, ClassicGroup):
                 raise GroupIdNotFound(group_id, f"Group {group_id} is not a classic group.")
-        except GroupIdNotFound as missing:
+        except GroupIdNotFound as not_found:
             is_error = version >= FIRST_DESCRIBE_VERSION_WITH_GROUP_ID_NOT_FOUND
             return DescribedGroup(
-                error_code=lookup_error_code(missing) if is_error else ErrorCode.NONE,
-                error_message=str(missing) if is_error else None,
+                error_code=lookup_error_code(not_found) if is_error else ErrorCode.NONE,
+                error_message=str(not_found) if is_error else None,
                 group_id=group_id,
                 group_state=ClassicGroupState.DEAD.value,
             )

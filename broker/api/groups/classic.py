@@ -74,7 +74,7 @@ class ClassicGroupApi:
             request.protocol_name,
         ):
             return SyncGroupResponse(error_code=ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
-        sync = SyncRequest(
+        sync_request = SyncRequest(
             group_id=request.group_id,
             generation_id=request.generation_id,
             member_id=request.member_id,
@@ -84,7 +84,7 @@ class ClassicGroupApi:
             assignments={entry.member_id: entry.assignment for entry in request.assignments},
         )
         try:
-            result = await self._coordinator.sync(sync)
+            result = await self._coordinator.sync(sync_request)
         except CoordinatorError as exc:
             return SyncGroupResponse(error_code=lookup_error_code(exc))
         return SyncGroupResponse(
@@ -108,11 +108,11 @@ class ClassicGroupApi:
         """Remove one or more members from a group."""
         is_batched = context.api_version >= FIRST_BATCHED_LEAVE_VERSION
         if is_batched:
-            leaving = [LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members]
+            leaving_members = [LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members]
         else:
-            leaving = [LeavingMember(request.member_id)]
+            leaving_members = [LeavingMember(request.member_id)]
         try:
-            results = await self._coordinator.leave(request.group_id, leaving)
+            results = await self._coordinator.leave(request.group_id, leaving_members)
         except CoordinatorError as exc:
             return LeaveGroupResponse(error_code=lookup_error_code(exc))
         if not is_batched:

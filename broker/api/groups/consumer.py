@@ -4,8 +4,9 @@
   supplies it and may subscribe by regular expression.
 - ConsumerGroupDescribe (key 69), versions 0 to 1: v1 adds the member type.
 
-Both return UNSUPPORTED_VERSION while `group.version` is 0, and the heartbeat also does if the protocol is disabled.
-Unlike in Kafka, a joining member creates the offsets topic if it is missing.
+Both APIs return UNSUPPORTED_VERSION while the `group.version` feature is 0. ConsumerGroupHeartbeat also returns it if
+`group.coordinator.rebalance.protocols` does not include `consumer`. Unlike in Kafka, a joining member creates the
+offsets topic if it is missing.
 
 See Kafka's KafkaApis and GroupCoordinatorService.
 """
@@ -50,7 +51,7 @@ from odradek.protocol.messages.consumer_group_heartbeat import (
 
 FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID = 1
 
-CLASSIC_MEMBER, CONSUMER_MEMBER = 0, 1
+CLASSIC_MEMBER_TYPE, CONSUMER_MEMBER_TYPE = 0, 1
 
 _UNSET_TIMEOUT_MS = -1
 
@@ -68,7 +69,7 @@ class ConsumerGroupApi:
         self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, image: Callable[[], MetadataImage]
     ) -> None:
         self._coordinator = coordinator
-        self._assignors = config.consumer.assignors
+        self._assignor_names = config.consumer.assignors
         self._is_protocol_enabled = "consumer" in config.rebalance_protocols
         self._image = image
 
@@ -85,14 +86,14 @@ class ConsumerGroupApi:
         self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
     ) -> ConsumerGroupHeartbeatResponse:
         """Process a member's heartbeat and return its epoch and any new assignment."""
-        if not self._is_protocol_enabled or not self._is_feature_enabled():
+        if not self._is_protocol_enabled or not self._is_group_version_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
         heartbeat_request = _to_heartbeat_request(request, context)
         try:
             validate_heartbeat(
                 heartbeat_request,
-                self._assignors,
+                self._assignor_names,
                 requires_member_id=context.api_version >= FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID,
             )
             result = await self._coordinator.consumer_group_heartbeat(heartbeat_request)
@@ -114,7 +115,7 @@ class ConsumerGroupApi:
             ),
         )
 
-    def _is_feature_enabled(self) -> bool:
+    def _is_group_version_enabled(self) -> bool:
         return self._image().features.get(GROUP_VERSION, 0) >= 1
 
     # -- describe ---------------------------------------------------------------------------------------------------
@@ -131,7 +132,7 @@ class ConsumerGroupApi:
         return ConsumerGroupDescribeResponse(groups=groups)
 
     def _describe(self, group_id: str) -> DescribedGroup:
-        if not self._is_feature_enabled():
+        if not self._is_group_version_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return DescribedGroup(group_id=group_id, error_code=code, error_message=code.text)
         if not group_id:
@@ -144,7 +145,7 @@ class ConsumerGroupApi:
         except CoordinatorError as exc:
             code = lookup_error_code(exc)
             return DescribedGroup(group_id=group_id, error_code=code, error_message=str(exc) or code.text)
-        assignor, _ = next(iter(group.assignor_counts.most_common(1)), (self._assignors[0], 0))
+        assignor, _ = next(iter(group.assignor_counts.most_common(1)), (self._assignor_names[0], 0))
         return DescribedGroup(
             group_id=group_id,
             group_state=group.state.value,
@@ -168,7 +169,7 @@ class ConsumerGroupApi:
             target_assignment=self._describe_assignment(
                 group.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT)
             ),
-            member_type=CONSUMER_MEMBER if member.classic is None else CLASSIC_MEMBER,
+            member_type=CONSUMER_MEMBER_TYPE if member.classic_info is None else CLASSIC_MEMBER_TYPE,
         )
 
     def _describe_assignment(self, assignment: MemberAssignment) -> Assignment:
@@ -196,7 +197,7 @@ def _to_heartbeat_request(request: ConsumerGroupHeartbeatRequest, context: Reque
         topic_names=None if names is None else frozenset(names),
         topic_regex=request.subscribed_topic_regex,
         server_assignor=request.server_assignor,
-        owned=_to_owned_partitions(request.topic_partitions),
+        owned_partitions=_to_owned_partitions(request.topic_partitions),
         client_id=context.client_id,
         client_host=f"/{context.client_host}",
     )

@@ -1,10 +1,10 @@
 """Handler for FindCoordinator (key 10), versions 0 to 6.
 
-v1 adds key types and an error message, and v3 is flexible. v4 adds batching with per-key errors. v6 adds share keys,
-which this broker rejects with INVALID_REQUEST.
+v1 adds key types and an error message, and v3 is flexible. v4 adds batching with per-key errors. v6 adds the key type
+for share groups, which this broker rejects with INVALID_REQUEST.
 
-This broker is the only node, so it is always the coordinator. Unlike Kafka, it creates the coordinator's internal topic
-before responding, so the first request gets COORDINATOR_NOT_AVAILABLE only if creation fails.
+This broker is the only node, so it is always the coordinator. If the coordinator's internal topic is missing, the
+broker creates it before responding. Kafka instead returns COORDINATOR_NOT_AVAILABLE and relies on the client to retry.
 
 See KafkaApis.handleFindCoordinatorRequest.
 """
@@ -85,7 +85,7 @@ class FindCoordinatorApi:
         self, key: str, key_type: int, error: ErrorCode, message: str, context: RequestContext
     ) -> Coordinator:
         if error is ErrorCode.NONE and not self._coordinators[key_type].is_coordinator_for(key):
-            error = ErrorCode.COORDINATOR_NOT_AVAILABLE  # the key's partition has no leader
+            error = ErrorCode.COORDINATOR_NOT_AVAILABLE  # the key's internal topic partition has no leader
             message = error.text
         if error is not ErrorCode.NONE:
             return Coordinator(key=key, node_id=-1, host="", port=-1, error_code=error, error_message=message)

@@ -8,22 +8,24 @@ OffsetCommit (key 8), versions 2 to 10:
 
 OffsetFetch (key 9), versions 1 to 10:
 
-- v1 has only per-partition errors. v2 adds null for all topics and a top-level error, v5 leader epochs, v7
+- v1 has only per-partition errors. v2 adds topics=null (meaning all topics) and a top-level error, v5 leader epochs, v7
   require_stable, v8 batching with per-group errors, v9 the member id and epoch, and v10 topic ids.
-- Every commit stores the topic id, so no version returns a deleted topic's offsets for a recreated topic. Kafka ensures
-  this only in v10.
-- Unlike in Kafka, repeated all-topics entries for the same group get one result.
+- Every commit stores the topic id. If a topic is deleted and recreated, a request that names the topic therefore never
+  gets the old topic's offsets. Kafka checks the topic id only in v10.
+- Unlike in Kafka, if a request lists a group several times with topics=null, the response lists the group once.
 
 TxnOffsetCommit (key 28), versions 0 to 5:
 
 - v2 adds leader epochs. v3 is flexible and adds the member and generation (KIP-447). v4 adds TRANSACTION_ABORTABLE. In
-  v5 the broker adds the group's offsets partition to the transaction (KIP-890).
-- Before v2, a loading coordinator returns COORDINATOR_NOT_AVAILABLE, which old producers can handle.
+  v5 the broker adds the group's __consumer_offsets partition to the transaction (KIP-890).
+- Before v2, COORDINATOR_LOAD_IN_PROGRESS is replaced by COORDINATOR_NOT_AVAILABLE, because old producers retry only the
+  latter.
 - Offsets are validated as in OffsetCommit and take effect when the transaction commits.
 
 OffsetDelete (key 47), version 0:
 
-- Deleting an offset that was never committed succeeds. Topics without partitions are omitted from the response.
+- Deleting an offset that was never committed succeeds. If the request lists a topic with no partitions, the response
+  omits that topic.
 
 See KIP-496, KIP-709, KIP-848 and Kafka's KafkaApis and OffsetMetadataManager.
 """
@@ -102,7 +104,10 @@ FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION = 5
 
 
 class _GroupFetchResult(NamedTuple):
-    """One group's OffsetFetch result: a group error, or topics with per-topic errors for unknown ids."""
+    """One group's OffsetFetch result.
+
+    If `error` is set, `topics` is empty. Otherwise, each topic is paired with NONE or UNKNOWN_TOPIC_ID.
+    """
 
     error: ErrorCode
     topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
@@ -159,10 +164,15 @@ class GroupOffsetsApi:
         entries: list[OffsetCommitEntry],
         pending_responses: list[OffsetCommitResponsePartition],
     ) -> OffsetCommitResponseTopic:
+        """Build a topic's response, and append each known partition to `entries` and `pending_responses`."""
         image = self._image()
-        by_id = version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
-        topic = image.topics_by_id.get(requested.topic_id) if by_id else image.topics_by_name.get(requested.name)
-        not_found_code = ErrorCode.UNKNOWN_TOPIC_ID if by_id and topic is None else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        uses_topic_ids = version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
+        topic = (
+            image.topics_by_id.get(requested.topic_id) if uses_topic_ids else image.topics_by_name.get(requested.name)
+        )
+        not_found_code = (
+            ErrorCode.UNKNOWN_TOPIC_ID if uses_topic_ids and topic is None else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        )
         partition_count = 0 if topic is None else len(topic.partitions)
         partition_responses: list[OffsetCommitResponsePartition] = []
         for partition in requested.partitions:
@@ -205,16 +215,19 @@ class GroupOffsetsApi:
         """Return the committed offsets of the requested groups."""
         version = context.api_version
         if version < FIRST_BATCHED_FETCH_VERSION:
-            fetched = await self._fetch_by_name(_Requester(request.group_id), request.topics, request.require_stable)
+            fetched = await self._fetch_by_topic_name(
+                _Requester(request.group_id), request.topics, request.require_stable
+            )
             return _build_single_group_response(request, fetched, version)
         groups = []
-        fully_fetched_groups: set[str] = set()
+        groups_with_all_topics_fetched: set[str] = set()
         for group in request.groups:
             if group.topics is None:
-                # Deduplicate, or a small request could produce a response that exhausts memory.
-                if group.group_id in fully_fetched_groups:
+                # Skip repeats. Otherwise a small request could ask for all of a group's offsets so often that the
+                # response exhausts memory.
+                if group.group_id in groups_with_all_topics_fetched:
                     continue
-                fully_fetched_groups.add(group.group_id)
+                groups_with_all_topics_fetched.add(group.group_id)
             groups.append(await self._fetch_group(group, request.require_stable, version))
         return OffsetFetchResponse(groups=groups)
 
@@ -223,9 +236,9 @@ class GroupOffsetsApi:
     ) -> OffsetFetchResponseGroup:
         requester = _Requester(requested.group_id, requested.member_id, requested.member_epoch)
         if version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
-            fetched = await self._fetch_by_id(requester, requested.topics, require_stable)
+            fetched = await self._fetch_by_topic_id(requester, requested.topics, require_stable)
         else:
-            fetched = await self._fetch_by_name(requester, requested.topics, require_stable)
+            fetched = await self._fetch_by_topic_name(requester, requested.topics, require_stable)
         return OffsetFetchResponseGroup(
             group_id=requested.group_id,
             error_code=fetched.error,
@@ -235,49 +248,49 @@ class GroupOffsetsApi:
                     topic_id=topic.topic_id,
                     partitions=[
                         OffsetFetchResponsePartitions(
-                            partition_index=offset.partition,
-                            committed_offset=offset.offset,
-                            committed_leader_epoch=offset.leader_epoch,
-                            metadata=offset.metadata,
-                            error_code=_get_partition_error(offset, error),
+                            partition_index=partition_result.partition,
+                            committed_offset=partition_result.offset,
+                            committed_leader_epoch=partition_result.leader_epoch,
+                            metadata=partition_result.metadata,
+                            error_code=_get_partition_error(partition_result, error),
                         )
-                        for offset in topic.partitions
+                        for partition_result in topic.partitions
                     ],
                 )
                 for topic, error in fetched.topics
             ],
         )
 
-    async def _fetch_by_name(
+    async def _fetch_by_topic_name(
         self, requester: _Requester, topics: Sequence[RequestedTopic] | None, require_stable: bool
     ) -> _GroupFetchResult:
-        requested = None
+        queries = None
         if topics is not None:
             existing_topics = self._image().topics_by_name
-            requested = [
+            queries = [
                 OffsetFetchTopicQuery(t.name, _get_topic_id(existing_topics.get(t.name)), t.partition_indexes)
                 for t in topics
             ]
         try:
-            fetched = await self._fetch(requester, requested, require_stable)
+            fetched = await self._fetch(requester, queries, require_stable)
         except CoordinatorError as exc:
             return _GroupFetchResult(lookup_error_code(exc), [])
         return _GroupFetchResult(ErrorCode.NONE, [(topic, ErrorCode.NONE) for topic in fetched])
 
-    async def _fetch_by_id(
+    async def _fetch_by_topic_id(
         self, requester: _Requester, topics: Sequence[OffsetFetchRequestTopics] | None, require_stable: bool
     ) -> _GroupFetchResult:
         if topics is None:
-            all_offsets = await self._fetch_by_name(requester, None, require_stable)
+            all_offsets = await self._fetch_by_topic_name(requester, None, require_stable)
             return all_offsets._replace(topics=self._resolve_topic_ids(all_offsets.topics))
         existing_topics = self._image().topics_by_id
-        requested = [
+        queries = [
             OffsetFetchTopicQuery(topic.name, topic.topic_id, request_topic.partition_indexes)
             for request_topic in topics
             if (topic := existing_topics.get(request_topic.topic_id)) is not None
         ]
         try:
-            fetched = iter(await self._fetch(requester, requested, require_stable))
+            fetched = iter(await self._fetch(requester, queries, require_stable))
         except CoordinatorError as exc:
             return _GroupFetchResult(lookup_error_code(exc), [])
         return _GroupFetchResult(
@@ -315,7 +328,7 @@ class GroupOffsetsApi:
 
 
 def _to_offset_entry(
-    topic: TopicImage, committed: OffsetCommitRequestPartition | TxnOffsetCommitRequestPartition
+    topic: TopicImage, request_partition: OffsetCommitRequestPartition | TxnOffsetCommitRequestPartition
 ) -> OffsetCommitEntry:
     """Convert a partition of an OffsetCommit or TxnOffsetCommit request for the coordinator."""
     return _new_tuple(
@@ -323,10 +336,10 @@ def _to_offset_entry(
         (
             topic.name,
             topic.topic_id,
-            committed.partition_index,
-            committed.committed_offset,
-            committed.committed_leader_epoch,
-            committed.committed_metadata or "",
+            request_partition.partition_index,
+            request_partition.committed_offset,
+            request_partition.committed_leader_epoch,
+            request_partition.committed_metadata or "",
         ),
     )
 
@@ -340,8 +353,8 @@ def _build_unknown_topic_result(requested: OffsetFetchRequestTopics) -> tuple[Of
     return OffsetFetchTopicResult(requested.name, requested.topic_id, partitions), ErrorCode.UNKNOWN_TOPIC_ID
 
 
-def _get_partition_error(offset: OffsetFetchPartitionResult, topic_error: ErrorCode) -> ErrorCode:
-    return ErrorCode.UNSTABLE_OFFSET_COMMIT if offset.is_unstable else topic_error
+def _get_partition_error(partition_result: OffsetFetchPartitionResult, topic_error: ErrorCode) -> ErrorCode:
+    return ErrorCode.UNSTABLE_OFFSET_COMMIT if partition_result.is_unstable else topic_error
 
 
 def _build_single_group_response(
@@ -373,13 +386,13 @@ def _build_single_group_response(
                 name=topic.topic,
                 partitions=[
                     OffsetFetchResponsePartition(
-                        partition_index=offset.partition,
-                        committed_offset=offset.offset,
-                        committed_leader_epoch=offset.leader_epoch,
-                        metadata=offset.metadata,
-                        error_code=_get_partition_error(offset, error),
+                        partition_index=partition_result.partition,
+                        committed_offset=partition_result.offset,
+                        committed_leader_epoch=partition_result.leader_epoch,
+                        metadata=partition_result.metadata,
+                        error_code=_get_partition_error(partition_result, error),
                     )
-                    for offset in topic.partitions
+                    for partition_result in topic.partitions
                 ],
             )
             for topic, error in fetched.topics
@@ -424,6 +437,7 @@ class TxnOffsetCommitApi:
         entries: list[OffsetCommitEntry],
         pending_responses: list[TxnOffsetCommitResponsePartition],
     ) -> TxnOffsetCommitResponseTopic:
+        """Build a topic's response, and append each known partition to `entries` and `pending_responses`."""
         topic = self._image().topics_by_name.get(requested.name)
         partition_responses: list[TxnOffsetCommitResponsePartition] = []
         for partition in requested.partitions:
@@ -448,7 +462,10 @@ class TxnOffsetCommitApi:
             entries=entries,
         )
         producer = TransactionalProducer(
-            request.transactional_id, request.producer_id, request.producer_epoch, _get_supported_operation(version)
+            request.transactional_id,
+            request.producer_id,
+            request.producer_epoch,
+            _get_transaction_supported_operation(version),
         )
         try:
             return await self._coordinator.commit_transactional_offsets(commit, producer)
@@ -459,7 +476,7 @@ class TxnOffsetCommitApi:
         return [code] * len(entries)
 
 
-def _get_supported_operation(version: int) -> TransactionSupportedOperation:
+def _get_transaction_supported_operation(version: int) -> TransactionSupportedOperation:
     if version >= FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION:
         return TransactionSupportedOperation.ADD_PARTITION
     return (

@@ -28,7 +28,7 @@ from odradek.broker.api.produce.validation import (
     DecompressionBudget,
     MultipleProducersError,
     extract_transaction,
-    get_supported_operation,
+    get_transaction_supported_operation,
     is_transactional,
     map_verification_error,
 )
@@ -86,17 +86,20 @@ class _RequestError(NamedTuple):
     message: str
 
 
-_MULTIPLE_PRODUCERS: Final = _RequestError(
+_MULTIPLE_PRODUCERS_ERROR: Final = _RequestError(
     ErrorCode.INVALID_PRODUCER_ID_MAPPING, "All transactional batches of a request must come from one producer."
 )
-_NO_TRANSACTIONAL_ID: Final = _RequestError(
+_MISSING_TRANSACTIONAL_ID_ERROR: Final = _RequestError(
     ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     "A request with transactional batches must specify a transactional id.",
 )
 
 
-class _PendingAck(NamedTuple):
-    """A partition response, `partition_responses[position]`, that awaits a flush up to `end_offset`."""
+class _ResponseAwaitingFlush(NamedTuple):
+    """A partition response that cannot be sent until the log is flushed up to `end_offset`.
+
+    The response is `partition_responses[position]`. It is replaced by an error response if the flush fails.
+    """
 
     partition_responses: list[PartitionProduceResponse]
     position: int
@@ -112,7 +115,7 @@ class ProduceApi:
         image: Returns the current metadata image.
         leader_hints: Supplies leader hints for error responses.
         executors: Runs the batch validations that are too expensive for the event loop.
-        verifier: Verifies partitions with the transaction coordinator.
+        verifier: Asks the transaction coordinator whether a partition is part of a producer's transaction.
         internal_topics: Topics that ordinary clients may not write to.
     """
 
@@ -142,7 +145,7 @@ class ProduceApi:
                 13,
                 self.produce,
                 FastPath(decode_produce_request, self.produce_fast_path),
-                accepted_from_version=3,
+                reject_below_version=3,
             ),
         )
 
@@ -150,9 +153,9 @@ class ProduceApi:
         """Append every batch of the request."""
         acks, version = request.acks, context.api_version
         request_error = self._validate_request(request)
-        failed = records_copied = False
+        has_errors = records_copied = False
         topics: list[TopicProduceResponse] = []
-        pending_acks: list[_PendingAck] = []
+        responses_awaiting_flush: list[_ResponseAwaitingFlush] = []
         decompression_budget = DecompressionBudget(self._decompressor)
         verifications = _NO_VERIFICATIONS
         if request.transactional_id is not None and request_error is None:
@@ -161,7 +164,7 @@ class ProduceApi:
                     request, version, self._find_partition, self._verifier.needs_verification
                 )
             except MultipleProducersError:
-                request_error = _MULTIPLE_PRODUCERS
+                request_error = _MULTIPLE_PRODUCERS_ERROR
             else:
                 if transaction is not None and transaction.unverified_partitions:
                     _copy_records(request)
@@ -175,29 +178,34 @@ class ProduceApi:
             partition_responses: list[PartitionProduceResponse] = []
             for data in topic.partition_data:
                 partition = self._partitions.find((name, data.index)) if name is not None else None
-                validated: ValidationOutcome | None = None
+                validation_outcome: ValidationOutcome | None = None
                 if request_error is None and partition is not None:
                     can_validate_inline, decompressed = decompression_budget.try_decompress(data.records, partition)
                     if decompressed is not None:
                         assert isinstance(data.records, memoryview), "only in-memory records can be decompressed"
-                        validated = _try_validate(partition.plan_validation(data.records, version, decompressed))
+                        validation_outcome = _try_validate(
+                            partition.plan_validation(data.records, version, decompressed)
+                        )
                     if not can_validate_inline or not partition.durability.has_append_capacity:
                         if not records_copied:
                             _copy_records(request)
                             records_copied = context.survives_disconnect = True
                         if not can_validate_inline:
-                            validated = await self._validate_in_executor(partition, data.records, version)
+                            validation_outcome = await self._validate_in_executor(partition, data.records, version)
                         await partition.durability.wait_for_append_capacity()
-                        partition = self._partitions.find(partition.tp)  # it may have been deleted during the await
+                        # the partition may have been deleted during the await
+                        partition = self._partitions.find(partition.tp)
                 if request_error is not None:
                     partition_response = _build_error_response(data.index, *request_error)
                 else:
-                    partition_response = self._append(name, partition, data, validated, verifications, acks, context)
+                    partition_response = self._append(
+                        name, partition, data, validation_outcome, verifications, acks, context
+                    )
                 if partition_response.error_code:
-                    failed = True
+                    has_errors = True
                 elif partition is not None and not partition.can_append_inline:
-                    pending_acks.append(
-                        _PendingAck(
+                    responses_awaiting_flush.append(
+                        _ResponseAwaitingFlush(
                             partition_responses, len(partition_responses), partition, partition.log.log_end_offset
                         )
                     )
@@ -205,9 +213,9 @@ class ProduceApi:
             topics.append(
                 TopicProduceResponse(name=topic.name, topic_id=topic.topic_id, partition_responses=partition_responses)
             )
-        for pending_ack in pending_acks if acks else ():
-            failed |= not await self._await_flush(pending_ack, context)
-        return self._build_response(topics, acks, failed, context)
+        for pending_response in responses_awaiting_flush if acks else ():
+            has_errors |= not await self._await_flush(pending_response, context)
+        return self._build_response(topics, acks, has_errors, context)
 
     def produce_fast_path(self, request: FastProduceRequest, context: RequestContext) -> Any:
         """Serve a request synchronously, or return FALLBACK without appending anything."""
@@ -218,11 +226,11 @@ class ProduceApi:
         results: list[AppendResult] = []
         failures: dict[int, Exception] = {}
         for partition, records, decompressed in appends:
-            validated = None
+            validated_batch = None
             try:
                 if decompressed is not None:
-                    validated = partition.plan_validation(records, version, decompressed)()
-                result = partition.append(records, acks=acks, request_version=version, validated=validated)
+                    validated_batch = partition.plan_validation(records, version, decompressed)()
+                result = partition.append(records, acks=acks, request_version=version, validated=validated_batch)
                 results.append(result)
             except Exception as failure:
                 self._partitions.topic_stats.record_produce_error(partition.tp[0], failure)
@@ -252,8 +260,8 @@ class ProduceApi:
                 name = topic.name
             if name in self._internal_topics:
                 return []
-            for index, records in batches:
-                partition = self._partitions.find((name, index))
+            for partition_index, records in batches:
+                partition = self._partitions.find((name, partition_index))
                 attributes = records[ATTRIBUTES_LOW_BYTE_OFFSET]
                 if partition is None or not partition.can_append_inline or attributes & TRANSACTIONAL_BIT:
                     return []
@@ -267,15 +275,19 @@ class ProduceApi:
         return appends
 
     def _build_response(
-        self, topics: list[TopicProduceResponse], acks: int, failed: bool, context: RequestContext
+        self, topics: list[TopicProduceResponse], acks: int, has_errors: bool, context: RequestContext
     ) -> ProduceResponse | None:
+        """Record quota usage and build the response.
+
+        With acks=0, return None instead, and mark the connection for closing if any partition failed.
+        """
         if context.meter is not None:
             context.meter.record_produce(expects_response=acks != 0)
         if acks == 0:
-            context.should_close = failed
+            context.should_close = has_errors
             return None
         response = ProduceResponse(responses=topics)
-        if failed and context.api_version >= FIRST_VERSION_WITH_CURRENT_LEADER:
+        if has_errors and context.api_version >= FIRST_VERSION_WITH_CURRENT_LEADER:
             leader_ids = {
                 partition_response.current_leader.leader_id
                 for topic_response in topics
@@ -294,24 +306,24 @@ class ProduceApi:
             for topic in request.topic_data:
                 for data in topic.partition_data:
                     if is_transactional(data.records):
-                        return _NO_TRANSACTIONAL_ID
+                        return _MISSING_TRANSACTIONAL_ID_ERROR
         return None
 
     async def _validate_in_executor(self, partition: Partition, records: Any, version: int) -> ValidationOutcome:
-        """Decompress and validate a batch in the CPU executor. Errors are returned for `_append` to raise."""
+        """Decompress and validate a batch in the CPU executor. Return any exception instead of raising it."""
         try:
             return await self._executors.run_cpu(partition.plan_validation(records, version))
         except Exception as failure:
             return failure
 
-    async def _await_flush(self, pending_ack: _PendingAck, context: RequestContext) -> bool:
+    async def _await_flush(self, pending_response: _ResponseAwaitingFlush, context: RequestContext) -> bool:
         """Wait for the flush. If it fails, replace the partition response with the error and return False."""
         try:
-            await pending_ack.partition.durability.wait_until_durable(pending_ack.end_offset)
+            await pending_response.partition.durability.wait_until_durable(pending_response.end_offset)
         except Exception as failure:
-            topic, index = pending_ack.partition.tp
-            pending_ack.partition_responses[pending_ack.position] = self._build_exception_response(
-                topic, index, failure, context
+            topic, partition_index = pending_response.partition.tp
+            pending_response.partition_responses[pending_response.position] = self._build_exception_response(
+                topic, partition_index, failure, context
             )
             return False
         return True
@@ -321,18 +333,18 @@ class ProduceApi:
         topic: str | None,
         partition: Partition | None,
         data: PartitionProduceData,
-        validated: ValidationOutcome | None,
+        validation_outcome: ValidationOutcome | None,
         verifications: Mapping[TopicPartition, VerificationResult],
         acks: int,
         context: RequestContext,
     ) -> PartitionProduceResponse:
-        index = data.index
+        partition_index = data.index
         try:
             if partition is None:
-                partition = self._get_partition_or_raise(topic, index)
+                partition = self._get_partition_or_raise(topic, partition_index)
             if topic in self._internal_topics and context.client_id != INTERNAL_TOPICS_CLIENT_ID:
                 return _build_error_response(
-                    index, ErrorCode.INVALID_TOPIC_EXCEPTION, f"Clients are not allowed to write to {topic}."
+                    partition_index, ErrorCode.INVALID_TOPIC_EXCEPTION, f"Clients are not allowed to write to {topic}."
                 )
             records = data.records
             if not isinstance(records, memoryview):
@@ -340,41 +352,42 @@ class ProduceApi:
             verification = verifications.get(partition.tp) if verifications else None
             if isinstance(verification, ErrorCode):
                 return _build_error_response(
-                    index, *map_verification_error(verification, get_supported_operation(context.api_version))
+                    partition_index,
+                    *map_verification_error(verification, get_transaction_supported_operation(context.api_version)),
                 )
-            if isinstance(validated, Exception):
-                raise validated
+            if isinstance(validation_outcome, Exception):
+                raise validation_outcome
             version = context.api_version
             if verification is None:
-                result = partition.append(records, acks=acks, request_version=version, validated=validated)
+                result = partition.append(records, acks=acks, request_version=version, validated=validation_outcome)
             else:
                 with partition.log.transactions.use_guard(verification):
-                    result = partition.append(records, acks=acks, request_version=version, validated=validated)
+                    result = partition.append(records, acks=acks, request_version=version, validated=validation_outcome)
         except Exception as failure:
             self._partitions.topic_stats.record_produce_error(topic, failure)
-            return self._build_exception_response(topic, index, failure, context)
-        return _build_success_response(index, result)
+            return self._build_exception_response(topic, partition_index, failure, context)
+        return _build_success_response(partition_index, result)
 
-    def _find_partition(self, topic: TopicProduceData, index: int, version: int) -> Partition | None:
+    def _find_partition(self, topic: TopicProduceData, partition_index: int, version: int) -> Partition | None:
         resolved_topic = self._image().topics_by_id.get(topic.topic_id) if version >= TOPIC_IDS_SINCE else topic
-        return self._partitions.find((resolved_topic.name, index)) if resolved_topic is not None else None
+        return self._partitions.find((resolved_topic.name, partition_index)) if resolved_topic is not None else None
 
-    def _get_partition_or_raise(self, topic: str | None, index: int) -> Partition:
+    def _get_partition_or_raise(self, topic: str | None, partition_index: int) -> Partition:
         if topic is None:
             raise UnknownTopicId
-        return self._partitions.get(topic, index)
+        return self._partitions.get(topic, partition_index)
 
     def _build_exception_response(
-        self, topic: str | None, index: int, failure: Exception, context: RequestContext
+        self, topic: str | None, partition_index: int, failure: Exception, context: RequestContext
     ) -> PartitionProduceResponse:
         code = to_error_code(failure, context)
-        partition_response = _build_error_response(index, code, str(failure) or code.text)
+        partition_response = _build_error_response(partition_index, code, str(failure) or code.text)
         if isinstance(failure, RecordValidationError):
             partition_response.record_errors = [
                 BatchIndexAndErrorMessage(batch_index=error.batch_index, batch_index_error_message=error.message)
                 for error in failure.record_errors
             ]
-        leader = self._leader_hints.get_current_leader(topic, index, failure)
+        leader = self._leader_hints.get_current_leader(topic, partition_index, failure)
         if leader is not None:
             partition_response.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
         return partition_response
@@ -406,18 +419,18 @@ def _group_by_topic(
     ]
 
 
-def _build_success_response(index: int, result: AppendResult) -> PartitionProduceResponse:
+def _build_success_response(partition_index: int, result: AppendResult) -> PartitionProduceResponse:
     return PartitionProduceResponse(
-        index=index,
+        index=partition_index,
         base_offset=result.base_offset,
         log_append_time_ms=result.log_append_time_ms,
         log_start_offset=result.log_start_offset,
     )
 
 
-def _build_error_response(index: int, code: ErrorCode, message: str) -> PartitionProduceResponse:
+def _build_error_response(partition_index: int, code: ErrorCode, message: str) -> PartitionProduceResponse:
     return PartitionProduceResponse(
-        index=index,
+        index=partition_index,
         error_code=code,
         error_message=message,
         base_offset=-1,

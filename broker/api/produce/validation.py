@@ -30,7 +30,7 @@ FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION = 12
 ATTRIBUTES_LOW_BYTE_OFFSET = 22
 
 FindPartition = Callable[[TopicProduceData, int, int], Partition | None]
-"""Looks up a partition by request topic, partition index and request version."""
+"""Looks up a partition, given the request's topic entry, the partition index and the API version."""
 
 _RETRIABLE_COORDINATOR_ERRORS = frozenset(
     {
@@ -45,14 +45,18 @@ _RECORD_COUNT_OFFSET = 57
 _RECORD_COUNT = Struct(">i")
 
 DECOMPRESSION_BUDGET_NS = 5_000_000
-"""Estimated event loop time that one request may spend decompressing. Equals Python's thread switch interval."""
-_MAX_DECOMPRESSED_BYTES = 512 * 1024
-_NS_PER_RECORD = 200
+"""Estimated event loop time that one request may spend on decompressing and validating batches.
+
+This equals Python's thread switch interval, the time for which an executor thread could hold the GIL anyway.
+"""
+_MAX_INLINE_DECOMPRESSED_BYTES = 512 * 1024
+_VALIDATION_NS_PER_RECORD = 200
 """Estimated time to validate one record.
 
-Batches of similar records take about a quarter of this per record, and highly varied ones five times as long.
+The actual time ranges from about 50 ns, if a batch's records have similar sizes and layouts, to about 1000 ns if they
+all differ.
 """
-_NS_PER_BYTE = {
+_DECOMPRESSION_NS_PER_BYTE = {
     int(CompressionType.GZIP): 13,
     int(CompressionType.SNAPPY): 2,
     int(CompressionType.LZ4): 1,
@@ -64,7 +68,7 @@ MAX_INLINE_COMPRESSION_BYTES = 1024
 
 
 class ProduceTransaction(NamedTuple):
-    """A request's transactional producer and the partitions where its transaction has not started yet."""
+    """A request's transactional producer, and the partitions that the transaction coordinator must still verify."""
 
     producer: TransactionalProducer
     unverified_partitions: dict[TopicPartition, int]
@@ -75,7 +79,7 @@ class MultipleProducersError(Exception):
     """A transactional request contains batches from more than one producer."""
 
 
-def get_supported_operation(version: int) -> TransactionSupportedOperation:
+def get_transaction_supported_operation(version: int) -> TransactionSupportedOperation:
     """Return the transaction protocol behaviour that a Produce version supports."""
     if version >= FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION:
         return TransactionSupportedOperation.ADD_PARTITION
@@ -104,7 +108,10 @@ def extract_transaction(
         if header.magic != MAGIC_V2 or header.producer_id < 0:
             continue
         batch_producer = TransactionalProducer(
-            request.transactional_id or "", header.producer_id, header.producer_epoch, get_supported_operation(version)
+            request.transactional_id or "",
+            header.producer_id,
+            header.producer_epoch,
+            get_transaction_supported_operation(version),
         )
         if producer not in (None, batch_producer):
             raise MultipleProducersError
@@ -123,7 +130,10 @@ def _iter_transactional_batches(request: ProduceRequest) -> Iterator[tuple[Topic
 
 
 def is_transactional(records: object) -> bool:
-    """Return True if the batch is transactional. A truncated header yields False and is rejected on append."""
+    """Return True if the batch is transactional.
+
+    Return False if the header is truncated. The append rejects such a batch later.
+    """
     return (
         isinstance(records, memoryview)
         and len(records) >= HEADER_SIZE
@@ -150,11 +160,11 @@ def map_verification_error(
 
 
 class DecompressionBudget:
-    """Limits the time that one request spends decompressing on the event loop.
+    """Limits the time that one request spends decompressing inline, that is, on the event loop.
 
-    Using an executor costs a task, a copy of the batches and two GIL handoffs, which is more than most batches take to
-    decompress. Batches are therefore decompressed inline while their estimated cost fits the budget. The rest, and any
-    that look malformed, go to the CPU executor.
+    Using an executor costs a task, a copy of the batches and two GIL handoffs. For most batches, that overhead exceeds
+    the decompression time. Batches are therefore decompressed inline while their estimated cost fits the budget. The
+    remaining batches, and any that look malformed, go to the CPU executor.
     """
 
     __slots__ = ("_decompressor", "_remaining_ns")
@@ -164,9 +174,13 @@ class DecompressionBudget:
         self._remaining_ns = DECOMPRESSION_BUDGET_NS
 
     def try_decompress(self, records: object, partition: Partition) -> tuple[bool, bytes | None]:
-        """Return (whether the batch can be validated inline, its decompressed records or None).
+        """Decide whether a batch can be validated inline. If so, and if it is compressed, decompress it.
 
-        The batch is not modified, so the caller can still fall back to the general path.
+        The batch is not modified, so the Produce fast path can still fall back to the general path.
+
+        Returns:
+            (True, decompressed records) if the batch was decompressed, (True, None) if it can be validated inline as it
+            is, or (False, None) if it must be validated in the CPU executor.
         """
         if not isinstance(records, memoryview) or len(records) < HEADER_SIZE:
             return True, None
@@ -177,12 +191,12 @@ class DecompressionBudget:
         return decompressed is not None, decompressed
 
     def _decompress_within_budget(self, codec: int, records: memoryview) -> bytes | None:
-        ns_per_byte = _NS_PER_BYTE.get(codec)
+        ns_per_byte = _DECOMPRESSION_NS_PER_BYTE.get(codec)
         record_count: int = _RECORD_COUNT.unpack_from(records, _RECORD_COUNT_OFFSET)[0]
         if ns_per_byte is None or record_count < 0:
             return None
-        remaining_ns = self._remaining_ns - record_count * _NS_PER_RECORD
-        max_size = min(remaining_ns // ns_per_byte, _MAX_DECOMPRESSED_BYTES)
+        remaining_ns = self._remaining_ns - record_count * _VALIDATION_NS_PER_RECORD
+        max_size = min(remaining_ns // ns_per_byte, _MAX_INLINE_DECOMPRESSED_BYTES)
         decompressed = self._decompressor.try_decompress(codec, records[HEADER_SIZE:], max_size)
         if decompressed is not None:
             self._remaining_ns = remaining_ns - len(decompressed) * ns_per_byte

@@ -1,7 +1,7 @@
 """Handlers for GetTelemetrySubscriptions (key 71) and PushTelemetry (72), version 0.
 
-Clients push metrics only if a subscription matches them. A bounded number of the pushed series is exported with the
-broker's metrics. Unlike in Kafka, no plugin is required.
+A client pushes metrics only if it matches a subscription. The broker exports the pushed metrics together with its own,
+up to a limit on the number of series. Unlike in Kafka, no plugin is required.
 
 See KIP-714 and Kafka's ClientMetricsManager.
 """
@@ -15,7 +15,7 @@ from odradek.broker.api.telemetry.otlp import MAX_PAYLOAD_BYTES, DataPoint, Malf
 from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.api.telemetry.subscriptions import (
     ACCEPTED_CODECS,
-    RESERVED_IDS,
+    RESERVED_INSTANCE_IDS,
     ClientInstanceMetadata,
     ClientMetricsManager,
     TelemetryRequestError,
@@ -34,7 +34,10 @@ from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.errors import RecordsError
 
 MAX_COMPRESSION_RATIO = 20
-"""Limit on the decompressed size, as a multiple of telemetry.max.bytes. Metric names compress well."""
+"""Limit on a payload's decompressed size, as a multiple of telemetry.max.bytes.
+
+The ratio is high because payloads consist mostly of repetitive metric names.
+"""
 
 
 class TelemetryApi:
@@ -42,7 +45,7 @@ class TelemetryApi:
 
     Args:
         image: Returns the current metadata image, which holds the subscription configs.
-        subscriptions: Matches clients to subscriptions and tracks their state.
+        metrics_manager: Matches clients to subscriptions and tracks each client's state.
         store: Receives the decoded metrics.
         executors: Decompresses and decodes payloads off the event loop.
         now_ms: Clock in milliseconds, used to enforce push intervals.
@@ -52,14 +55,14 @@ class TelemetryApi:
     def __init__(
         self,
         image: Callable[[], MetadataImage],
-        subscriptions: ClientMetricsManager,
+        metrics_manager: ClientMetricsManager,
         store: ClientMetricsStore,
         executors: Executors,
         now_ms: Callable[[], float],
         max_bytes: int,
     ) -> None:
         self._image = image
-        self._subscriptions = subscriptions
+        self._metrics_manager = metrics_manager
         self._store = store
         self._executors = executors
         self._now_ms = now_ms
@@ -80,9 +83,11 @@ class TelemetryApi:
     ) -> GetTelemetrySubscriptionsResponse:
         """Return the metrics that the client should push and the push interval."""
         self._refresh_subscriptions()
-        instance = self._subscriptions.get_or_create_instance(request.client_instance_id, _to_client_metadata(context))
+        instance = self._metrics_manager.get_or_create_instance(
+            request.client_instance_id, _to_client_metadata(context)
+        )
         try:
-            instance.validate_get_request(self._now_ms())
+            instance.accept_get_subscriptions_request(self._now_ms())
         except TelemetryRequestError as exc:
             return GetTelemetrySubscriptionsResponse(error_code=exc.code)
         return GetTelemetrySubscriptionsResponse(
@@ -97,12 +102,14 @@ class TelemetryApi:
 
     async def push_telemetry(self, request: PushTelemetryRequest, context: RequestContext) -> PushTelemetryResponse:
         """Validate, decode and store a client's metrics."""
-        if request.client_instance_id in RESERVED_IDS:
+        if request.client_instance_id in RESERVED_INSTANCE_IDS:
             return PushTelemetryResponse(error_code=ErrorCode.INVALID_REQUEST)
         self._refresh_subscriptions()
-        instance = self._subscriptions.get_or_create_instance(request.client_instance_id, _to_client_metadata(context))
+        instance = self._metrics_manager.get_or_create_instance(
+            request.client_instance_id, _to_client_metadata(context)
+        )
         try:
-            instance.validate_push_request(
+            instance.accept_push_request(
                 request.subscription_id,
                 request.compression_type,
                 len(request.metrics),
@@ -124,7 +131,7 @@ class TelemetryApi:
             except (RecordsError, MalformedMetricsError):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)
-            self._store.put(instance.name, instance.client.client_id, points)
+            self._store.put(instance.instance_id_str, instance.client.client_id, points)
         return PushTelemetryResponse()
 
     def _refresh_subscriptions(self) -> None:
@@ -139,7 +146,7 @@ class TelemetryApi:
         }
         if subscription_configs != self._subscription_configs:
             self._subscription_configs = subscription_configs
-            self._subscriptions.update(subscription_configs.values())
+            self._metrics_manager.replace_subscriptions(subscription_configs.values())
 
 
 def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:

@@ -16,10 +16,11 @@ if TYPE_CHECKING:
 
 MAX_PAYLOAD_BYTES = 1024 * 1024
 """Limit on the size of a payload after decompression."""
-MAX_EMBEDDED_FIELDS = 100_000
-"""Limit on the length-delimited protobuf fields in a payload.
+MAX_LENGTH_DELIMITED_FIELDS = 100_000
+"""Limit on the number of length-delimited protobuf fields (strings and embedded messages) in a payload.
 
-The parser holds the GIL and allocates about 100 bytes per embedded message, even for an empty one.
+The size limit alone is not enough. An empty embedded message takes only two bytes, but the parser allocates about 100
+bytes for it while holding the GIL.
 """
 MAX_POINTS = 2_000
 """Limit on the data points in one payload. Standard clients send far fewer."""
@@ -28,7 +29,8 @@ MAX_ATTRIBUTES_PER_POINT = 32
 _NON_TAG_BYTES = bytes(byte for byte in range(256) if byte & 7 != 2)
 """Byte values that cannot be the first byte of a length-delimited field's tag (wire type 2).
 
-The number of other bytes in a payload is an upper bound on its number of such fields, and needs no parsing.
+If these bytes are deleted from a payload, at least one byte per length-delimited field remains. The remaining length is
+therefore an upper bound on the number of such fields, obtained without parsing.
 """
 
 _decode_lock = threading.Lock()
@@ -57,7 +59,7 @@ def decode_data_points(payload: bytes | bytearray | memoryview) -> list[DataPoin
     if len(payload) > MAX_PAYLOAD_BYTES:
         raise MalformedMetricsError(f"payload is larger than {MAX_PAYLOAD_BYTES} bytes")
     payload = bytes(payload)
-    if len(payload.translate(None, _NON_TAG_BYTES)) > MAX_EMBEDDED_FIELDS:
+    if len(payload.translate(None, _NON_TAG_BYTES)) > MAX_LENGTH_DELIMITED_FIELDS:
         raise MalformedMetricsError("payload has too many embedded fields")
     with _decode_lock:
         return _decode(payload)

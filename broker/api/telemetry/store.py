@@ -1,7 +1,8 @@
 """Bounded storage for the latest value of each series that clients push.
 
-A client's series are removed when its instance expires. Once a limit is reached, new series are dropped and counted,
-while existing series are still updated.
+A series is one combination of client instance, metric name and attributes. A client's series are removed when the
+client instance expires. Once a limit on the number of series is reached, existing series are still updated, but data
+points for new series are dropped.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ class ClientMetricsStore:
         return len(self._clients)
 
     def put(self, instance_id: str, client_id: str, points: Iterable[DataPoint]) -> None:
-        """Store pushed data points. At the client limit, a new client evicts the least recently active one."""
+        """Store pushed data points. A delta is added to the stored value, and any other value replaces it.
+
+        If MAX_CLIENTS clients are already stored, a new client evicts the one that pushed least recently.
+        """
         self.push_count += 1
         client = self._clients.get(instance_id)
         if client is None:

@@ -1,8 +1,8 @@
 """Client metrics subscriptions and per-client telemetry state.
 
 Subscriptions are configured as client metrics resources. Each client instance pushes the union of the metrics in all
-matching subscriptions. An instance expires after three push intervals of inactivity, and the least recently active one
-is evicted at the instance limit.
+matching subscriptions. An instance expires after it has been inactive for three push intervals and at least one minute.
+If there are already MAX_INSTANCES instances, a new instance evicts the least recently active one.
 
 See KIP-714 and Kafka's ClientMetricsManager, ClientMetricsInstance and ClientMetricsInstanceMetadata.
 """
@@ -30,10 +30,10 @@ ALL_METRICS = "*"
 ACCEPTED_CODECS = (4, 3, 1, 2)
 """zstd, lz4, gzip and snappy, in order of preference. Uncompressed payloads are always accepted."""
 
-MAX_MATCHED_LENGTH = 1024
+MAX_MATCHABLE_ATTRIBUTE_LENGTH = 1024
 """Client attributes longer than this never match a pattern."""
 
-RESERVED_IDS = frozenset({ZERO_UUID, (1).to_bytes(16, "big")})
+RESERVED_INSTANCE_IDS = frozenset({ZERO_UUID, (1).to_bytes(16, "big")})
 
 _DEFAULT_INTERVAL_MS: int = CLIENT_METRICS_KEYS["interval.ms"].default
 
@@ -97,12 +97,14 @@ class ClientMetricsInstance:
         self.terminating = False
 
     @property
-    def name(self) -> str:
+    def instance_id_str(self) -> str:
         """The instance id in its string form."""
         return format_uuid(self.instance_id)
 
-    def subscribe(self, subscriptions: Iterable[ClientMetricsSubscription], subscriptions_version: int) -> None:
-        """Recompute the effective subscription and allow the client to fetch it immediately."""
+    def update_subscription(
+        self, subscriptions: Iterable[ClientMetricsSubscription], subscriptions_version: int
+    ) -> None:
+        """Recompute the effective subscription. The client's next GetTelemetrySubscriptions is not throttled."""
         metric_names: dict[str, None] = {}
         self.interval_ms = _DEFAULT_INTERVAL_MS
         for subscription in subscriptions:
@@ -117,7 +119,7 @@ class ClientMetricsInstance:
 
     def _matches(self, subscription: ClientMetricsSubscription) -> bool:
         attributes = {
-            "client_instance_id": self.name,
+            "client_instance_id": self.instance_id_str,
             "client_id": self.client.client_id,
             "client_software_name": self.client.software_name,
             "client_software_version": self.client.software_version,
@@ -125,26 +127,31 @@ class ClientMetricsInstance:
             "client_source_port": str(self.client.port),
         }
         return all(
-            len(attributes[name]) <= MAX_MATCHED_LENGTH and pattern.fullmatch(attributes[name]) is not None
+            len(attributes[name]) <= MAX_MATCHABLE_ATTRIBUTE_LENGTH and pattern.fullmatch(attributes[name]) is not None
             for name, pattern in subscription.patterns.items()
         )
 
-    def validate_get_request(self, now_ms: float) -> None:
-        """Record a GetTelemetrySubscriptions request, or raise TelemetryRequestError if it is too early."""
-        is_due = now_ms - max(self.last_get_request_ms, self.last_push_request_ms) >= self.interval_ms
-        if is_due:
+    def accept_get_subscriptions_request(self, now_ms: float) -> None:
+        """Validate and record a GetTelemetrySubscriptions request.
+
+        Raises:
+            TelemetryRequestError: Less than one push interval has passed since the client's last request. An early
+                request is allowed if the last push failed because of its subscription id or compression type.
+        """
+        has_interval_elapsed = now_ms - max(self.last_get_request_ms, self.last_push_request_ms) >= self.interval_ms
+        if has_interval_elapsed:
             self.last_get_request_ms = now_ms
         elif self.last_error not in (ErrorCode.UNKNOWN_SUBSCRIPTION_ID, ErrorCode.UNSUPPORTED_COMPRESSION_TYPE):
             raise TelemetryRequestError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
         self.last_error = ErrorCode.NONE
 
-    def validate_push_request(
-        self, subscription_id: int, codec: int, size: int, now_ms: float, *, max_bytes: int, terminating: bool
+    def accept_push_request(
+        self, subscription_id: int, codec: int, payload_bytes: int, now_ms: float, *, max_bytes: int, terminating: bool
     ) -> None:
         """Validate and record a PushTelemetry request.
 
-        The push interval is not enforced for a terminating push, nor for the first push after
-        GetTelemetrySubscriptions, to which clients add jitter.
+        Two kinds of push may arrive before the push interval has passed: a client's final (terminating) push, and the
+        first push after GetTelemetrySubscriptions, which clients send after a random delay.
 
         Raises:
             TelemetryRequestError: The push is rejected.
@@ -165,7 +172,7 @@ class ClientMetricsInstance:
                 raise TelemetryRequestError(ErrorCode.UNKNOWN_SUBSCRIPTION_ID)
             if codec != 0 and codec not in ACCEPTED_CODECS:
                 raise TelemetryRequestError(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE)
-            if size > max_bytes:
+            if payload_bytes > max_bytes:
                 raise TelemetryRequestError(ErrorCode.TELEMETRY_TOO_LARGE)
         except TelemetryRequestError as exc:
             self.last_error = exc.code
@@ -192,7 +199,8 @@ class ClientMetricsManager:
         self._random_bytes = random_bytes
         self._on_removed = on_removed
         self._subscriptions: tuple[ClientMetricsSubscription, ...] = ()
-        # Incremented on every change. Instances with an older version are matched again.
+        # Incremented whenever the subscriptions change. An instance that saw an older version recomputes its effective
+        # subscription on its next request.
         self._subscriptions_version = 0
         # By instance id, least recently active first.
         self._instances: OrderedDict[bytes, ClientMetricsInstance] = OrderedDict()
@@ -200,7 +208,7 @@ class ClientMetricsManager:
     def __len__(self) -> int:
         return len(self._instances)
 
-    def update(self, configs: Iterable[Mapping[str, str]]) -> None:
+    def replace_subscriptions(self, configs: Iterable[Mapping[str, str]]) -> None:
         """Replace all subscriptions with those parsed from `configs`."""
         self._subscriptions = tuple(
             subscription for subscription in map(parse_subscription, configs) if subscription is not None
@@ -208,7 +216,7 @@ class ClientMetricsManager:
         self._subscriptions_version += 1
 
     def get_or_create_instance(self, instance_id: bytes, client: ClientInstanceMetadata) -> ClientMetricsInstance:
-        """Return a client's instance and mark it as active. The zero id creates an instance with a new id."""
+        """Return a client's instance and mark it as active. If `instance_id` is the zero UUID, generate a new id."""
         now_ms = self._now_ms()
         self._expire_idle(now_ms)
         if instance_id == ZERO_UUID:
@@ -219,7 +227,7 @@ class ClientMetricsManager:
                 self._remove(next(iter(self._instances)))
             instance = self._instances[instance_id] = ClientMetricsInstance(instance_id, client)
         if instance.subscriptions_version != self._subscriptions_version:
-            instance.subscribe(self._subscriptions, self._subscriptions_version)
+            instance.update_subscription(self._subscriptions, self._subscriptions_version)
         instance.last_seen_ms = now_ms
         self._instances.move_to_end(instance_id)
         return instance
@@ -232,11 +240,14 @@ class ClientMetricsManager:
             self._remove(oldest.instance_id)
 
     def _remove(self, instance_id: bytes) -> None:
-        self._on_removed(self._instances.pop(instance_id).name)
+        self._on_removed(self._instances.pop(instance_id).instance_id_str)
 
 
 def parse_subscription(configs: Mapping[str, str]) -> ClientMetricsSubscription | None:
-    """Parse a stored subscription. Return None if it has an unsupported pattern written by another broker."""
+    """Parse a subscription from its stored configs. Return None if a `match` pattern is unsupported.
+
+    This broker rejects such patterns when they are set, but metadata written by Apache Kafka may contain them.
+    """
     metrics = parse_value("metrics", ConfigType.LIST, configs.get("metrics", ""))
     interval_ms = int(configs.get("interval.ms", _DEFAULT_INTERVAL_MS))
     try:

@@ -1,16 +1,16 @@
 """Handlers for inspecting transactions and producers and for writing transaction markers.
 
 - DescribeProducers (key 61), version 0: returns each producer in a partition's producer state, with the start offset of
-  its open transaction. Unlike in Kafka, duplicate partitions get one result, because a result can be a million times
-  larger than its request entry.
+  its open transaction. Unlike in Kafka, if a request lists a partition several times, the response lists it once.
+  Otherwise a small request could cause a huge response.
 - WriteTxnMarkers (key 27), versions 1 to 2: v2 adds the transaction version, which determines how the marker's epoch is
-  validated. Used by coordinators on other brokers and by operators to end hanging transactions. A request's markers are
-  written sequentially.
+  validated. Operators use this API to end hanging transactions. A request's markers are written sequentially.
 - DescribeTransactions (key 65), version 0.
 - ListTransactions (key 66), versions 0 to 2: v1 adds a duration filter and v2 a transactional id pattern.
 
-A transactional id keeps its last transaction's start time until the next one begins, so the time is reported and
-filtered on even after completion. It is -1 if there has been no transaction since initialization.
+A transaction's start time is kept until the same transactional id begins another transaction. DescribeTransactions
+therefore reports it, and the duration filter uses it, even after the transaction has completed. The start time is -1 if
+there has been no transaction since InitProducerId.
 
 See KIP-664, KIP-994, KIP-1152 and Kafka's KafkaApis, ReplicaManager.activeProducerState and TransactionStateManager.
 """
@@ -136,12 +136,12 @@ class PartitionTransactionsApi:
 
     Args:
         partitions: The partitions hosted by this broker.
-        markers: Appends commit and abort markers to partitions.
+        marker_writer: Appends commit and abort markers to partitions.
     """
 
-    def __init__(self, partitions: PartitionManager, markers: MarkerWriter) -> None:
+    def __init__(self, partitions: PartitionManager, marker_writer: MarkerWriter) -> None:
         self._partitions = partitions
-        self._markers = markers
+        self._marker_writer = marker_writer
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -161,21 +161,31 @@ class PartitionTransactionsApi:
             requested.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
         return DescribeProducersResponse(
             topics=[
-                TopicResponse(name=name, partitions=[self._describe(name, index, context) for index in indexes])
-                for name, indexes in requested.items()
+                TopicResponse(
+                    name=name,
+                    partitions=[
+                        self._describe_partition_producers(name, partition_index, context)
+                        for partition_index in partition_indexes
+                    ],
+                )
+                for name, partition_indexes in requested.items()
             ]
         )
 
-    def _describe(self, topic: str, index: int, context: RequestContext) -> PartitionResponse:
+    def _describe_partition_producers(
+        self, topic: str, partition_index: int, context: RequestContext
+    ) -> PartitionResponse:
         try:
             check_topic_name(topic)
-            partition = self._partitions.get(topic, index)
+            partition = self._partitions.get(topic, partition_index)
             partition.ensure_leader()
             producers = [_to_producer_state(entry) for entry in partition.log.active_producers()]
         except Exception as failure:
             code = to_error_code(failure, context)
-            return PartitionResponse(partition_index=index, error_code=code, error_message=str(failure) or None)
-        return PartitionResponse(partition_index=index, active_producers=producers)
+            return PartitionResponse(
+                partition_index=partition_index, error_code=code, error_message=str(failure) or None
+            )
+        return PartitionResponse(partition_index=partition_index, active_producers=producers)
 
     # --- markers ---
 
@@ -184,27 +194,27 @@ class PartitionTransactionsApi:
     ) -> WriteTxnMarkersResponse:
         """Write commit or abort markers. Results are grouped by producer id."""
         context.survives_disconnect = True
-        codes: dict[int, dict[TopicPartition, ErrorCode]] = {}
-        count = 0
+        codes_by_producer_id: dict[int, dict[TopicPartition, ErrorCode]] = {}
+        marker_count = 0
         for marker in request.markers:
-            partition_codes = codes.setdefault(marker.producer_id, {})
+            partition_codes = codes_by_producer_id.setdefault(marker.producer_id, {})
             for topic in marker.topics:
-                for index in topic.partition_indexes:
-                    tp = TopicPartition(topic.name, index)
-                    partition_codes[tp] = await self._write(marker, tp, context)
-                    count += 1
-                    if not count % MARKERS_PER_YIELD:
+                for partition_index in topic.partition_indexes:
+                    tp = TopicPartition(topic.name, partition_index)
+                    partition_codes[tp] = await self._write_marker(marker, tp, context)
+                    marker_count += 1
+                    if not marker_count % MARKERS_PER_YIELD:
                         await asyncio.sleep(0)
         return WriteTxnMarkersResponse(
             markers=[
                 WritableTxnMarkerResult(producer_id=producer_id, topics=_group_results_by_topic(partition_codes))
-                for producer_id, partition_codes in codes.items()
+                for producer_id, partition_codes in codes_by_producer_id.items()
             ]
         )
 
-    async def _write(self, marker: WritableTxnMarker, tp: TopicPartition, context: RequestContext) -> ErrorCode:
+    async def _write_marker(self, marker: WritableTxnMarker, tp: TopicPartition, context: RequestContext) -> ErrorCode:
         try:
-            await self._markers.write_marker(
+            await self._marker_writer.write_marker(
                 tp,
                 marker.producer_id,
                 marker.producer_epoch,
@@ -238,6 +248,8 @@ def _to_producer_state(entry: ProducerStateEntry) -> ProducerState:
 
 def _group_results_by_topic(codes: dict[TopicPartition, ErrorCode]) -> list[WritableTxnMarkerTopicResult]:
     topics: dict[str, list[WritableTxnMarkerPartitionResult]] = {}
-    for (topic, index), code in codes.items():
-        topics.setdefault(topic, []).append(WritableTxnMarkerPartitionResult(partition_index=index, error_code=code))
+    for (topic, partition_index), code in codes.items():
+        topics.setdefault(topic, []).append(
+            WritableTxnMarkerPartitionResult(partition_index=partition_index, error_code=code)
+        )
     return [WritableTxnMarkerTopicResult(name=name, partitions=partitions) for name, partitions in topics.items()]

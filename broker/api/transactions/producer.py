@@ -4,12 +4,12 @@
   PRODUCER_FENCED and v5 KIP-890 transactions. v6 (two-phase commit) is not supported, and Kafka does not offer it by
   default either. Without a transactional id, the result is a new producer id with epoch 0.
 - AddPartitionsToTxn (key 24), versions 0 to 5: v2 adds PRODUCER_FENCED and v3 is flexible. v4 adds batching and
-  verify_only for brokers, and v5 TRANSACTION_ABORTABLE. If any partition is unknown, nothing is added and the others
-  get OPERATION_NOT_ATTEMPTED.
+  verify_only for brokers, and v5 TRANSACTION_ABORTABLE. If any partition is unknown, nothing is added and the known
+  partitions get OPERATION_NOT_ATTEMPTED.
 - AddOffsetsToTxn (key 25), versions 0 to 4: v2 adds PRODUCER_FENCED, v3 is flexible, and v4 adds TRANSACTION_ABORTABLE.
   Unlike in Kafka, it creates the offsets topic if needed.
-- EndTxn (key 26), versions 0 to 5: v2 to v4 change as in AddOffsetsToTxn. v5 bumps the producer epoch and returns the
-  new one.
+- EndTxn (key 26), versions 0 to 5: v2 adds PRODUCER_FENCED, v3 is flexible, and v4 adds TRANSACTION_ABORTABLE. v5 bumps
+  the producer epoch and returns the new one.
 
 Versions that predate PRODUCER_FENCED get INVALID_PRODUCER_EPOCH instead.
 
@@ -62,15 +62,18 @@ class TransactionsApi:
 
     Args:
         coordinator: The transaction coordinator.
-        groups: The group coordinator, which maps a group id to its __consumer_offsets partition.
+        group_coordinator: Maps a group id to its __consumer_offsets partition.
         image: Returns the current metadata image.
     """
 
     def __init__(
-        self, coordinator: TransactionCoordinator, groups: GroupCoordinator, image: Callable[[], MetadataImage]
+        self,
+        coordinator: TransactionCoordinator,
+        group_coordinator: GroupCoordinator,
+        image: Callable[[], MetadataImage],
     ) -> None:
         self._coordinator = coordinator
-        self._groups = groups
+        self._group_coordinator = group_coordinator
         self._image = image
 
     def routes(self) -> tuple[Route, ...]:
@@ -113,9 +116,9 @@ class TransactionsApi:
         self, transaction: AddPartitionsToTxnTransaction, version: int
     ) -> dict[TopicPartition, ErrorCode]:
         partitions = _collect_partitions(transaction.topics)
-        codes = self._find_unknown_partitions(partitions)
-        if codes:
-            return {tp: codes.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) for tp in partitions}
+        unknown_partition_errors = self._find_unknown_partitions(partitions)
+        if unknown_partition_errors:
+            return {tp: unknown_partition_errors.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) for tp in partitions}
         if transaction.verify_only:
             return await self._coordinator.verify(
                 transaction.transactional_id, transaction.producer_id, transaction.producer_epoch, partitions, add=False
@@ -125,7 +128,9 @@ class TransactionsApi:
                 transaction.transactional_id,
                 ProducerIdAndEpoch(transaction.producer_id, transaction.producer_epoch),
                 partitions,
-                client_version=TRANSACTION_VERSION_2 if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION else 0,
+                client_transaction_version=TRANSACTION_VERSION_2
+                if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION
+                else 0,
             )
         except CoordinatorError as exc:
             return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
@@ -140,9 +145,9 @@ class TransactionsApi:
     ) -> AddOffsetsToTxnResponse:
         """Add the group's __consumer_offsets partition to a transaction."""
         try:
-            if not await self._groups.ensure_topic():
+            if not await self._group_coordinator.ensure_topic():
                 raise CoordinatorNotAvailable
-            partition = TopicPartition(GROUP_METADATA_TOPIC, self._groups.partition_for(request.group_id))
+            partition = TopicPartition(GROUP_METADATA_TOPIC, self._group_coordinator.partition_for(request.group_id))
             producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
             await self._coordinator.add_partitions(request.transactional_id, producer, (partition,))
         except CoordinatorError as exc:
@@ -153,18 +158,20 @@ class TransactionsApi:
     # -- end --------------------------------------------------------------------------------------------------------
 
     async def end_txn(self, request: EndTxnRequest, context: RequestContext) -> EndTxnResponse:
-        """Commit or abort a transaction. Responds once the decision is final."""
+        """Commit or abort a transaction. The response is sent once the commit or abort can no longer be reversed."""
         version = context.api_version
         try:
-            next_producer = await self._coordinator.end_transaction(
+            next_id_and_epoch = await self._coordinator.end_transaction(
                 request.transactional_id,
                 ProducerIdAndEpoch(request.producer_id, request.producer_epoch),
                 is_commit=request.committed,
-                client_version=TRANSACTION_VERSION_2 if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP else 0,
+                client_transaction_version=TRANSACTION_VERSION_2
+                if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
+                else 0,
             )
         except CoordinatorError as exc:
             return EndTxnResponse(error_code=to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
-        return EndTxnResponse(producer_id=next_producer.producer_id, producer_epoch=next_producer.epoch)
+        return EndTxnResponse(producer_id=next_id_and_epoch.producer_id, producer_epoch=next_id_and_epoch.epoch)
 
 
 def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_with_fenced: int) -> ErrorCode:
@@ -208,7 +215,7 @@ class InitProducerIdApi:
 
     Args:
         producer_ids: Allocates ids for producers that have no transactional id.
-        coordinator: The transaction coordinator, which initializes all other producers.
+        coordinator: The transaction coordinator, which assigns the id and epoch of a transactional producer.
     """
 
     def __init__(self, producer_ids: ProducerIdManager, coordinator: TransactionCoordinator) -> None:

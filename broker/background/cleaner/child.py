@@ -30,7 +30,7 @@ from odradek.broker.background.cleaner.ipc import (
 )
 from odradek.broker.runtime.executors import RunInExecutor
 
-COMMAND = (sys.executable, "-P", "-m", "odradek.broker.background.cleaner.process")
+CLEANER_COMMAND = (sys.executable, "-P", "-m", "odradek.broker.background.cleaner.process")
 
 
 class CleanerProcessDied(Exception):
@@ -96,7 +96,7 @@ class CleanerProcess:
         self._is_closed = False  # the process was killed or closed its socket
 
     @classmethod
-    async def start(cls, run_in_executor: RunInExecutor, command: Sequence[str] = COMMAND) -> CleanerProcess:
+    async def start(cls, run_in_executor: RunInExecutor, command: Sequence[str] = CLEANER_COMMAND) -> CleanerProcess:
         """Spawn a cleaner process and connect to it.
 
         Args:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple
 
-LENGTH_BYTES = 4
+LENGTH_PREFIX_BYTES = 4
 MAX_MESSAGE_BYTES = 256 * 1024 * 1024
 """Enough for the state of a million producers; a larger length indicates a corrupt stream."""
 
@@ -36,7 +36,7 @@ class ProgressReport(NamedTuple):
 
 
 class CleanSuccess(NamedTuple):
-    """The task succeeded and wrote the `.cleaned` files with which the broker replaces the source segments."""
+    """The task succeeded and has written all of its `.cleaned` files."""
 
     result: Any
 
@@ -57,7 +57,7 @@ class CleanFailure(NamedTuple):
 
     kind: CleanFailureKind
     reason: str
-    details: str  # traceback; empty for uncleanable data
+    details: str  # traceback; empty if the error is UncleanableLog
 
 
 CleanerMessage = CleanRequest | SetRateRequest | ProgressReport | CleanSuccess | CleanFailure
@@ -71,7 +71,7 @@ def encode_message(message: CleanerMessage) -> bytes:
     """Serialize a message with its length prefix."""
     body = pickle.dumps(message, protocol=pickle.HIGHEST_PROTOCOL)
     assert len(body) <= MAX_MESSAGE_BYTES, len(body)
-    return len(body).to_bytes(LENGTH_BYTES, "big") + body
+    return len(body).to_bytes(LENGTH_PREFIX_BYTES, "big") + body
 
 
 class IpcDecoder:
@@ -90,13 +90,13 @@ class IpcDecoder:
         """
         buffer = self._buffer
         buffer += data
-        while len(buffer) >= LENGTH_BYTES:
-            end = LENGTH_BYTES + int.from_bytes(buffer[:LENGTH_BYTES], "big")
+        while len(buffer) >= LENGTH_PREFIX_BYTES:
+            end = LENGTH_PREFIX_BYTES + int.from_bytes(buffer[:LENGTH_PREFIX_BYTES], "big")
             if end > MAX_MESSAGE_BYTES:
                 raise MalformedIpcMessage(f"message too large: {end} bytes")
             if len(buffer) < end:
                 return
-            body = bytes(buffer[LENGTH_BYTES:end])
+            body = bytes(buffer[LENGTH_PREFIX_BYTES:end])
             del buffer[:end]
             try:
                 message = pickle.loads(body)

@@ -4,8 +4,9 @@ A cleaning pass is one compaction of one log. Its inputs are collected on the ev
 which only reads segments and writes `.cleaned` files, one group of adjacent segments at a time. The broker then
 installs each group: it verifies that the source segments are unchanged and replaces them with the cleaned ones.
 
-At most one pass runs per log, and `log.cleaner.threads` in total. The logs are scanned after every pass. When none
-needs cleaning, the child processes exit and the next scan follows after `log.cleaner.backoff.ms`.
+At most one pass runs per log, and `log.cleaner.threads` in total. A scan computes the dirty ratio of each compacted log
+to decide which logs to clean. One runs after every pass. When no log needs cleaning, the child processes exit and the
+next scan follows after `log.cleaner.backoff.ms`.
 
 Callers must `pause` a log before truncating, moving or removing it. Mirrors Kafka's LogCleaner and LogCleanerManager.
 """
@@ -44,7 +45,7 @@ from odradek.storage.types import TopicPartition
 logger = logging.getLogger(__name__)
 
 MIN_BACKOFF_MS = 100
-"""Minimum interval between idle scans, regardless of log.cleaner.backoff.ms."""
+"""Lower bound for log.cleaner.backoff.ms."""
 LOG_CHANGED_REASON = "the log has changed"
 LOGS_PER_YIELD = 50
 """Logs scanned between yields to the event loop; about a millisecond of work."""
@@ -95,16 +96,16 @@ class LogCleaner:
         self._after_pass = after_pass
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
-        self._wake = asyncio.Event()
+        self._scan_requested = asyncio.Event()
         self.write_checkpoints = CoalescingJob(self._write_checkpoints)
         self.stats = CleanerStats(clock.monotonic_ns())
         self.failure_tracker = CleanerFailureTracker(rng)
         self._passes: dict[TopicPartition, CleaningPass] = {}
-        self._paused: Counter[TopicPartition] = Counter()
+        self._pause_counts: Counter[TopicPartition] = Counter()
         self._idle_children: list[CleanerWorker] = []  # stopped when there is nothing to clean
         self._waiting_since_ns: dict[TopicPartition, int] = {}  # cleanable logs without a pass, as of the last scan
         self._is_closing = False
-        self.is_failing = False  # the last scan raised an unexpected exception
+        self.has_last_scan_failed = False
 
     # --- status and control ---
 
@@ -136,7 +137,7 @@ class LogCleaner:
     def uncleanable_by_dir(self) -> dict[str, list[PartitionLog]]:
         """Return the uncleanable logs, keyed by log directory path."""
         logs: dict[str, list[PartitionLog]] = {log_dir.path: [] for log_dir in self._logs.dirs}
-        for entry in self.failure_tracker.uncleanable:
+        for entry in self.failure_tracker.uncleanable_entries:
             logs.setdefault(os.path.dirname(entry.log.path), []).append(entry.log)
         return logs
 
@@ -159,7 +160,7 @@ class LogCleaner:
 
         Pauses are counted: each call needs a matching call to `resume`.
         """
-        self._paused[tp] += 1
+        self._pause_counts[tp] += 1
         self.abort(tp, "cleaning of the log is paused")
         cleaning_pass = self._passes.get(tp)
         if cleaning_pass is not None:
@@ -167,13 +168,13 @@ class LogCleaner:
 
     def resume(self, tp: TopicPartition) -> None:
         """Undo one call to `pause`."""
-        assert self._paused[tp] > 0, tp
-        self._paused[tp] -= 1
-        if not self._paused[tp]:
-            del self._paused[tp]
+        assert self._pause_counts[tp] > 0, tp
+        self._pause_counts[tp] -= 1
+        if not self._pause_counts[tp]:
+            del self._pause_counts[tp]
             partition = self._partitions.find(tp)
             if partition is not None and partition.log.config.is_compact:
-                self._wake.set()
+                self._scan_requested.set()
 
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Abort the passes of logs that were deleted or are no longer compacted.
@@ -185,7 +186,7 @@ class LogCleaner:
         if delta.deleted_topics or delta.changed_configs:
             self._abort_obsolete_passes()
             self.failure_tracker.prune(self._logs.logs.values())
-            self._wake.set()
+            self._scan_requested.set()
         if delta.deleted_topics and not self._is_closing:
             self._tasks.spawn("checkpoint", self.write_checkpoints())
 
@@ -213,47 +214,47 @@ class LogCleaner:
     async def _run(self) -> None:
         while not self._is_closing:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self.backoff_ms / 1000):
-                    await self._wake.wait()
-            self._wake.clear()
+                async with asyncio.timeout(self.next_scan_delay_ms / 1000):
+                    await self._scan_requested.wait()
+            self._scan_requested.clear()
             await self.try_scan()
 
     async def try_scan(self) -> None:
         """Run a scan, logging unexpected exceptions instead of raising them."""
         try:
             await self.scan()
-            self.is_failing = False
+            self.has_last_scan_failed = False
         except Exception as failure:  # One failed scan must not stop the cleaner.
-            self.is_failing = True
+            self.has_last_scan_failed = True
             logger.error("log cleaner scan failed reason=%s", failure, exc_info=exc_info_if_unexpected(failure))
 
     @property
-    def backoff_ms(self) -> int:
+    def next_scan_delay_ms(self) -> int:
         """Delay until the next scan: log.cleaner.backoff.ms, or less if a retry is due earlier."""
         backoff_ms = self._config().backoff_ms
         retry_ms = self.failure_tracker.next_retry_ms(after_ms=self._last_scan_ms)
         if retry_ms is not None:
-            backoff_ms = min(backoff_ms, retry_ms - self._now_ms())
+            backoff_ms = min(backoff_ms, retry_ms - self._monotonic_ms())
         return max(backoff_ms, MIN_BACKOFF_MS)
 
-    def _now_ms(self) -> int:
+    def _monotonic_ms(self) -> int:
         return self._clock.monotonic_ns() // 1_000_000
 
     # --- selecting logs ---
 
     async def scan(self) -> None:
         """Start passes on the dirtiest cleanable logs, up to log.cleaner.threads."""
-        self._last_scan_ms = self._now_ms()
+        self._last_scan_ms = self._monotonic_ms()
         candidates = await self._find_cleanable_logs()
         config = self._config()
         now_ns = self._clock.monotonic_ns()
-        waiting: dict[TopicPartition, int] = {}
+        waiting_since_ns: dict[TopicPartition, int] = {}
         for log, dirty_range in candidates:
             if len(self._passes) >= config.threads or self._is_closing:
-                waiting[log.tp] = self._waiting_since_ns.get(log.tp, now_ns)
-            elif not log.is_closed and log.tp not in self._passes and log.tp not in self._paused:
+                waiting_since_ns[log.tp] = self._waiting_since_ns.get(log.tp, now_ns)
+            elif not log.is_closed and log.tp not in self._passes and log.tp not in self._pause_counts:
                 self._start_pass(log, dirty_range, config)
-        self._waiting_since_ns = waiting
+        self._waiting_since_ns = waiting_since_ns
         self._update_rate_limits()
         if not self._passes:
             await self._stop_idle_children()
@@ -289,7 +290,11 @@ class LogCleaner:
         return candidates
 
     def _should_skip(self, log: PartitionLog) -> bool:
-        return log.tp in self._passes or log.tp in self._paused or self.failure_tracker.should_skip(log, self._now_ms())
+        return (
+            log.tp in self._passes
+            or log.tp in self._pause_counts
+            or self.failure_tracker.should_skip(log, self._monotonic_ms())
+        )
 
     def _compute_dirty_range(self, log: PartitionLog, now_ms: int) -> DirtyRange | None:
         try:
@@ -306,15 +311,15 @@ class LogCleaner:
             return
         cleaning_pass = CleaningPass(log, task, dirty_range, self._clock.monotonic_ns())
         self._passes[log.tp] = cleaning_pass
-        cleaning_pass.log_started()
+        cleaning_pass.report_started()
         self._tasks.spawn(f"clean {log.tp}", self._run_pass(cleaning_pass))
 
     def _update_rate_limits(self) -> None:
         """Divide log.cleaner.io.max.bytes.per.second among the running passes."""
-        share = self._rate_per_pass()
+        bytes_per_second = self._rate_per_pass()
         for cleaning_pass in self._passes.values():
             if cleaning_pass.child is not None:
-                cleaning_pass.child.set_rate(share)
+                cleaning_pass.child.set_rate(bytes_per_second)
 
     def _rate_per_pass(self) -> float:
         return self._config().io_max_bytes_per_second / max(len(self._passes), 1)
@@ -324,9 +329,9 @@ class LogCleaner:
     async def _run_pass(self, cleaning_pass: CleaningPass) -> None:
         """Run a pass and handle its failure. This task is never cancelled; `close` waits for it."""
         partition = self._partitions.find(cleaning_pass.tp)
-        is_done = False
+        has_succeeded = False
         try:
-            is_done = await self._clean(cleaning_pass)
+            has_succeeded = await self._clean(cleaning_pass)
         except (CleanerProcessDied, CleaningFailed, StorageFailure, OSError) as failure:
             await self._handle_failure(cleaning_pass, failure)
         except Exception:  # An unexpected error fails only this pass, which is retried later.
@@ -336,8 +341,8 @@ class LogCleaner:
             del self._passes[cleaning_pass.tp]
             cleaning_pass.done.set()
             self._update_rate_limits()
-            self._wake.set()
-        if is_done and partition is not None and not self._is_closing:
+            self._scan_requested.set()
+        if has_succeeded and partition is not None and not self._is_closing:
             await self._after_pass(partition)
 
     async def _clean(self, cleaning_pass: CleaningPass) -> bool:
@@ -354,10 +359,10 @@ class LogCleaner:
             await self._release_child(child)
             if cleaning_pass.install_task is not None:
                 await cleaning_pass.install_task
-        if cleaning_pass.failure is not None:
-            raise cleaning_pass.failure
+        if cleaning_pass.install_failure is not None:
+            raise cleaning_pass.install_failure
         if cleaning_pass.abort_reason:
-            await self._discard(cleaning_pass, cleaning_pass.abort_reason)
+            await self._handle_abort(cleaning_pass, cleaning_pass.abort_reason)
             return False
         assert len(cleaning_pass.installed_groups) == len(result.groups), (
             cleaning_pass.installed_groups,
@@ -393,8 +398,8 @@ class LogCleaner:
             cleaning_pass.abort(cleaning_pass.obsolete_reason)
             return
         cleaning_pass.record_progress(progress, self._clock.monotonic_ns())
-        if progress.finished is not None:
-            cleaning_pass.pending_groups.append(progress.finished)
+        if progress.completed_group is not None:
+            cleaning_pass.pending_groups.append(progress.completed_group)
             if cleaning_pass.install_task is None or cleaning_pass.install_task.done():
                 cleaning_pass.install_task = self._tasks.spawn(
                     f"install {cleaning_pass.tp}", self._install_pending_groups(cleaning_pass)
@@ -415,17 +420,17 @@ class LogCleaner:
                 else:
                     cleaning_pass.abort(LOG_CHANGED_REASON)
         except StorageFailure as failure:
-            cleaning_pass.failure = failure
+            cleaning_pass.install_failure = failure
             cleaning_pass.abort("the source segments could not be replaced")
 
     async def _install(self, cleaning_pass: CleaningPass, group: CleanedGroup) -> bool:
-        """Replace a group's source segments; return False if they are no longer in the log.
+        """Replace a group's source segments; return False if they are no longer in the log or the log is closed.
 
-        An abort waits for this method, so no SegmentSwap step is skipped.
+        Aborting the pass does not interrupt this method.
         """
         log = cleaning_pass.log
         run_in_executor = partial(self._executors.run_io, os.path.dirname(log.path))
-        swap = log.cleaning.begin_swap(group, cleaning_pass.task.truncation_count)
+        swap = log.cleaning.plan_swap(group, cleaning_pass.task.truncation_count)
         if swap is None:
             return False
         await run_in_executor(swap.stage)
@@ -450,7 +455,7 @@ class LogCleaner:
         self.failure_tracker.record_success(cleaning_pass.tp)
         stats = result.stats
         self.stats.record_pass(
-            cleaning_pass.log_completed(result.end_offset, stats, self._clock.monotonic_ns()),
+            cleaning_pass.report_completed(result.end_offset, stats, self._clock.monotonic_ns()),
             stats.records_read - stats.records_written,
         )
 
@@ -466,14 +471,18 @@ class LogCleaner:
     async def _handle_failure(
         self, cleaning_pass: CleaningPass, failure: CleanerProcessDied | CleaningFailed | StorageFailure | OSError
     ) -> None:
-        """Discard the pass, fail the log directory, mark the log uncleanable or schedule a retry."""
-        reason = cleaning_pass.obsolete_reason or (cleaning_pass.abort_reason if cleaning_pass.failure is None else "")
-        if not reason and cleaning_pass.failure is None and cleaning_pass.has_log_changed:
-            reason = LOG_CHANGED_REASON
-        if reason:
-            await self._discard(cleaning_pass, reason)
+        """Depending on the cause, count the pass as aborted, fail the log directory, mark the log
+        uncleanable or retry.
+        """
+        abort_reason = cleaning_pass.obsolete_reason or (
+            cleaning_pass.abort_reason if cleaning_pass.install_failure is None else ""
+        )
+        if not abort_reason and cleaning_pass.install_failure is None and cleaning_pass.has_log_changed:
+            abort_reason = LOG_CHANGED_REASON
+        if abort_reason:
+            await self._handle_abort(cleaning_pass, abort_reason)
             return
-        self.stats.failures += 1
+        self.stats.failed_pass_count += 1
         await self._remove_output(cleaning_pass)
         kind = failure.kind if isinstance(failure, CleaningFailed) else CleanFailureKind.TRANSIENT
         if isinstance(failure, StorageFailure):
@@ -485,9 +494,9 @@ class LogCleaner:
         elif kind is CleanFailureKind.DATA:
             self._mark_uncleanable(cleaning_pass.log, str(failure), getattr(failure, "details", ""))
         else:
-            wait_ms = self._schedule_retry(cleaning_pass.log)
+            backoff_ms = self._schedule_retry(cleaning_pass.log)
             logger.warning(
-                "cleaning failed topic=%s partition=%d retry_ms=%d reason=%s", *cleaning_pass.tp, wait_ms, failure
+                "cleaning failed topic=%s partition=%d retry_ms=%d reason=%s", *cleaning_pass.tp, backoff_ms, failure
             )
 
     def _mark_uncleanable(self, log: PartitionLog, reason: str, details: str) -> None:
@@ -501,11 +510,11 @@ class LogCleaner:
         self.failure_tracker.mark_uncleanable(log, reason)
 
     def _schedule_retry(self, log: PartitionLog) -> int:
-        return self.failure_tracker.schedule_retry(log, self._now_ms(), self._config().backoff_ms)
+        return self.failure_tracker.schedule_retry(log, self._monotonic_ms(), self._config().backoff_ms)
 
-    async def _discard(self, cleaning_pass: CleaningPass, reason: str) -> None:
+    async def _handle_abort(self, cleaning_pass: CleaningPass, reason: str) -> None:
         """Clean up after a pass that was aborted or whose log has changed."""
-        self.stats.aborted += 1
+        self.stats.aborted_pass_count += 1
         logger.info("cleaning aborted topic=%s partition=%d reason=%s", *cleaning_pass.tp, reason)
         await self._remove_output(cleaning_pass)
         if reason == LOG_CHANGED_REASON:  # an immediate retry would probably hit another change

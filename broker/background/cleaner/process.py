@@ -1,11 +1,16 @@
 """Entry point of the cleaner child process, which keeps compaction off the broker's event loop and heap.
 
 The process only reads source segments and writes `.cleaned` files; the broker decides whether they replace the source
-segments. Keep the imports of this module minimal, because it is started on demand.
+segments. Keep the imports of this module minimal, because the process is started on demand.
 
-Three independent mechanisms ensure that it exits with the broker: Linux kills it when the spawning thread exits,
-the receiver thread exits on EOF, and every progress report checks the parent PID. It runs at low priority, is the OOM
-killer's preferred victim, and ignores SIGINT and SIGTERM because the broker terminates it.
+Three independent mechanisms ensure that the process exits with the broker:
+
+- Linux kills the process when the broker thread that spawned it exits.
+- The thread that receives requests terminates the process on EOF.
+- The progress callback terminates the process if the parent PID has changed.
+
+The process runs at low priority and is the OOM killer's preferred victim. It ignores SIGINT and SIGTERM, because the
+broker kills it during shutdown.
 """
 
 from __future__ import annotations
@@ -45,13 +50,13 @@ TIME_SLICE_NS = 100_000
 
 Setting it requires Linux 6.12 or later. The kernel's default is about 3 ms.
 """
-OOM_SCORE = 500
+OOM_SCORE_ADJ = 500
 REPORT_INTERVAL_NS = 500_000_000
 MAX_SLEEP_SECONDS = 0.5
-"""Bounds the delay in noticing a rate change or the broker's exit."""
+"""Longest single sleep while throttled. Bounds the delay in noticing a rate change."""
 RECEIVE_BYTES = 65_536
 
-CleanerJob = Callable[[Any, Callable[[Any], None]], Any]
+CleanFunction = Callable[[Any, Callable[[Any], None]], Any]
 """A function that takes a cleaning task and a progress callback, and returns the task's result."""
 
 
@@ -61,14 +66,14 @@ class CleanerThrottler:
     def __init__(self, now_ns: Callable[[], int], sleep: Callable[[float], None]) -> None:
         self._now_ns = now_ns
         self._sleep = sleep
-        self._rate = float("inf")  # written by the receiver thread
+        self._bytes_per_second = float("inf")  # set by the thread that receives requests
         self._last_check_ns = now_ns()
         self._throttled_until_ns = self._last_check_ns
-        self._total_bytes = 0  # read and written by the current task
+        self._total_bytes = 0  # bytes that the current task has read and written
 
     def set_rate(self, bytes_per_second: float) -> None:
         """Change the rate limit, effective immediately."""
-        self._rate = max(bytes_per_second, 1.0)
+        self._bytes_per_second = max(bytes_per_second, 1.0)
 
     def reset(self) -> None:
         """Start counting for a new task. Idle time does not accumulate credit."""
@@ -78,11 +83,11 @@ class CleanerThrottler:
     def maybe_throttle(self, total_bytes: int) -> None:
         """Sleep until the task's cumulative `total_bytes` of reads and writes are within the rate limit."""
         new_bytes, self._total_bytes = total_bytes - self._total_bytes, total_bytes
-        rate = self._rate
+        rate = self._bytes_per_second
         self._throttled_until_ns = max(self._throttled_until_ns, self._last_check_ns) + int(new_bytes * 1e9 / rate)
         while (wait_ns := self._throttled_until_ns - self._now_ns()) > 0:
             self._sleep(min(wait_ns / 1e9, MAX_SLEEP_SECONDS))
-            if self._rate != rate:
+            if self._bytes_per_second != rate:
                 self._throttled_until_ns = self._now_ns()
         self._last_check_ns = self._now_ns()
 
@@ -109,15 +114,15 @@ class CleanerProgressReporter:
             os._exit(0)
         self._throttler.maybe_throttle(progress.bytes_read + progress.bytes_written)
         now_ns = self._now_ns()
-        if progress.finished is not None or now_ns - self._last_sent_ns >= REPORT_INTERVAL_NS:
+        if progress.completed_group is not None or now_ns - self._last_sent_ns >= REPORT_INTERVAL_NS:
             self._last_sent_ns = now_ns
             self._send(ProgressReport(progress))
 
 
-def run_task(job: Callable[[], Any]) -> CleanSuccess | CleanFailure:
+def run_task(clean: Callable[[], Any]) -> CleanSuccess | CleanFailure:
     """Run a task and convert its result or exception into a response."""
     try:
-        return CleanSuccess(job())
+        return CleanSuccess(clean())
     except Exception as failure:  # Every error is sent to the broker, which decides how to handle it.
         # UncleanableLog is an expected error, so it needs no traceback.
         details = "" if isinstance(failure, UncleanableLog) else traceback.format_exc()
@@ -134,7 +139,7 @@ def classify_failure(failure: Exception) -> CleanFailureKind:
     return CleanFailureKind.DATA
 
 
-def serve(job: CleanerJob, input_fd: int, output_fd: int, parent_pid: int) -> None:
+def serve(clean: CleanFunction, input_fd: int, output_fd: int, parent_pid: int) -> None:
     """Run tasks sequentially until the broker closes the socket."""
     clock = SystemClock()
     throttler = CleanerThrottler(clock.monotonic_ns, time.sleep)
@@ -148,7 +153,7 @@ def serve(job: CleanerJob, input_fd: int, output_fd: int, parent_pid: int) -> No
         request = requests.get()
         throttler.reset()
         reporter = CleanerProgressReporter(throttler, send, clock.monotonic_ns, parent_pid)
-        send(run_task(lambda task=request.task, report=reporter: job(task, report)))  # type: ignore[misc]
+        send(run_task(lambda task=request.task, report=reporter: clean(task, report)))  # type: ignore[misc]
 
 
 def _receive_requests(input_fd: int, enqueue: Callable[[CleanRequest], None], throttler: CleanerThrottler) -> None:
@@ -181,7 +186,7 @@ def configure_process(parent_pid: int) -> None:
     _platform.set_parent_death_signal(signal.SIGKILL)
     if os.getppid() != parent_pid:  # the parent exited before the signal was set
         os._exit(0)
-    _platform.lower_priority(niceness=NICENESS, time_slice_ns=TIME_SLICE_NS, oom_score=OOM_SCORE)
+    _platform.lower_priority(niceness=NICENESS, time_slice_ns=TIME_SLICE_NS, oom_score=OOM_SCORE_ADJ)
 
 
 def clean_log(task: Any, report: Callable[[Any], None]) -> Any:
@@ -189,14 +194,14 @@ def clean_log(task: Any, report: Callable[[Any], None]) -> Any:
     return clean_segments(task, PosixFileSystem(), SystemClock(), report=report)
 
 
-def main(job: CleanerJob = clean_log) -> None:
+def main(clean: CleanFunction = clean_log) -> None:
     """Serve cleaning requests from the parent process."""
     parent_pid = int(sys.argv[1])
     configure_process(parent_pid)
     gc.disable()  # compaction allocates millions of tuples but creates no cycles
     output_fd = os.dup(1)
     os.dup2(2, 1)  # keep stray prints out of the message stream
-    serve(job, 0, output_fd, parent_pid)
+    serve(clean, 0, output_fd, parent_pid)
 
 
 if __name__ == "__main__":

@@ -22,11 +22,11 @@ from odradek.storage.types import TopicPartition
 
 MAX_RETRY_BACKOFF_MS = 600_000
 MIN_RETRY_BACKOFF_MS = 1_000
-JITTER = 0.2
+RETRY_JITTER_FRACTION = 0.2
 
 logger = logging.getLogger(__name__)
 
-PROGRESS_INTERVAL_NS = 10_000_000_000
+PROGRESS_LOG_INTERVAL_NS = 10_000_000_000
 MEBIBYTE = 1 << 20
 
 
@@ -34,37 +34,37 @@ class CleaningPassSummary(NamedTuple):
     """Statistics of a completed pass, for the gauges that Kafka reports on a cleaner thread's last run."""
 
     read_bytes: int = 0  # read to build the offset map and to copy the segments
-    copy_read_bytes: int = 0  # read to copy the segments; the ratio of written_bytes to this is the fraction retained
+    copy_read_bytes: int = 0  # read to copy the segments; written_bytes / copy_read_bytes is the fraction retained
     written_bytes: int = 0
-    seconds: float = 0.0
-    map_utilization: float = 0.0
+    duration_seconds: float = 0.0
+    offset_map_utilization: float = 0.0
 
 
 class CleanerStats:
     """Counters since startup, and the results of the most recent scan and pass."""
 
     __slots__ = (
-        "aborted",
-        "failures",
+        "aborted_pass_count",
+        "completed_pass_count",
+        "failed_pass_count",
         "last_pass",
         "last_scan_ns",
         "max_compaction_delay_ms",
         "max_dirty_ratio",
-        "passes",
         "read_bytes",
         "removed_records",
-        "seconds",
+        "total_pass_seconds",
         "written_bytes",
     )
 
     def __init__(self, now_ns: int) -> None:
-        self.passes = 0
-        self.failures = 0
-        self.aborted = 0
+        self.completed_pass_count = 0
+        self.failed_pass_count = 0
+        self.aborted_pass_count = 0
         self.read_bytes = 0
         self.written_bytes = 0
         self.removed_records = 0
-        self.seconds = 0.0
+        self.total_pass_seconds = 0.0
         self.last_pass = CleaningPassSummary()
         self.last_scan_ns = now_ns
         self.max_dirty_ratio = 0.0
@@ -72,11 +72,11 @@ class CleanerStats:
 
     def record_pass(self, summary: CleaningPassSummary, removed_records: int) -> None:
         """Add a completed pass to the counters."""
-        self.passes += 1
+        self.completed_pass_count += 1
         self.read_bytes += summary.read_bytes
         self.written_bytes += summary.written_bytes
         self.removed_records += removed_records
-        self.seconds += summary.seconds
+        self.total_pass_seconds += summary.duration_seconds
         self.last_pass = summary
 
 
@@ -84,13 +84,13 @@ class UncleanableLogEntry(NamedTuple):
     """A log whose data cannot be cleaned, and its cleanup policy at the time of the failure."""
 
     log: PartitionLog
-    policy: frozenset[str]
+    cleanup_policy: frozenset[str]
     reason: str
 
 
 class _RetryState(NamedTuple):
     log: PartitionLog
-    failures: int
+    failure_count: int
     retry_at_ms: int
 
 
@@ -108,7 +108,7 @@ class CleanerFailureTracker:
         self._retries: dict[TopicPartition, _RetryState] = {}
 
     @property
-    def uncleanable(self) -> Collection[UncleanableLogEntry]:
+    def uncleanable_entries(self) -> Collection[UncleanableLogEntry]:
         """The logs marked as uncleanable."""
         return self._uncleanable.values()
 
@@ -120,11 +120,11 @@ class CleanerFailureTracker:
     def schedule_retry(self, log: PartitionLog, now_ms: int, min_backoff_ms: int) -> int:
         """Record a transient failure and return the backoff in milliseconds."""
         previous = self._retries.get(log.tp)
-        failures = previous.failures + 1 if previous is not None and previous.log is log else 1
-        backoff_ms = min(max(min_backoff_ms, MIN_RETRY_BACKOFF_MS) << min(failures - 1, 32), MAX_RETRY_BACKOFF_MS)
+        failure_count = previous.failure_count + 1 if previous is not None and previous.log is log else 1
+        backoff_ms = min(max(min_backoff_ms, MIN_RETRY_BACKOFF_MS) << min(failure_count - 1, 32), MAX_RETRY_BACKOFF_MS)
         random_fraction = (self._rng.int32() & 0xFFFF) / 0x10000
-        backoff_ms -= int(backoff_ms * JITTER * random_fraction)
-        self._retries[log.tp] = _RetryState(log, failures, now_ms + backoff_ms)
+        backoff_ms -= int(backoff_ms * RETRY_JITTER_FRACTION * random_fraction)
+        self._retries[log.tp] = _RetryState(log, failure_count, now_ms + backoff_ms)
         return backoff_ms
 
     def record_success(self, tp: TopicPartition) -> None:
@@ -133,9 +133,9 @@ class CleanerFailureTracker:
 
     def should_skip(self, log: PartitionLog, now_ms: int) -> bool:
         """Return whether a log is uncleanable or still backing off."""
-        uncleanable = self._uncleanable.get(log.tp)
-        if uncleanable is not None:
-            if uncleanable.log is log and uncleanable.policy == log.config.cleanup_policy:
+        entry = self._uncleanable.get(log.tp)
+        if entry is not None:
+            if entry.log is log and entry.cleanup_policy == log.config.cleanup_policy:
                 return True
             del self._uncleanable[log.tp]
         retry = self._retries.get(log.tp)
@@ -144,11 +144,8 @@ class CleanerFailureTracker:
     def prune(self, hosted_logs: Iterable[PartitionLog]) -> None:
         """Drop the entries of logs that are no longer hosted or whose cleanup policy has changed."""
         logs_by_partition = {log.tp: log for log in hosted_logs}
-        for tp, uncleanable in tuple(self._uncleanable.items()):
-            if (
-                logs_by_partition.get(tp) is not uncleanable.log
-                or uncleanable.policy != uncleanable.log.config.cleanup_policy
-            ):
+        for tp, entry in tuple(self._uncleanable.items()):
+            if logs_by_partition.get(tp) is not entry.log or entry.cleanup_policy != entry.log.config.cleanup_policy:
                 del self._uncleanable[tp]
         for tp, retry in tuple(self._retries.items()):
             if logs_by_partition.get(tp) is not retry.log:
@@ -176,7 +173,7 @@ class CleaningPass:
         self.pending_groups: deque[CleanedGroup] = deque()  # reported by the child, not yet installed
         self.installed_groups: list[CleanedGroup] = []
         self.install_task: asyncio.Task[None] | None = None  # set with the first finished group
-        self.failure: StorageFailure | None = None  # raised while installing a group
+        self.install_failure: StorageFailure | None = None
         self.done = asyncio.Event()  # set once the pass no longer accesses the log
         self._last_logged_ns = now_ns
 
@@ -199,20 +196,20 @@ class CleaningPass:
         """Whether another operation removed source segments, which would explain a read failure."""
         replaced = {source for group in self.installed_groups for source in group.sources}
         remaining = tuple(source for source in self.task.sources if source not in replaced)
-        return self.log.cleaning.begin_swap(CleanedGroup(remaining, ()), self.task.truncation_count) is None
+        return self.log.cleaning.plan_swap(CleanedGroup(remaining, ()), self.task.truncation_count) is None
 
-    def log_started(self) -> None:
+    def report_started(self) -> None:
         """Log the range and size of the pass."""
         logger.info(
             "cleaning started topic=%s partition=%d first_dirty_offset=%d end_offset=%d clean_bytes=%d "
-            "dirty_bytes=%d ratio=%.3f forced=%s",
+            "dirty_bytes=%d ratio=%.3f max_compaction_lag_exceeded=%s",
             *self.tp,
             self.dirty_range.first_dirty_offset,
             self.dirty_range.first_uncleanable_offset,
             self.dirty_range.clean_bytes,
             self.dirty_range.cleanable_bytes,
             self.dirty_range.ratio,
-            self.dirty_range.is_forced,
+            self.dirty_range.exceeds_max_compaction_lag,
         )
 
     @property
@@ -229,10 +226,10 @@ class CleaningPass:
     def record_progress(self, progress: CleaningProgress, now_ns: int) -> None:
         """Store a progress report and log it at most every ten seconds."""
         self.progress = progress
-        if now_ns - self._last_logged_ns < PROGRESS_INTERVAL_NS:
+        if now_ns - self._last_logged_ns < PROGRESS_LOG_INTERVAL_NS:
             return
         self._last_logged_ns = now_ns
-        rate = progress.bytes_read * 1e9 / max(now_ns - self.started_ns, 1)
+        bytes_per_second = progress.bytes_read * 1e9 / max(now_ns - self.started_ns, 1)
         remaining_bytes = self.remaining_bytes
         logger.info(
             "cleaning progress topic=%s partition=%d read_bytes=%d total_bytes=%d written_bytes=%d mib_per_s=%.1f "
@@ -241,14 +238,14 @@ class CleaningPass:
             progress.bytes_read,
             progress.bytes_to_read,
             progress.bytes_written,
-            rate / MEBIBYTE,
-            f"{remaining_bytes / rate:.0f}" if rate else "unknown",
+            bytes_per_second / MEBIBYTE,
+            f"{remaining_bytes / bytes_per_second:.0f}" if bytes_per_second else "unknown",
         )
 
-    def log_completed(self, end_offset: int, stats: CleaningStats, now_ns: int) -> CleaningPassSummary:
+    def report_completed(self, end_offset: int, stats: CleaningStats, now_ns: int) -> CleaningPassSummary:
         """Log a summary of the pass and return its statistics."""
         seconds = (now_ns - self.started_ns) / 1e9
-        read_bytes = stats.map_bytes_read + stats.bytes_read
+        read_bytes = stats.map_bytes_read + stats.copy_bytes_read
         logger.info(
             "cleaning done topic=%s partition=%d end_offset=%d read_bytes=%d written_bytes=%d removed_records=%d "
             "keyless_records=%d keys=%d took_s=%.3f mib_per_s=%.1f",
@@ -257,15 +254,15 @@ class CleaningPass:
             read_bytes,
             stats.bytes_written,
             stats.records_read - stats.records_written,
-            stats.invalid_records,
+            stats.keyless_records,
             stats.map_entries,
             seconds,
             read_bytes / MEBIBYTE / max(seconds, 1e-9),
         )
         return CleaningPassSummary(
             read_bytes=read_bytes,
-            copy_read_bytes=stats.bytes_read,
+            copy_read_bytes=stats.copy_bytes_read,
             written_bytes=stats.bytes_written,
-            seconds=seconds,
-            map_utilization=stats.map_entries / max(stats.map_slots, 1),
+            duration_seconds=seconds,
+            offset_map_utilization=stats.map_entries / max(stats.map_slots, 1),
         )

@@ -46,7 +46,10 @@ from odradek.storage.segment.names import FUTURE_DIR_SUFFIX, MAX_NAME_LENGTH, su
 from odradek.storage.types import TopicPartition
 
 MAX_CONCURRENT_SWAPS = 8
-"""Concurrent swaps share metadata log and directory fsyncs; a higher limit would pause appends for longer."""
+"""Concurrent swaps share their fsyncs of the metadata log and the log directories.
+
+A higher limit would pause each partition's appends for longer.
+"""
 REPEATED_ERROR_LOG_INTERVAL_NS = 60_000_000_000
 """Minimum interval between log messages for the same error."""
 
@@ -67,7 +70,7 @@ class FutureLogCreator:
         self._batchers: dict[LogDir, BatchingJob[_CreateRequest, FutureLog]] = {}
 
     async def create(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
-        """Create a future log and make its directory entry durable. See LogManager.create_future for errors."""
+        """Create a future log and make its directory entry durable. See LogManager.create_future_log for errors."""
         batcher = self._batchers.get(log_dir)
         if batcher is None:
             batcher = self._batchers[log_dir] = BatchingJob("creations", partial(self._run, log_dir))
@@ -80,7 +83,7 @@ class FutureLogCreator:
         results: list[FutureLog | Exception] = []
         for tp, config in requests:
             try:
-                results.append(self._logs.create_future(tp, log_dir, config))
+                results.append(self._logs.create_future_log(tp, log_dir, config))
             except StorageError as error:
                 results.append(error)
         try:
@@ -102,7 +105,7 @@ class AlterLogDirsManager:
         executors: Executors for disk I/O.
         monotonic_ns: Monotonic clock.
         config: Worker count, rate limit, chunk size and retry backoff.
-        assign: Commits directory assignments to the metadata log.
+        assign_directories: Commits directory assignments to the metadata log.
     """
 
     def __init__(
@@ -116,7 +119,7 @@ class AlterLogDirsManager:
         executors: Executors,
         monotonic_ns: Callable[[], int],
         config: AlterLogDirsConfig,
-        assign: AssignDirectories,
+        assign_directories: AssignDirectories,
     ) -> None:
         self._logs = logs
         self._partitions = partitions
@@ -132,11 +135,11 @@ class AlterLogDirsManager:
             checkpoints=checkpoints,
             dir_syncer=LogDirSyncer(executors),
             step_runner=self._step_runner,
-            assign=assign,
+            assign_directories=assign_directories,
             monotonic_ns=monotonic_ns,
         )
         self._swap_slots = asyncio.Semaphore(MAX_CONCURRENT_SWAPS)
-        self.now_ns = monotonic_ns
+        self.monotonic_ns = monotonic_ns
         self._config = config  # replaced by reconfigure
         self._image: MetadataImage | None = None  # replaced by publish
         self._tasks = TaskOwner("moves")
@@ -166,7 +169,7 @@ class AlterLogDirsManager:
             config: The new rate limit, chunk size and retry backoff. The number of workers does not change.
         """
         self._config = config
-        self.throttle.set_limit(config.max_bytes_per_second, self.now_ns())
+        self.throttle.set_limit(config.max_bytes_per_second, self.monotonic_ns())
         for worker in self._workers:
             worker.wake()
 
@@ -196,7 +199,7 @@ class AlterLogDirsManager:
 
         Args:
             tp: The partition to move.
-            path: Destination from `log.dirs`. The current directory cancels a move in progress.
+            path: Destination from `log.dirs`. Passing the partition's current directory cancels a move in progress.
 
         Raises:
             FutureLogNameTooLong: The future log's directory name would be too long.
@@ -235,7 +238,7 @@ class AlterLogDirsManager:
             raise LogDirNotFound(f"{path} is not in log.dirs")
         if not log_dir.is_online:
             raise LogDirOffline(f"log directory {path} is offline")
-        if path in self._logs.cordoned:
+        if path in self._logs.cordoned_paths:
             raise LogDirCordoned(f"log directory {path} is cordoned")
         return log_dir
 
@@ -247,20 +250,20 @@ class AlterLogDirsManager:
             return None
 
     async def _cancel_conflicting_move(self, tp: TopicPartition, log_dir: LogDir) -> None:
-        """Cancel any move to a directory other than `log_dir`. A swap in progress completes first.
+        """Cancel any move to a directory other than `log_dir`, and wait until that move has finished.
 
-        Waits until a stopped move has fully finished, because its cleanup resumes the log cleaner and removes the
-        partition's `_moves` entry, which must happen before the next move starts.
+        A move that is already committing its swap completes instead. The wait is needed because `_finish` must resume
+        the log cleaner and remove the partition's `_moves` entry before the next move starts.
         """
         move = self._moves.get(tp)
         if move is not None and (move.is_obsolete or move.destination is not log_dir):
-            if not move.is_swapping:
+            if not move.is_committing:
                 self._stop(move, "cancelled" if log_dir is move.source else f"redirected to {log_dir.path}")
             await move.finished.wait()
         future_log = self._logs.future_logs.get(tp)
         if future_log is not None and future_log.log_dir is not log_dir:
             try:
-                self._logs.drop_future(tp)
+                self._logs.drop_future_log(tp)
             except StorageFailure as failure:
                 self._partitions.handle_storage_failure(failure)
 
@@ -288,10 +291,10 @@ class AlterLogDirsManager:
         if self._partitions.find(tp) is not partition or source is None or future_log.is_detached:
             self._cleaner.resume(tp)
             if self._logs.future_logs.get(tp) is future_log and not future_log.is_detached:
-                self._logs.drop_future(tp)
+                self._logs.drop_future_log(tp)
             raise self._unavailable_error(partition, future_log.log_dir)
-        move = self._moves[tp] = LogDirMove(partition, source, future_log, self.now_ns())
-        move.log_started()
+        move = self._moves[tp] = LogDirMove(partition, source, future_log, self.monotonic_ns())
+        move.report_started()
         self._worker_for(move).add(move)
 
     def _unavailable_error(self, partition: Partition, log_dir: LogDir) -> PartitionError:
@@ -322,8 +325,8 @@ class AlterLogDirsManager:
         self._worker_for(move).remove(move)
         move.copier.close()
         self._cleaner.resume(move.tp)
-        if not move.is_done:
-            move.log_aborted()
+        if not move.has_succeeded:
+            move.report_aborted()
         move.finished.set()
 
     # --- lifecycle ---
@@ -367,7 +370,7 @@ class AlterLogDirsManager:
         paused_ns = await self._swapper.run(move, chunk_bytes)
         if paused_ns is not None:
             self.completed_count += 1
-            move.log_completed(paused_ns, self.now_ns())
+            move.report_completed(paused_ns, self.monotonic_ns())
 
     async def _attempt(self, move: LogDirMove, step: Callable[[], Awaitable[object]]) -> None:
         """Run one step unless the move is stopped, then record its progress or schedule a retry."""
@@ -386,19 +389,21 @@ class AlterLogDirsManager:
             self._schedule_retry(move, failure)
         finally:
             move.is_busy = False
-            now_ns = self.now_ns()
-            copied = move.copier.copied_bytes - previous_copied_bytes
-            self.copied_bytes += copied
-            self.throttle.record(copied, now_ns)
-            move.sample_rate_and_maybe_log(now_ns)
+            now_ns = self.monotonic_ns()
+            step_bytes = move.copier.copied_bytes - previous_copied_bytes
+            self.copied_bytes += step_bytes
+            self.throttle.record(step_bytes, now_ns)
+            move.record_progress(now_ns)
             if move.future_log.log.recovery_point != previous_recovery_point:
-                self._checkpoints.on_future_log_flushed()  # data above the checkpoint is copied again after a crash
-        if move.is_done or move.is_stopped:
+                # Request a checkpoint, because data above the checkpointed recovery point is copied again after a
+                # crash.
+                self._checkpoints.on_future_log_flushed()
+        if move.has_succeeded or move.is_stopped:
             self._finish(move, move.obsolete_reason)
 
     def _schedule_retry(self, move: LogDirMove, failure: Exception) -> None:
         """Back off after a failure and log it, rate-limiting repeated errors."""
-        now_ns = self.now_ns()
+        now_ns = self.monotonic_ns()
         move.retry_at_ns = now_ns + self._config.backoff_ms * 1_000_000
         message = str(failure)
         if message != move.last_error or now_ns - move.error_logged_ns >= REPEATED_ERROR_LOG_INTERVAL_NS:

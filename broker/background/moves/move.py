@@ -21,13 +21,13 @@ from odradek.storage.log.copier import CopyStep, LogCopier
 
 logger = logging.getLogger(__name__)
 
-PROGRESS_INTERVAL_NS = 10_000_000_000
+PROGRESS_LOG_INTERVAL_NS = 10_000_000_000
 RATE_WINDOW_NS = 10_000_000_000
 RATE_SAMPLES = 10
 MEBIBYTE = 1 << 20
 
 GIL_YIELD_SECONDS = 0.0001
-"""Sleep of the copying thread between chunks; long enough for the event loop thread to acquire the GIL."""
+"""Duration of each sleep during a copy step; long enough for the event loop thread to acquire the GIL."""
 
 
 class LogDirMove:
@@ -43,7 +43,7 @@ class LogDirMove:
     def __init__(self, partition: Partition, source: LogDir, future_log: FutureLog, now_ns: int) -> None:
         self.partition = partition
         self.tp = partition.tp
-        self.log = partition.log
+        self.source_log = partition.log
         self.source = source
         self.future_log = future_log
         self.copier = LogCopier(partition.log, future_log.log)
@@ -51,31 +51,31 @@ class LogDirMove:
         self.started_ns = now_ns
         self.retry_at_ns = 0  # set after an error
         self.is_busy = False  # a copy step or the swap is running
-        self.is_swapping = False  # the new assignment is being committed, so the move can no longer be cancelled
+        self.is_committing = False  # the swap has begun to update the metadata, so the move can no longer be cancelled
         self.last_error = ""  # empty if the last attempt succeeded
         self.error_logged_ns = 0
         self.stop_reason = ""  # set once, when the move is stopped
         self.finished = asyncio.Event()  # set once the move no longer accesses the future log
         self._progress_logged_ns = now_ns
-        self._samples: deque[tuple[int, int]] = deque([(now_ns, 0)], maxlen=RATE_SAMPLES)  # (time, copied bytes)
+        self._rate_samples: deque[tuple[int, int]] = deque([(now_ns, 0)], maxlen=RATE_SAMPLES)  # (time, copied bytes)
 
     # --- state ---
 
     @property
     def is_obsolete(self) -> bool:
         """Whether the source log or the future log is no longer available."""
-        return self.future_log.is_detached or self.log.is_closed or self.partition.log is not self.log
+        return self.future_log.is_detached or self.source_log.is_closed or self.partition.log is not self.source_log
 
     @property
     def obsolete_reason(self) -> str:
-        """The reason why the move is obsolete."""
+        """The reason why the move is obsolete. Meaningful only if `is_obsolete` is true."""
         for log_dir in (self.source, self.destination):
             if not log_dir.is_online:
                 return f"log directory {log_dir.path} is offline"
         return "the partition was removed"
 
     @property
-    def is_done(self) -> bool:
+    def has_succeeded(self) -> bool:
         """Whether the future log has replaced the source log."""
         return self.partition.log is self.future_log.log
 
@@ -90,7 +90,7 @@ class LogDirMove:
         return self.future_log.log_dir
 
     @property
-    def completed_bytes(self) -> int:
+    def future_log_bytes(self) -> int:
         """Size of the future log, including bytes copied before a restart."""
         return self.future_log.log.size_bytes
 
@@ -100,17 +100,17 @@ class LogDirMove:
         return self.copier.remaining_bytes
 
     @property
-    def lag(self) -> int:
-        """Offset lag of the future log."""
+    def offset_lag(self) -> int:
+        """Number of offsets by which the future log is behind the source log."""
         return self.copier.lag
 
-    def rate(self, now_ns: int) -> float:
+    def bytes_per_second(self, now_ns: int) -> float:
         """Return the recent copy rate in bytes per second.
 
         Args:
             now_ns: Current monotonic time.
         """
-        sample_ns, sample_bytes = self._samples[0]
+        sample_ns, sample_bytes = self._rate_samples[0]
         return (self.copier.copied_bytes - sample_bytes) * 1e9 / max(now_ns - sample_ns, 1)
 
     def remaining_seconds(self, now_ns: int) -> float | None:
@@ -119,45 +119,45 @@ class LogDirMove:
         Args:
             now_ns: Current monotonic time.
         """
-        rate = self.rate(now_ns)
+        rate = self.bytes_per_second(now_ns)
         return self.remaining_bytes / rate if rate else None
 
-    def sample_rate_and_maybe_log(self, now_ns: int) -> None:
+    def record_progress(self, now_ns: int) -> None:
         """Sample the copy rate and log progress at most every ten seconds."""
-        if now_ns - self._samples[-1][0] >= RATE_WINDOW_NS // RATE_SAMPLES:
-            self._samples.append((now_ns, self.copier.copied_bytes))
-        if now_ns - self._progress_logged_ns >= PROGRESS_INTERVAL_NS:
+        if now_ns - self._rate_samples[-1][0] >= RATE_WINDOW_NS // RATE_SAMPLES:
+            self._rate_samples.append((now_ns, self.copier.copied_bytes))
+        if now_ns - self._progress_logged_ns >= PROGRESS_LOG_INTERVAL_NS:
             self._progress_logged_ns = now_ns
-            self._log_progress(now_ns)
+            self._report_progress(now_ns)
 
     # --- logging ---
 
-    def log_started(self) -> None:
+    def report_started(self) -> None:
         """Log the source, destination and size of the move."""
         logger.info(
             "move started topic=%s partition=%d from=%s to=%s total_bytes=%d already_copied_bytes=%d",
             *self.tp,
             self.source.path,
             self.destination.path,
-            self.log.size_bytes,
+            self.source_log.size_bytes,
             self.future_log.log.size_bytes,
         )
 
-    def _log_progress(self, now_ns: int) -> None:
+    def _report_progress(self, now_ns: int) -> None:
         remaining_seconds = self.remaining_seconds(now_ns)
         logger.info(
             "move progress topic=%s partition=%d to=%s completed_bytes=%d total_bytes=%d lag=%d mib_per_s=%.1f "
             "eta_s=%s",
             *self.tp,
             self.destination.path,
-            self.completed_bytes,
-            self.completed_bytes + self.remaining_bytes,
-            self.lag,
-            self.rate(now_ns) / MEBIBYTE,
+            self.future_log_bytes,
+            self.future_log_bytes + self.remaining_bytes,
+            self.offset_lag,
+            self.bytes_per_second(now_ns) / MEBIBYTE,
             "unknown" if remaining_seconds is None else f"{remaining_seconds:.0f}",
         )
 
-    def log_completed(self, paused_ns: int, now_ns: int) -> None:
+    def report_completed(self, paused_ns: int, now_ns: int) -> None:
         """Log the totals of a completed move."""
         seconds = (now_ns - self.started_ns) / 1e9
         logger.info(
@@ -173,7 +173,7 @@ class LogDirMove:
             paused_ns / 1e6,
         )
 
-    def log_aborted(self) -> None:
+    def report_aborted(self) -> None:
         """Log the reason why the move was aborted."""
         logger.info(
             "move aborted topic=%s partition=%d from=%s to=%s copied_bytes=%d reason=%s",
@@ -188,8 +188,9 @@ class LogDirMove:
 class CopyStepRunner:
     """Runs copy steps, one per move at a time, in executors separate from flushes and reads.
 
-    Appending small batches competes with the event loop for the GIL. The thread therefore sleeps briefly between
-    chunks, so the event loop waits for at most one chunk instead of a full GIL switch interval.
+    Appending small batches competes with the event loop for the GIL. The thread therefore runs each step in small parts
+    and sleeps briefly between them. The event loop then waits for at most one part instead of a full GIL switch
+    interval.
     """
 
     def __init__(self, executors: Executors) -> None:

@@ -2,20 +2,22 @@
 
 This replacement is called the swap (see docs/design/adr/0009-log-directory-swap-order.md). Its steps are:
 
-1. Flush the future log while appends continue, repeating until little remains to be copied. This keeps the pause in
-   step 2 short.
-2. Pause appends, wait for those that still await a write or flush, then copy and flush the remaining data. Both logs
-   are now complete.
-3. Assign the partition to the destination in the metadata, so that a startup that finds only the future log knows that
-   it is complete and can promote it to the current log.
+1. Copy and flush while appends continue, repeating until little remains to be copied. This keeps the pause in step 2
+   short.
+2. Pause appends and wait for the pending writes and flushes of earlier appends. Then copy and flush the remaining data.
+   Both logs are now complete.
+3. Assign the partition to the destination directory in the metadata. If only the future log exists after a crash, this
+   assignment proves that the future log is complete.
 4. Wait for the current log's background I/O, which would fail if its directory were renamed.
-5. Durably rename the current log to `-delete`, because startup rejects two logs with the same name.
+5. Durably add the `-delete` suffix to the current log's directory, because startup fails if a partition has two current
+   logs.
 6. Rename the future log to the partition's name, serve it and resume appends.
 7. Within a second, make that rename durable and write both directories' checkpoint files.
 
-A crash before step 5 leaves both logs, and the move resumes. A later crash leaves only the future log, which is
-promoted. If the destination fails, steps 5 and 3 are rolled back. If the source fails, the partition goes offline and
-stays assigned to the destination; every log that the next startup finds is complete.
+A crash before step 5 leaves both logs, and the move resumes. A later crash leaves only the future log, which becomes
+the current log at startup. If the destination directory fails, steps 5 and 3 are rolled back. If the source directory
+fails after step 3, the partition goes offline and stays assigned to the destination. No data is lost, because both logs
+are complete.
 """
 
 from __future__ import annotations
@@ -41,7 +43,10 @@ AssignDirectories = Callable[[Mapping[TopicPartition, bytes]], Awaitable[None]]
 
 MAX_CATCH_UP_FLUSHES = 3
 CATCH_UP_THRESHOLD_BYTES = 128 * 1024
-"""Appends may be paused once this little remains; copying and syncing it takes about as long as any fsync."""
+"""Appends are paused once at most this many bytes remain to be copied.
+
+Copying and syncing this amount takes little longer than the fsync alone.
+"""
 
 
 class LogDirSyncer:
@@ -49,7 +54,7 @@ class LogDirSyncer:
 
     def __init__(self, executors: Executors) -> None:
         self._executors = executors
-        self._syncs: dict[LogDir, CoalescingJob] = {}
+        self._sync_jobs: dict[LogDir, CoalescingJob] = {}
 
     async def sync(self, log_dir: LogDir) -> None:
         """Wait until all earlier renames in the directory are durable.
@@ -57,9 +62,9 @@ class LogDirSyncer:
         Raises:
             StorageFailure: The directory has failed.
         """
-        sync = self._syncs.get(log_dir)
+        sync = self._sync_jobs.get(log_dir)
         if sync is None:
-            sync = self._syncs[log_dir] = CoalescingJob(partial(self._executors.run_io, log_dir.path, log_dir.sync))
+            sync = self._sync_jobs[log_dir] = CoalescingJob(partial(self._executors.run_io, log_dir.path, log_dir.sync))
         await sync()
 
 
@@ -76,7 +81,7 @@ class FutureLogSwapper:
         checkpoints: CheckpointScheduler,
         dir_syncer: LogDirSyncer,
         step_runner: CopyStepRunner,
-        assign: AssignDirectories,
+        assign_directories: AssignDirectories,
         monotonic_ns: Callable[[], int],
     ) -> None:
         self._logs = logs
@@ -86,7 +91,7 @@ class FutureLogSwapper:
         self._checkpoints = checkpoints
         self._dir_syncer = dir_syncer
         self._step_runner = step_runner
-        self._assign = assign
+        self._assign_directories = assign_directories
         self._assign_batched: BatchingJob[tuple[TopicPartition, LogDir], None] = BatchingJob(
             "assignments", self._assign_all
         )
@@ -115,11 +120,11 @@ class FutureLogSwapper:
             await self._checkpoint_log_start_offset(move, checkpointed_offset)
             if move.is_stopped:
                 return None
-            move.is_swapping = True
+            move.is_committing = True
             try:
                 await self._replace(move)
             finally:
-                move.is_swapping = False
+                move.is_committing = False
         finally:
             partition.durability.end_log_replacement()
         paused_ns = self._monotonic_ns() - paused_since_ns
@@ -138,7 +143,7 @@ class FutureLogSwapper:
 
     async def _copy_remaining(self, move: LogDirMove, chunk_bytes: int) -> None:
         """Copy and flush the remaining data while appends are paused."""
-        await move.partition.durability.wait_until_durable(move.log.log_end_offset)
+        await move.partition.durability.wait_until_durable(move.source_log.log_end_offset)
         while not move.is_stopped and not move.copier.is_complete:
             await self._step_runner.run(move, chunk_bytes, should_flush=True)
             if move.copier.is_caught_up:
@@ -147,9 +152,13 @@ class FutureLogSwapper:
     async def _checkpoint_log_start_offset(
         self, move: LogDirMove, checkpointed_offset: int | None = None
     ) -> int | None:
-        """Checkpoint the future log's start offset if it changed and its segment names do not imply it.
+        """Checkpoint the future log's start offset, unless it equals `checkpointed_offset` or needs no checkpoint.
 
-        A startup that finds only the future log has no other source for this offset.
+        A start offset in the middle of a segment cannot be derived from the file names. Without a checkpoint, it would
+        be lost if only the future log survived a crash.
+
+        Returns:
+            The start offset, or None if it needs no checkpoint.
         """
         log_start_offset = move.future_log.log.log_start_to_checkpoint
         if log_start_offset not in (None, checkpointed_offset) and not move.is_stopped:
@@ -161,33 +170,33 @@ class FutureLogSwapper:
         try:
             await self._durability.drain(move.partition)
             self._ensure_logs_available(move)
-            await self._promote(move, self._logs.retire(move.tp))
+            await self._promote(move, self._logs.retire_current_log(move.tp))
         except (StorageFailure, LogClosed) as failure:
             if isinstance(failure, StorageFailure):
                 self._partitions.handle_storage_failure(failure)
-            if not move.log.is_closed:
+            if not move.source_log.is_closed:
                 await self._assign_batched((move.tp, move.source))
             raise
 
     async def _assign_all(self, assignments: Sequence[tuple[TopicPartition, LogDir]]) -> Sequence[None]:
-        await self._assign({tp: log_dir.directory_id for tp, log_dir in assignments})
+        await self._assign_directories({tp: log_dir.directory_id for tp, log_dir in assignments})
         return [None] * len(assignments)
 
     async def _promote(self, move: LogDirMove, retired: RetiredLog) -> None:
         try:
             await self._dir_syncer.sync(move.source)
             self._ensure_logs_available(move)
-            log = self._logs.promote(move.tp, retired)
+            log = self._logs.promote_future_log(move.tp, retired)
         except (StorageFailure, LogClosed) as failure:
             if isinstance(failure, StorageFailure):
                 self._partitions.handle_storage_failure(failure)
-            if not move.log.is_closed:
-                self._logs.restore(move.tp, retired)
+            if not move.source_log.is_closed:
+                self._logs.restore_retired_log(move.tp, retired)
                 await self._dir_syncer.sync(move.source)
             raise
         if move.is_resumed and log.config.is_compact:
-            # The source may have been compacted while the future log was offline, so the copied data may still be
-            # dirty.
+            # The current log may have been compacted while the destination directory was offline. Data copied before
+            # then is still dirty, so the cleaner must start from the beginning.
             self._logs.set_cleaner_checkpoint(move.tp, log.log_start_offset)
         move.partition.replace_log(log)
 

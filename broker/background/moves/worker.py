@@ -1,9 +1,9 @@
 """Workers that drive log directory moves, and their shared rate limit.
 
-Partitions are hashed to `num.replica.alter.log.dirs.threads` workers. A worker stays with one partition while it can,
-then picks the first ready one in topic and partition order, so moves finish sequentially instead of all progressing
-slowly. The final replacement of the current log with the future log runs in its own task and does not block the worker.
-A failed move is retried after replica.fetch.backoff.ms.
+Partitions are hashed to `num.replica.alter.log.dirs.threads` workers. A worker copies one partition until that move has
+caught up, fails or is stopped. It then picks the next one in topic and partition order, so moves finish sequentially
+instead of all progressing slowly. The final replacement of the current log with the future log runs in its own task and
+does not block the worker. A failed move is retried after replica.fetch.backoff.ms.
 """
 
 from __future__ import annotations
@@ -40,47 +40,52 @@ class MoveThrottle:
     are monotonic nanoseconds.
     """
 
-    def __init__(self, limit: int = LONG_MAX) -> None:
-        self.limit = limit  # bytes per second
+    def __init__(self, max_bytes_per_second: int = LONG_MAX) -> None:
+        self.max_bytes_per_second = max_bytes_per_second
         self._deficit_bytes = 0.0  # negative means credit
         self._last_refill_ns = 0
 
     @property
     def is_unlimited(self) -> bool:
         """Whether throttling is disabled."""
-        return self.limit == LONG_MAX
+        return self.max_bytes_per_second == LONG_MAX
 
-    def set_limit(self, limit: int, now_ns: int) -> None:
+    def set_limit(self, max_bytes_per_second: int, now_ns: int) -> None:
         """Change the rate limit; it also applies to the current deficit."""
         self._refill(now_ns)
-        self.limit = limit
-        self._deficit_bytes = 0.0 if self.is_unlimited else max(self._deficit_bytes, -limit * MAX_BURST_SECONDS)
+        self.max_bytes_per_second = max_bytes_per_second
+        self._deficit_bytes = (
+            0.0 if self.is_unlimited else max(self._deficit_bytes, -max_bytes_per_second * MAX_BURST_SECONDS)
+        )
 
     def chunk_bytes(self, max_bytes: int) -> int:
         """Return the chunk size for the current limit, at most `max_bytes`."""
         if self.is_unlimited:
             return max_bytes
-        return max(1, min(max_bytes, max(int(self.limit * CHUNK_SECONDS), MIN_CHUNK_BYTES)))
+        return max(1, min(max_bytes, max(int(self.max_bytes_per_second * CHUNK_SECONDS), MIN_CHUNK_BYTES)))
 
-    def record(self, size: int, now_ns: int) -> None:
-        """Charge `size` copied bytes."""
+    def record(self, copied_bytes: int, now_ns: int) -> None:
+        """Charge the bytes of a chunk that has been copied."""
         self._refill(now_ns)
         if not self.is_unlimited:
-            self._deficit_bytes += size
+            self._deficit_bytes += copied_bytes
 
     def wait_seconds(self, now_ns: int) -> float:
-        """Return the delay before the next chunk: 0 if it may start now, infinity if the limit is 0."""
+        """Return the delay until the deficit is paid off: 0 if there is none, otherwise infinity if the limit is 0."""
         self._refill(now_ns)
         if self._deficit_bytes <= 0:
             return 0.0
-        return self._deficit_bytes / self.limit if self.limit else math.inf
+        return self._deficit_bytes / self.max_bytes_per_second if self.max_bytes_per_second else math.inf
 
     def _refill(self, now_ns: int) -> None:
         """Reduce the deficit by the allowance for the elapsed time."""
         seconds = (now_ns - self._last_refill_ns) / 1e9
         self._last_refill_ns = now_ns
         if not self.is_unlimited:
-            self._deficit_bytes = max(self._deficit_bytes - self.limit * seconds, -self.limit * MAX_BURST_SECONDS)
+            self._deficit_bytes = max(
+                self._deficit_bytes - self.max_bytes_per_second * seconds,
+                -self.max_bytes_per_second * MAX_BURST_SECONDS,
+            )
 
 
 def worker_index(tp: TopicPartition, worker_count: int) -> int:
@@ -97,7 +102,7 @@ class MoveWorker:
         self._throttle = throttle
         self._monotonic_ns = monotonic_ns
         self._advance = advance
-        self._wake = asyncio.Event()
+        self._wakeup_event = asyncio.Event()
         self._is_closing = False
         self._moves: dict[TopicPartition, LogDirMove] = {}
         self._current: LogDirMove | None = None
@@ -109,31 +114,31 @@ class MoveWorker:
         """Assign a move to this worker."""
         self._moves[move.tp] = move
         heappush(self._ready, move.tp)
-        self._wake.set()
+        self._wakeup_event.set()
 
     def delay(self, move: LogDirMove) -> None:
         """Queue a move for retry at its `retry_at_ns`."""
         heappush(self._delayed, (move.retry_at_ns, move.tp))
-        self._wake.set()
+        self._wakeup_event.set()
 
     def remove(self, move: LogDirMove) -> None:
         """Remove a move from this worker."""
         del self._moves[move.tp]
-        self._wake.set()
+        self._wakeup_event.set()
 
     def wake(self) -> None:
-        """Wake the worker after a rate limit change or a stopped move."""
-        self._wake.set()
+        """Wake the worker so that it recomputes its delay, e.g. after a rate limit change."""
+        self._wakeup_event.set()
 
     def close(self) -> None:
         """Make `run` return once the current call to `advance` has finished."""
         self._is_closing = True
-        self._wake.set()
+        self._wakeup_event.set()
 
     async def run(self) -> None:
         """Advance moves until the worker is closed."""
         while not self._is_closing:
-            self._wake.clear()
+            self._wakeup_event.clear()
             now_ns = self._monotonic_ns()
             move = self._current = self._select_move(now_ns)
             wait_seconds = self._wait_seconds(move, now_ns)
@@ -142,7 +147,7 @@ class MoveWorker:
                 continue
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if wait_seconds == math.inf else wait_seconds):
-                    await self._wake.wait()
+                    await self._wakeup_event.wait()
 
     def _select_move(self, now_ns: int) -> LogDirMove | None:
         """Return the current move if it is still ready, otherwise the first ready one."""
@@ -163,7 +168,7 @@ class MoveWorker:
             return (self._delayed[0][0] - now_ns) / 1e9 if self._delayed else math.inf
         if move.copier.is_caught_up:
             return 0.0
-        move.sample_rate_and_maybe_log(now_ns)
+        move.record_progress(now_ns)
         return min(self._throttle.wait_seconds(now_ns), MAX_WAIT_SECONDS)
 
 

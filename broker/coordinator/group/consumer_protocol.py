@@ -1,7 +1,8 @@
 """The consumer protocol embedded in classic members' metadata and assignments.
 
-Each payload is an int16 version followed by a subscription or an assignment. Classic groups need only the subscribed
-topics, which come first in every version. Groups with both classic and KIP-848 members need the full payload.
+Each payload is an int16 version followed by a subscription or an assignment. For a classic group, the coordinator reads
+only the subscribed topics, which are the first field in every version. For a classic member of a KIP-848 group, the
+coordinator computes the assignment itself, so it decodes the whole payload.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ from odradek.storage.types import TopicPartition
 
 R = TypeVar("R")
 
-NO_EPOCH = -1
+NO_LEADER_EPOCH = -1
 
 
 def random_member_uuid(rng: Rng) -> str:
@@ -94,8 +94,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         to_error_code: Maps an exception to its Kafka error code.
         image: Returns the current cluster metadata.
         consumer_config: Returns the current broker-wide consumer group config.
-        run_in_executor: Runs large assignments and regex matching off the event loop.
-        max_batch_bytes: Size limit when combining or splitting writes.
+        run_in_executor: Computes large assignments and matches regexes off the event loop.
+        max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
     """
 
     NAME = "group-coordinator"
@@ -165,13 +165,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     def _notify_topic_changes(self, delta: MetadataDelta) -> None:
         """Request a metadata refresh in consumer groups whose topics were created, deleted or expanded."""
-        names = {entry.topic.name for entry in delta.created_partitions}
+        topic_names = {entry.topic.name for entry in delta.created_partitions}
         for topic in delta.deleted_topics:
-            names.add(topic.name)
+            topic_names.add(topic.name)
             self._context.topic_hashes.evict(topic.name)
-        if names:
+        if topic_names:
             for partition in self._runtime.active_partitions():
-                self._runtime.get_shard(partition).consumer_manager.membership.on_topics_changed(frozenset(names))
+                self._runtime.get_shard(partition).consumer_manager.membership.on_topics_changed(frozenset(topic_names))
 
     def partition_for(self, group_id: str) -> int:
         """Return the `__consumer_offsets` partition for a group.
@@ -207,7 +207,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             self._consumer_config(), self._image().configs.get((GROUP_RESOURCE, group_id), {})
         )
 
-    async def _partition_for_writing(self, group_id: str) -> int:
+    async def _ensure_topic_and_get_partition(self, group_id: str) -> int:
         if self.has_no_topic and not await self.ensure_topic():
             raise CoordinatorNotAvailable
         return self.partition_for(group_id)
@@ -230,13 +230,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         _validate_group_id(request.group_id)
         if not self._config.min_session_timeout_ms <= request.session_timeout_ms <= self._config.max_session_timeout_ms:
             raise InvalidSessionTimeout
-        partition = await self._partition_for_writing(request.group_id)
+        partition = await self._ensure_topic_and_get_partition(request.group_id)
         group_id = request.group_id
         while (
             group := self._runtime.get_shard(partition).consumer_groups.get(group_id)
         ) is not None and group.is_empty:
             await self._runtime.execute(partition, lambda shard: shard.delete_empty_consumer_group(group_id))
-        return await self._execute_delayed(
+        return await self._execute_and_await_response(
             partition,
             lambda shard, respond: shard.join(request, respond),
             lambda code: JoinResult(code, request.member_id),
@@ -257,18 +257,20 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(request.group_id)
         partition = self._partition_for_member_request(request.group_id)
-        return await self._execute_delayed(partition, lambda shard, respond: shard.sync(request, respond), SyncResult)
+        return await self._execute_and_await_response(
+            partition, lambda shard, respond: shard.sync(request, respond), SyncResult
+        )
 
-    async def _execute_delayed(
+    async def _execute_and_await_response(
         self,
         partition: int,
         command: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
-        error_response: Callable[[ErrorCode], R],
+        build_error_response: Callable[[ErrorCode], R],
     ) -> R:
         """Run a JoinGroup or SyncGroup command and wait until it calls its response callback.
 
-        If the command's write fails, or the command is rejected after being queued, return the response that
-        `error_response` builds from the error code.
+        If the command's write fails, or a queued command later raises CoordinatorError, return
+        `build_error_response(error_code)` instead.
         """
         response_future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         try:
@@ -276,21 +278,23 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
                 partition, lambda shard: command(shard, lambda response: _complete_future(response_future, response))
             )
         except WriteFailed as error:
-            _complete_future(response_future, error_response(self._to_error_code(error)))
+            _complete_future(response_future, build_error_response(self._to_error_code(error)))
             write_future = None
         if write_future is not None:
-            write_future.add_done_callback(lambda done: self._propagate_failure(response_future, done, error_response))
+            write_future.add_done_callback(
+                lambda done: self._propagate_failure(response_future, done, build_error_response)
+            )
         return await response_future
 
     def _propagate_failure(
         self,
         response_future: asyncio.Future[R],
         write_future: asyncio.Future[None],
-        error_response: Callable[[ErrorCode], R],
+        build_error_response: Callable[[ErrorCode], R],
     ) -> None:
         error = None if write_future.cancelled() else write_future.exception()
         if isinstance(error, CoordinatorError):
-            _complete_future(response_future, error_response(self._to_error_code(error)))
+            _complete_future(response_future, build_error_response(self._to_error_code(error)))
         elif error is not None and not response_future.done():
             response_future.set_exception(error)
 
@@ -307,7 +311,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         Returns:
             REBALANCE_IN_PROGRESS if the member must rejoin, otherwise NONE. Also NONE while the shard is loading,
-            because sessions restart after a load.
+            because every member's session timeout restarts when loading finishes.
 
         Raises:
             CoordinatorError: The group id, member id, instance id or generation is invalid.
@@ -348,13 +352,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             request: A heartbeat that has passed `validate_heartbeat`.
 
         Returns:
-            The member's epoch and, if it needs to be sent, its assignment.
+            The member's epoch and, unless the member already knows it, its assignment.
 
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
         """
         if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
-            partition = await self._partition_for_writing(request.group_id)
+            partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
             partition = self.partition_for(request.group_id)
         return await self._runtime.execute(
@@ -362,6 +366,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         )
 
     def _partition_for_member_request(self, group_id: str) -> int:
+        """Return the group's partition, raising UnknownMemberId if the offsets topic does not exist."""
         try:
             return self.partition_for(group_id)
         except GroupIdNotFound:
@@ -382,7 +387,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             CoordinatorError: The group or member fails validation.
         """
         if request.generation_id < 0:
-            partition = await self._partition_for_writing(request.group_id)
+            partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
             partition = self.partition_for(request.group_id)
         return await self._runtime.execute(partition, lambda shard: shard.commit_offsets(request), is_batchable=True)
@@ -392,8 +397,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     ) -> list[ErrorCode]:
         """Handle TxnOffsetCommit. The offsets take effect when the transaction commits.
 
-        The group's offsets partition is verified to be in the transaction, or added to it, before the member is
-        validated.
+        The transaction coordinator checks that the group's `__consumer_offsets` partition is part of the transaction,
+        or adds it. The member is validated after that.
 
         Args:
             request: The offsets and the sender's member id and generation.
@@ -407,7 +412,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             CoordinatorError: The group or member fails validation.
         """
         _validate_group_id(request.group_id)
-        partition = await self._partition_for_writing(request.group_id)
+        partition = await self._ensure_topic_and_get_partition(request.group_id)
         self._runtime.get_shard(partition)
         tp = TopicPartition(GROUP_METADATA_TOPIC, partition)
         verification = (await self._verifier.verify(producer, {tp: NO_SEQUENCE}))[tp]
@@ -429,12 +434,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             marker: The commit or abort marker.
 
         Raises:
-            `NotLeader`: The partition has no active shard on this broker.
+            NotLeader: The partition has no active shard on this broker.
         """
         try:
             await self._runtime.end_transaction(partition, marker)
         except CoordinatorError as error:
-            raise NotLeader(NO_LEADER, NO_EPOCH) from error
+            raise NotLeader(NO_LEADER, NO_LEADER_EPOCH) from error
 
     async def fetch_offsets(
         self,
@@ -489,7 +494,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             InvalidGroupId: The group id is empty.
             GroupIdNotFound: The group does not exist.
-            NonEmptyGroup: The group has members that are not consumers.
+            NonEmptyGroup: The group has members and its protocol type is not "consumer".
         """
         _validate_group_id(group_id)
         partition = self.partition_for(group_id)
@@ -542,7 +547,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """Iterate over all groups.
 
         Returns:
-            An iterator over the live classic and consumer group objects. The caller must consume it before yielding to
+            An iterator over the classic and consumer groups (not copies). The caller must consume it before yielding to
             the event loop, because requests add and remove groups.
 
         Raises:
@@ -556,7 +561,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             yield from shard.all_groups()
 
     def shards(self) -> list[GroupCoordinatorShard]:
-        """Return the active shards, for callers that scan all groups incrementally."""
+        """Return the active shards, so that a caller can scan the groups one shard at a time."""
         return [self._runtime.get_shard(partition) for partition in self._runtime.active_partitions()]
 
     async def delete_groups(self, group_ids: Sequence[str]) -> dict[str, ErrorCode]:
@@ -576,8 +581,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         by_partition: dict[int, list[str]] = {}
         for group_id in codes:
             by_partition.setdefault(partition_for(group_id, self._partition_count), []).append(group_id)
-        for partition, ids in by_partition.items():
-            codes.update(await self._delete_groups_in_partition(partition, ids))
+        for partition, partition_group_ids in by_partition.items():
+            codes.update(await self._delete_groups_in_partition(partition, partition_group_ids))
         return codes
 
     async def _delete_groups_in_partition(self, partition: int, group_ids: list[str]) -> dict[str, ErrorCode]:

@@ -1,8 +1,10 @@
 """Storage and expiration of the committed offsets in one shard (partition of `__consumer_offsets`).
 
-Offsets are indexed by group, topic and partition. Transactional commits are pending: they are kept separately, keyed by
-producer id, until the transaction marker arrives. When the transaction commits, a pending offset replaces the existing
-one only if its record is later in the log. State changes only during replay.
+Offsets are indexed by group, topic and partition. An offset committed in a transaction is "pending" until the
+transaction marker arrives, and is stored separately by producer id. When the transaction commits, a pending offset
+replaces the existing one only if the pending offset's record is later in the log.
+
+Only the `replay` methods change state. They are called for each record that is loaded from the log or written to it.
 
 Mirrors Kafka's OffsetMetadataManager.
 """
@@ -57,23 +59,23 @@ class OffsetMetadataManager:
 
     def __init__(self) -> None:
         # Modified only during replay.
-        self._by_group: dict[str, TopicOffsets] = {}
-        self._pending: dict[int, dict[OffsetKey, CommittedOffset]] = {}
-        self._open_transactions: dict[str, set[int]] = {}
+        self._offsets_by_group: dict[str, TopicOffsets] = {}
+        self._pending_by_producer: dict[int, dict[OffsetKey, CommittedOffset]] = {}
+        self._open_transactions_by_group: dict[str, set[int]] = {}
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def has_offsets(self, group_id: str) -> bool:
         """Return whether the group has committed or pending offsets."""
-        return group_id in self._by_group or group_id in self._open_transactions
+        return group_id in self._offsets_by_group or group_id in self._open_transactions_by_group
 
     def has_open_transactions(self, group_id: str) -> bool:
         """Return whether the group has offset commits in an open transaction."""
-        return group_id in self._open_transactions
+        return group_id in self._open_transactions_by_group
 
     def group_ids(self) -> list[str]:
         """Return the ids of all groups with committed offsets."""
-        return list(self._by_group)
+        return list(self._offsets_by_group)
 
     def get_group_offsets(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
         """Return a group's committed offsets by topic and partition; empty for an unknown group.
@@ -81,18 +83,18 @@ class OffsetMetadataManager:
         Args:
             group_id: The group to read. Its pending transactional commits are not included.
         """
-        return self._by_group.get(group_id, _EMPTY_TOPICS)
+        return self._offsets_by_group.get(group_id, _EMPTY_TOPICS)
 
     def is_pending(self, key: OffsetKey) -> bool:
         """Return whether the partition has a pending transactional commit."""
-        producer_ids = self._open_transactions.get(key.group_id, ())
-        return any(key in self._pending.get(producer_id, ()) for producer_id in producer_ids)
+        producer_ids = self._open_transactions_by_group.get(key.group_id, ())
+        return any(key in self._pending_by_producer.get(producer_id, ()) for producer_id in producer_ids)
 
     def fetch(
         self, group_id: str, topics: Iterable[OffsetFetchTopicQuery], *, require_stable: bool
     ) -> list[OffsetFetchTopicResult]:
         """Return the committed offsets of the given partitions, in request order."""
-        committed = self._by_group.get(group_id, _EMPTY_TOPICS)
+        group_offsets = self._offsets_by_group.get(group_id, _EMPTY_TOPICS)
         return [
             OffsetFetchTopicResult(
                 requested.topic,
@@ -100,7 +102,7 @@ class OffsetMetadataManager:
                 [
                     self._partition_result(
                         OffsetKey(group_id, requested.topic, partition),
-                        _filter_by_topic_id(committed.get(requested.topic, {}).get(partition), requested.topic_id),
+                        _filter_by_topic_id(group_offsets.get(requested.topic, {}).get(partition), requested.topic_id),
                         require_stable=require_stable,
                     )
                     for partition in requested.partitions
@@ -122,13 +124,13 @@ class OffsetMetadataManager:
                     for partition in sorted(partitions)
                 ],
             )
-            for topic, partitions in sorted(self._by_group.get(group_id, _EMPTY_TOPICS).items())
+            for topic, partitions in sorted(self._offsets_by_group.get(group_id, _EMPTY_TOPICS).items())
         ]
 
     def _partition_result(
         self, key: OffsetKey, committed: CommittedOffset | None, *, require_stable: bool
     ) -> OffsetFetchPartitionResult:
-        if require_stable and self._open_transactions and self.is_pending(key):
+        if require_stable and self._open_transactions_by_group and self.is_pending(key):
             return OffsetFetchPartitionResult(key.partition, is_unstable=True)
         if committed is None:
             return OffsetFetchPartitionResult(key.partition)
@@ -143,12 +145,12 @@ class OffsetMetadataManager:
 
     def tombstones_for_topics(self, topics: frozenset[str]) -> Iterator[CoordinatorRecord]:
         """Yield tombstones for the offsets of these topics in all groups."""
-        for group_id, committed in self._by_group.items():
-            if group_id not in self._open_transactions:
-                for topic in topics & committed.keys():
-                    for partition in committed[topic]:
+        for group_id, group_offsets in self._offsets_by_group.items():
+            if group_id not in self._open_transactions_by_group:
+                for topic in topics & group_offsets.keys():
+                    for partition in group_offsets[topic]:
                         yield offset_tombstone(OffsetKey(group_id, topic, partition))
-        for group_id in self._open_transactions:
+        for group_id in self._open_transactions_by_group:
             for key in self._offset_keys(group_id):
                 if key.topic in topics:
                     yield offset_tombstone(key)
@@ -156,52 +158,54 @@ class OffsetMetadataManager:
     def _offset_keys(self, group_id: str) -> list[OffsetKey]:
         keys = {
             OffsetKey(group_id, topic, partition): None
-            for topic, partitions in self._by_group.get(group_id, _EMPTY_TOPICS).items()
+            for topic, partitions in self._offsets_by_group.get(group_id, _EMPTY_TOPICS).items()
             for partition in partitions
         }
-        for producer_id in self._open_transactions.get(group_id, ()):
-            keys.update((key, None) for key in self._pending[producer_id] if key.group_id == group_id)
+        for producer_id in self._open_transactions_by_group.get(group_id, ()):
+            keys.update((key, None) for key in self._pending_by_producer[producer_id] if key.group_id == group_id)
         return list(keys)
 
     # -- replay -----------------------------------------------------------------------------------------------------
 
     def replay(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
-        """Apply a stored commit or its tombstone."""
+        """Apply an offset commit record, or a tombstone if `committed` is None."""
         if committed is None:
             self._remove(key)
-            for open_producer_id in self._open_transactions.get(key.group_id, ()):
-                self._pending[open_producer_id].pop(key, None)
+            for open_producer_id in self._open_transactions_by_group.get(key.group_id, ()):
+                self._pending_by_producer[open_producer_id].pop(key, None)
         elif producer_id >= 0:
-            self._pending.setdefault(producer_id, {})[key] = committed
-            self._open_transactions.setdefault(key.group_id, set()).add(producer_id)
+            self._pending_by_producer.setdefault(producer_id, {})[key] = committed
+            self._open_transactions_by_group.setdefault(key.group_id, set()).add(producer_id)
         else:
             group_id, topic, partition = key
             try:
-                self._by_group[group_id][topic][partition] = committed
+                self._offsets_by_group[group_id][topic][partition] = committed
             except KeyError:
                 self._put(key, committed)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a transaction's marker to its pending commits."""
-        pending = self._pending.pop(producer_id, None)
+        pending = self._pending_by_producer.pop(producer_id, None)
         if pending is None:
             return
-        for group_id in [g for g, producer_ids in self._open_transactions.items() if producer_id in producer_ids]:
-            self._open_transactions[group_id].discard(producer_id)
-            if not self._open_transactions[group_id]:
-                del self._open_transactions[group_id]
+        for group_id in [
+            g for g, producer_ids in self._open_transactions_by_group.items() if producer_id in producer_ids
+        ]:
+            self._open_transactions_by_group[group_id].discard(producer_id)
+            if not self._open_transactions_by_group[group_id]:
+                del self._open_transactions_by_group[group_id]
         if not is_commit:
             return
         for key, committed in pending.items():
-            existing = self._by_group.get(key.group_id, _EMPTY_TOPICS).get(key.topic, {}).get(key.partition)
+            existing = self._offsets_by_group.get(key.group_id, _EMPTY_TOPICS).get(key.topic, {}).get(key.partition)
             if existing is None or committed.record_offset > existing.record_offset:
                 self._put(key, committed)
 
     def _put(self, key: OffsetKey, committed: CommittedOffset) -> None:
-        self._by_group.setdefault(key.group_id, {}).setdefault(key.topic, {})[key.partition] = committed
+        self._offsets_by_group.setdefault(key.group_id, {}).setdefault(key.topic, {})[key.partition] = committed
 
     def _remove(self, key: OffsetKey) -> None:
-        topics = self._by_group.get(key.group_id)
+        topics = self._offsets_by_group.get(key.group_id)
         if topics is None or key.topic not in topics:
             return
         partitions = topics[key.topic]
@@ -209,11 +213,11 @@ class OffsetMetadataManager:
         if not partitions:
             del topics[key.topic]
             if not topics:
-                del self._by_group[key.group_id]
+                del self._offsets_by_group[key.group_id]
 
 
 def _filter_by_topic_id(committed: CommittedOffset | None, topic_id: bytes) -> CommittedOffset | None:
-    """Hide a commit that was made for an earlier topic of the same name."""
+    """Return the committed offset, or None if it belongs to another topic that had the same name."""
     if committed is None or ZERO_UUID in (committed.topic_id, topic_id) or committed.topic_id == topic_id:
         return committed
     return None
@@ -241,19 +245,25 @@ def is_offset_expired(
 ) -> bool:
     """Return whether a committed offset has exceeded its retention (KIP-211).
 
-    For an empty classic group, retention starts when the group became empty. Retention starts at the commit timestamp
-    for simple groups (those that only store offsets), for unsubscribed topics of a stable group, and for KIP-848
-    groups, which do not record when they became empty. An explicit expiration (OffsetCommit v2 to v4) takes precedence.
-    All times are wall-clock times, so that they survive restarts.
+    An explicit expiration time (OffsetCommit v2 to v4) takes precedence. Otherwise, the retention period of an empty
+    classic group starts when the group became empty. It starts at the commit timestamp for:
+
+    - simple groups, which only store offsets and never had members;
+    - topics that a stable group does not subscribe to;
+    - KIP-848 groups, which do not record when they became empty.
+
+    All times are wall-clock times, so that they remain valid after a restart.
 
     Mirrors Kafka's ClassicGroup.offsetExpirationCondition and OffsetExpirationConditionImpl.
     """
     if committed.expire_timestamp_ms != NO_TIMESTAMP:
         return now_ms >= committed.expire_timestamp_ms
-    since_ms = committed.commit_timestamp_ms
+    retention_start_ms = committed.commit_timestamp_ms
     if isinstance(group, ClassicGroup) and group.protocol_type is not None and group.is_empty:
-        since_ms = committed.commit_timestamp_ms if group.state_timestamp_ms is None else group.state_timestamp_ms
-    return now_ms - since_ms >= retention_ms
+        retention_start_ms = (
+            committed.commit_timestamp_ms if group.state_timestamp_ms is None else group.state_timestamp_ms
+        )
+    return now_ms - retention_start_ms >= retention_ms
 
 
 def expired_offsets(

@@ -1,9 +1,11 @@
 """Serialization of offset commits and classic group metadata in `__consumer_offsets`.
 
 A key is an int16 record type (0 or 1 for offsets, 2 for groups) followed by its fields. A value is an int16 version
-followed by its fields; a null value is a tombstone. Records are written with Kafka 4.2's versions: 4 for offsets (1
-with an explicit expiration) and 3 for groups. All older versions can be read. Records of other group types stay in the
-log and are ignored here.
+followed by its fields; a null value is a tombstone.
+
+Values are written with the same versions as in Kafka 4.2: v3 for groups and v4 for offsets. An offset with an explicit
+expiration time uses v1, the only version that has that field. All older versions can be read. This module does not
+handle the records of other group types.
 
 Mirrors Kafka's GroupCoordinatorRecordHelpers and GroupCoordinatorRecordSerde.
 """
@@ -37,7 +39,7 @@ NO_RECORD_OFFSET = -1
 _new_tuple = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
 
 _OFFSET_VALUE_PREFIX = Struct(">hqi")
-_OFFSET_WITHOUT_METADATA = Struct(">hqibq")
+_OFFSET_VALUE_WITHOUT_METADATA = Struct(">hqibq")
 _LONG = Struct(">q")
 _INT = Struct(">i")
 _NO_TAGS = b"\x00"
@@ -95,10 +97,15 @@ def _encode_offset_value(committed: CommittedOffset) -> bytes:
     offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _ = committed
     tags = _NO_TAGS if topic_id == ZERO_UUID else _TOPIC_ID_TAG + topic_id
     if not metadata:
-        return _OFFSET_WITHOUT_METADATA.pack(OFFSET_VALUE_VERSION, offset, leader_epoch, 1, commit_timestamp_ms) + tags
-    text = metadata.encode()
+        return (
+            _OFFSET_VALUE_WITHOUT_METADATA.pack(OFFSET_VALUE_VERSION, offset, leader_epoch, 1, commit_timestamp_ms)
+            + tags
+        )
+    metadata_bytes = metadata.encode()
     head = _OFFSET_VALUE_PREFIX.pack(OFFSET_VALUE_VERSION, offset, leader_epoch)
-    return b"".join((head, encode_uvarint(len(text) + 1), text, _LONG.pack(commit_timestamp_ms), tags))
+    return b"".join(
+        (head, encode_uvarint(len(metadata_bytes) + 1), metadata_bytes, _LONG.pack(commit_timestamp_ms), tags)
+    )
 
 
 def offset_tombstone(key: OffsetKey) -> CoordinatorRecord:
@@ -106,27 +113,27 @@ def offset_tombstone(key: OffsetKey) -> CoordinatorRecord:
     return CoordinatorRecord(_encode_offset_key(key), None)
 
 
-def group_record(group_id: str, value: GroupMetadataValue) -> CoordinatorRecord:
+def classic_group_record(group_id: str, value: GroupMetadataValue) -> CoordinatorRecord:
     """Build the record that stores a classic group's metadata."""
     return CoordinatorRecord(
         _encode_group_key(group_id), prefix_version(GROUP_VALUE_VERSION, encode_bytes(value, GROUP_VALUE_VERSION))
     )
 
 
-def group_tombstone(group_id: str) -> CoordinatorRecord:
+def classic_group_tombstone(group_id: str) -> CoordinatorRecord:
     """Build the tombstone for a classic group."""
     return CoordinatorRecord(_encode_group_key(group_id), None)
 
 
-def record_type(key: bytes) -> int:
+def parse_type_or_version(data: bytes) -> int:
     """Return the int16 prefix of a record: the type of a key, or the version of a value.
 
     Raises:
         ProtocolError: The data is shorter than the prefix.
     """
-    if len(key) < VERSION_SIZE:
-        raise ProtocolError(f"record key of {len(key)} bytes is too short to contain a type")
-    return int.from_bytes(key[:VERSION_SIZE], "big", signed=True)
+    if len(data) < VERSION_SIZE:
+        raise ProtocolError(f"record key or value of {len(data)} bytes is too short to contain a type or version")
+    return int.from_bytes(data[:VERSION_SIZE], "big", signed=True)
 
 
 def parse_offset_key(key: bytes) -> OffsetKey:
@@ -137,7 +144,7 @@ def parse_offset_key(key: bytes) -> OffsetKey:
 
 def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
     """Decode an offset commit value, raising ProtocolError if it is malformed."""
-    parsed = decode(OffsetCommitValue, record_type(value), value, VERSION_SIZE)
+    parsed = decode(OffsetCommitValue, parse_type_or_version(value), value, VERSION_SIZE)
     return CommittedOffset(
         offset=parsed.offset,
         leader_epoch=parsed.leader_epoch,
@@ -156,13 +163,13 @@ def parse_group_key(key: bytes) -> str:
 
 def parse_group_value(value: bytes) -> GroupMetadataValue:
     """Decode a group metadata value, raising ProtocolError if it is malformed."""
-    return decode(GroupMetadataValue, record_type(value), value, VERSION_SIZE)
+    return decode(GroupMetadataValue, parse_type_or_version(value), value, VERSION_SIZE)
 
 
 def _encode_offset_key(key: OffsetKey) -> bytes:
     group_id, topic, partition = key
-    prefix = _cached_offset_key_prefix if len(group_id) <= MAX_CACHED_KEY_LENGTH else _offset_key_prefix
-    return prefix(group_id, topic) + _INT.pack(partition)
+    encode_prefix = _cached_offset_key_prefix if len(group_id) <= MAX_CACHED_KEY_LENGTH else _offset_key_prefix
+    return encode_prefix(group_id, topic) + _INT.pack(partition)
 
 
 def _offset_key_prefix(group_id: str, topic: str) -> bytes:

@@ -1,8 +1,10 @@
 """The group coordinator's state machine for one partition of `__consumer_offsets`.
 
 Group metadata, offset commits and consumer group records are persistent. Pending requests and session timers exist only
-in memory and start afresh when the partition is loaded. A group exists while it has a record, an offset or a member. It
-has one type at a time, so its id is in exactly one of the two group maps.
+in memory, so every member gets a full session timeout when the partition is loaded.
+
+A group exists while it has a metadata record, a committed offset or a member. Its id is a key of either
+`classic_groups` or `consumer_groups`, never both.
 
 Mirrors Kafka's GroupCoordinatorShard.
 """
@@ -36,9 +38,9 @@ from odradek.broker.coordinator.group.consumer.context import ConsumerGroupConte
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.manager import ConsumerGroupManager, SpawnTask
 from odradek.broker.coordinator.group.consumer.records import (
-    CONSUMER_GROUP_TYPES,
+    CONSUMER_GROUP_RECORD_TYPES,
     ConsumerGroupReplayer,
-    group_tombstones,
+    consumer_group_tombstones,
 )
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets
@@ -51,14 +53,14 @@ from odradek.broker.coordinator.group.records import (
     CommittedOffset,
     OffsetKey,
     ParsedOffset,
-    group_tombstone,
+    classic_group_tombstone,
     offset_record,
     offset_tombstone,
     parse_group_key,
     parse_group_value,
     parse_offset_key,
     parse_offset_value,
-    record_type,
+    parse_type_or_version,
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
 from odradek.broker.coordinator.runtime.internal_topics import java_string_length
@@ -86,7 +88,7 @@ class OffsetCommitEntry(NamedTuple):
 
 
 class CommitRequest(NamedTuple):
-    """A version-independent offset commit request, limited to partitions that exist."""
+    """A version-independent offset commit request. The API handler has removed unknown partitions."""
 
     group_id: str
     generation_id: int
@@ -167,7 +169,7 @@ class GroupCoordinatorShard:
         """Iterate over all classic and consumer groups.
 
         Returns:
-            An iterator over the live group objects, classic groups first. The caller must consume it before yielding to
+            An iterator over the groups themselves, classic groups first. The caller must consume it before yielding to
             the event loop.
         """
         yield from self.classic_groups.values()
@@ -185,21 +187,21 @@ class GroupCoordinatorShard:
             key, committed = parsed
             self._replay_offset(key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id)
             return
-        kind = record_type(record.key)
-        if kind in (LEGACY_OFFSET_TYPE, OFFSET_TYPE):
+        record_type = parse_type_or_version(record.key)
+        if record_type in (LEGACY_OFFSET_TYPE, OFFSET_TYPE):
             key = parse_offset_key(record.key)
             value = record.value
             self._replay_offset(
                 key, None if value is None else parse_offset_value(value, record_offset=offset), producer_id
             )
-        elif kind == GROUP_TYPE:
+        elif record_type == GROUP_TYPE:
             group_id = parse_group_key(record.key)
             self._remove_classic_group(group_id)
             if record.value is not None:
                 self.consumer_groups.pop(group_id, None)
                 self.classic_groups[group_id] = self._restore_classic_group(group_id, parse_group_value(record.value))
-        elif kind in CONSUMER_GROUP_TYPES:
-            self._consumer_replayer.apply(kind, record)
+        elif record_type in CONSUMER_GROUP_RECORD_TYPES:
+            self._consumer_replayer.apply(record_type, record)
 
     def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
         self.offsets.replay(key, committed, producer_id)
@@ -253,11 +255,11 @@ class GroupCoordinatorShard:
         group.leader_id = value.leader
         timestamp_ms = value.current_state_timestamp
         group.state_timestamp_ms = None if timestamp_ms == NO_TIMESTAMP else timestamp_ms
-        for stored in value.members:
-            request = _to_join_request(group_id, value, stored)
-            session_timer = self._rebalancer.create_session_timer(group_id, stored.member_id)
-            member = ClassicGroupMember(stored.member_id, request, session_timer)
-            member.assignment = stored.assignment
+        for stored_member in value.members:
+            request = _to_join_request(group_id, value, stored_member)
+            session_timer = self._rebalancer.create_session_timer(group_id, stored_member.member_id)
+            member = ClassicGroupMember(stored_member.member_id, request, session_timer)
+            member.assignment = stored_member.assignment
             group.add(member, None)
         if value.members:
             group.state = ClassicGroupState.STABLE
@@ -312,7 +314,7 @@ class GroupCoordinatorShard:
             if request.generation_id >= 0:
                 raise GroupIdNotFound(request.group_id)
         elif isinstance(group, ConsumerGroup):
-            self._validate_consumer_commit(group, request, is_transactional=False)
+            self._validate_consumer_group_commit(group, request, is_transactional=False)
         else:
             member = group.validate_offset_commit(
                 member_id=request.member_id,
@@ -328,13 +330,13 @@ class GroupCoordinatorShard:
         """Commit offsets in a transaction. Unlike in `commit_offsets`, the member id is optional.
 
         Raises:
-            IllegalGeneration: The generation is not current, or is set for an unknown group.
+            IllegalGeneration: The generation is not current, or the request has one but the group does not exist.
             CoordinatorError: The member fails the group's validation.
         """
         group = self.find_group(request.group_id)
         if isinstance(group, ConsumerGroup):
             try:
-                self._validate_consumer_commit(group, request, is_transactional=True)
+                self._validate_consumer_group_commit(group, request, is_transactional=True)
             except StaleMemberEpoch:
                 raise IllegalGeneration from None
         elif group is not None:
@@ -348,7 +350,7 @@ class GroupCoordinatorShard:
             raise IllegalGeneration
         return self._build_commit_result(request)
 
-    def _validate_consumer_commit(
+    def _validate_consumer_group_commit(
         self, group: ConsumerGroup, request: CommitRequest, *, is_transactional: bool
     ) -> None:
         group.validate_offset_commit(
@@ -363,7 +365,7 @@ class GroupCoordinatorShard:
     def _build_commit_result(self, request: CommitRequest) -> CoordinatorResult[list[ErrorCode]]:
         now_ms = self._now_ms()
         has_expiry = request.retention_time_ms != NO_RETENTION_TIME
-        expire_ms = now_ms + request.retention_time_ms if has_expiry else NO_TIMESTAMP
+        expire_timestamp_ms = now_ms + request.retention_time_ms if has_expiry else NO_TIMESTAMP
         group_id, max_metadata_bytes = request.group_id, self._config.offset_metadata_max_bytes
         codes: list[ErrorCode] = []
         records: list[CoordinatorRecord] = []
@@ -374,10 +376,11 @@ class GroupCoordinatorShard:
                 continue
             codes.append(ErrorCode.NONE)
             committed = _new_tuple(
-                CommittedOffset, (offset, leader_epoch, metadata, now_ms, expire_ms, topic_id, NO_RECORD_OFFSET)
+                CommittedOffset,
+                (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, NO_RECORD_OFFSET),
             )
             records.append(offset_record(_new_tuple(OffsetKey, (group_id, topic, partition)), committed))
-        self._stats.commits += len(records)
+        self._stats.offset_commits += len(records)
         return CoordinatorResult(codes, records)
 
     def delete_offsets(
@@ -404,13 +407,13 @@ class GroupCoordinatorShard:
             key = OffsetKey(group_id, topic, partition)
             if partition in self.offsets.get_group_offsets(group_id).get(topic, {}) or self.offsets.is_pending(key):
                 records[key] = offset_tombstone(key)
-        self._stats.deletions += len(records)
+        self._stats.offset_deletions += len(records)
         return CoordinatorResult(codes, list(records.values()))
 
     def delete_topic_offsets(self, topics: frozenset[str]) -> CoordinatorResult[None]:
         """Delete the offsets of the given topics in all groups."""
         records = list(self.offsets.tombstones_for_topics(topics))
-        self._stats.deletions += len(records)
+        self._stats.offset_deletions += len(records)
         return CoordinatorResult(None, records, is_atomic=False)
 
     def expire_offsets(self) -> CoordinatorResult[None]:
@@ -422,7 +425,7 @@ class GroupCoordinatorShard:
             group_id = group.group_id
             expired = list(expired_offsets(group, self.offsets, now_ms=now_ms, retention_ms=retention_ms))
             records.extend(offset_tombstone(key) for key in expired)
-            self._stats.expirations += len(expired)
+            self._stats.offset_expirations += len(expired)
             if not group.is_empty or self.offsets.has_open_transactions(group_id):
                 continue
             if isinstance(group, ClassicGroup) and group.pending_members:
@@ -452,9 +455,9 @@ class GroupCoordinatorShard:
                 codes[group_id] = self._to_error_code(error)
                 continue
             codes[group_id] = ErrorCode.NONE
-            offsets = list(self.offsets.tombstones_for_group(group_id))
-            self._stats.deletions += len(offsets)
-            records.extend(offsets)
+            offset_tombstones = list(self.offsets.tombstones_for_group(group_id))
+            self._stats.offset_deletions += len(offset_tombstones)
+            records.extend(offset_tombstones)
             records.extend(_group_metadata_tombstones(group))
         return CoordinatorResult(codes, records, is_atomic=False)
 
@@ -463,26 +466,26 @@ class GroupCoordinatorShard:
         group = self.consumer_groups.get(group_id)
         if group is None or not group.is_empty:
             return CoordinatorResult(None)
-        return CoordinatorResult(None, list(group_tombstones(group)))
+        return CoordinatorResult(None, list(consumer_group_tombstones(group)))
 
 
 def _group_metadata_tombstones(group: AnyGroup) -> Iterator[CoordinatorRecord]:
     if isinstance(group, ConsumerGroup):
-        return group_tombstones(group)
-    return iter((group_tombstone(group.group_id),))
+        return consumer_group_tombstones(group)
+    return iter((classic_group_tombstone(group.group_id),))
 
 
-def _to_join_request(group_id: str, value: GroupMetadataValue, stored: MemberMetadata) -> JoinRequest:
+def _to_join_request(group_id: str, value: GroupMetadataValue, stored_member: MemberMetadata) -> JoinRequest:
     """Reconstruct a join request from persisted member metadata."""
-    rebalance_timeout_ms = stored.rebalance_timeout
+    rebalance_timeout_ms = stored_member.rebalance_timeout
     return JoinRequest(
         group_id=group_id,
-        member_id=stored.member_id,
-        group_instance_id=stored.group_instance_id,
-        client_id=stored.client_id,
-        client_host=stored.client_host,
-        session_timeout_ms=stored.session_timeout,
-        rebalance_timeout_ms=stored.session_timeout if rebalance_timeout_ms == -1 else rebalance_timeout_ms,
+        member_id=stored_member.member_id,
+        group_instance_id=stored_member.group_instance_id,
+        client_id=stored_member.client_id,
+        client_host=stored_member.client_host,
+        session_timeout_ms=stored_member.session_timeout,
+        rebalance_timeout_ms=stored_member.session_timeout if rebalance_timeout_ms == -1 else rebalance_timeout_ms,
         protocol_type=value.protocol_type,
-        protocols=((value.protocol or "", stored.subscription),),
+        protocols=((value.protocol or "", stored_member.subscription),),
     )

@@ -121,8 +121,8 @@ class Coordinator(ABC, Generic[S]):
         Returns:
             True if the topic exists and the coordinator has seen its metadata.
         """
-        created = await self._internal_topics.ensure_exists(self.TOPIC)
-        return created and self._partition_count > 0
+        exists = await self._internal_topics.ensure_exists(self.TOPIC)
+        return exists and self._partition_count > 0
 
     def close(self) -> None:
         """Fail all pending requests and stop all timers."""
@@ -131,7 +131,7 @@ class Coordinator(ABC, Generic[S]):
         self._timers.close()
 
     def count_partitions(self) -> Counter[str]:
-        """Return the number of partitions in each `CoordinatorState`, keyed by its value."""
+        """Return the number of partitions in each `CoordinatorState`, keyed by the state's string value."""
         return self._runtime.count_by_state()
 
     @property
@@ -140,7 +140,10 @@ class Coordinator(ABC, Generic[S]):
         return not self._partition_count and not self._is_closed
 
     async def _submit_to_all_shards(self, command: Callable[[S], CoordinatorResult[None]]) -> None:
-        """Run a command on every shard, yielding in between because it may scan the whole shard."""
+        """Submit a command (a function that returns records to write) to every active shard.
+
+        Yields to the event loop after each shard, because the command may scan all of the shard's state.
+        """
         for partition in self._runtime.active_partitions():
             self._runtime.submit(partition, command)
             await asyncio.sleep(0)

@@ -1,10 +1,12 @@
 """Interfaces between the coordinator runtime, its shards and the internal topic.
 
-A shard is the state machine for one partition of an internal topic. A command reads the shard and returns the records
-to write and the response. The runtime appends the records and then passes them to `replay`, which updates the shard, so
-a failed append needs no rollback. A command that sets `replay_records` to False updates the shard itself instead. A
-command may change in-memory state (pending requests, timers) immediately; `on_written` receives the status of its
-write.
+A shard is the state machine for one partition of an internal topic. A command is a function that reads the shard and
+returns a response and the records to write. The runtime appends the records and then passes them to `replay`, which
+updates the shard. A failed append therefore needs no rollback.
+
+There are two exceptions. Any command may directly change state that is not persisted, such as pending requests and
+timers. A command that sets `replay_records` to False also updates the persistent state itself, and can use `on_written`
+to learn whether its write succeeded.
 
 Mirrors Kafka's CoordinatorShard and CoordinatorResult.
 """
@@ -34,14 +36,14 @@ class CoordinatorLog(Protocol):
         Args:
             partition: Partition of the internal topic.
             batch: Encoded record batch.
-            verification: Guard that lets a transaction start on the partition, or None if none is needed.
+            verification: Proof that the partition was added to the transaction (KIP-890), or None if not needed.
 
         Returns:
             The offset after the last appended record.
         """
 
     async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
-        """Append a transaction marker and return the next offset once it is committed."""
+        """Append a transaction marker, wait until the high watermark passes it, and return the offset after it."""
 
     def scan(self, partition: int) -> AsyncIterator[memoryview]:
         """Iterate over the stored batches, one at a time, from the log start."""
@@ -91,7 +93,7 @@ class CoordinatorShard(Protocol):
     """The state machine for one partition of an internal topic."""
 
     def replay(self, record: CoordinatorRecord, *, offset: int, producer_id: int) -> None:
-        """Apply a committed record; `producer_id` is -1 outside transactions."""
+        """Apply a record that is stored in the log. `producer_id` is -1 outside transactions."""
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a commit or abort marker to a producer's open transaction."""

@@ -19,7 +19,7 @@ TRANSACTION_STATE_TOPIC = "__transaction_state"
 SHARE_GROUP_STATE_TOPIC = "__share_group_state"
 
 MAX_CACHED_KEY_LENGTH = 256
-"""Longest group id or transactional id used as a cache key. Ids can reach 32K characters."""
+"""Group ids and transactional ids longer than this are not cached, to bound memory: an id can be 32 KiB."""
 
 INTERNAL_TOPICS = frozenset({GROUP_METADATA_TOPIC, TRANSACTION_STATE_TOPIC, SHARE_GROUP_STATE_TOPIC})
 
@@ -76,7 +76,7 @@ class InternalTopicCreator:
         self._exists = exists
         self._create = create
         # In-flight creations. Concurrent callers wait on the future.
-        self._attempts: dict[str, asyncio.Future[None]] = {}
+        self._pending_creations: dict[str, asyncio.Future[None]] = {}
 
     async def ensure_exists(self, topic: str) -> bool:
         """Create a topic if it does not exist.
@@ -89,11 +89,11 @@ class InternalTopicCreator:
         """
         if self._exists(topic):
             return True
-        attempt = self._attempts.get(topic)
+        attempt = self._pending_creations.get(topic)
         if attempt is not None:
             await asyncio.shield(attempt)
             return self._exists(topic)
-        attempt = self._attempts[topic] = asyncio.get_running_loop().create_future()
+        attempt = self._pending_creations[topic] = asyncio.get_running_loop().create_future()
         try:
             await self._create(topic)
         except Exception as error:
@@ -104,7 +104,7 @@ class InternalTopicCreator:
                 exc_info=exc_info_if_unexpected(error),
             )
         finally:
-            del self._attempts[topic]
+            del self._pending_creations[topic]
             attempt.set_result(None)
         return self._exists(topic)
 

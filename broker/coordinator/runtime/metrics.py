@@ -27,11 +27,11 @@ class CoordinatorRuntimeMetrics:
 class GroupCoordinatorMetrics:
     """Rebalance and offset counters across all groups. Mirrors Kafka's class of the same name."""
 
-    __slots__ = ("commits", "deletions", "expirations", "rebalances")
+    __slots__ = ("offset_commits", "offset_deletions", "offset_expirations", "rebalances")
 
     def __init__(self) -> None:
         # New generations or group epoch bumps, by group type.
         self.rebalances: Counter[str] = Counter(classic=0, consumer=0)
-        self.commits = 0
-        self.expirations = 0
-        self.deletions = 0
+        self.offset_commits = 0
+        self.offset_expirations = 0
+        self.offset_deletions = 0

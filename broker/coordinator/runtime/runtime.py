@@ -1,15 +1,16 @@
 """Coordinator runtime: loads shards, runs their commands one at a time and writes their records.
 
 A shard is the in-memory state for one partition of the internal topic. A command is a function that reads a shard and
-returns the records to write and a response. An operation is a scheduled command or transaction marker.
+returns the records to write and a response. An operation is an entry in a shard's queue: either a command to run or a
+transaction marker to write.
 
 If the shard is idle, a command runs and its records are appended synchronously. If the append has to wait for disk I/O,
 other operations are queued until the write completes, so a command never sees the partial effects of another.
 
-Batchable commands, such as offset commits, share a record batch when they are queued together. To form such batches,
-the first batchable write in an event loop iteration is appended immediately, and later ones linger: they are queued
-until the iteration ends. If lingering collects only one operation, it is disabled for the next LINGER_BACKOFF_WRITES
-batchable writes.
+Batchable commands, such as offset commits, share a record batch when they are queued together. The first batchable
+write in an event loop iteration is appended immediately. Later ones "linger": they stay in the queue until the
+iteration ends, and are then written together. If only one write lingered, its wait gained nothing, so the next
+LINGER_BACKOFF_WRITES batchable writes do not linger.
 
 Mirrors org.apache.kafka.coordinator.common.runtime.CoordinatorRuntime.
 """
@@ -61,9 +62,10 @@ MAX_SHARED_BATCH_BYTES = 256 * 1024
 """Size limit for a batch that combines several commands. Larger batches only delay the responses."""
 
 LINGER_BACKOFF_WRITES = 32
-"""Number of batchable writes for which lingering is disabled after it collected only one operation.
+"""Number of batchable writes that skip lingering after a write lingered without another one joining it.
 
-A single pipelining client gains nothing from lingering: its next commit is handled only after the previous response.
+This happens when a single client pipelines commits. The broker handles a connection's next commit only after responding
+to the previous one, so the two can never share a batch.
 """
 R = TypeVar("R")
 
@@ -80,7 +82,8 @@ class CoordinatorState(Enum):
 class TransactionalWrite(NamedTuple):
     """The producer on whose behalf records are written in a transaction.
 
-    `verification` is required if this is the transaction's first write to the partition; otherwise it may be None.
+    `verification` proves that the partition was added to the transaction (KIP-890). It is required for the
+    transaction's first write to the partition and may be None afterwards.
     """
 
     producer_id: int
@@ -97,11 +100,11 @@ class CoordinatorOperation(Generic[S]):
     __slots__ = (
         "_future",
         "command",
+        "enqueued_at_ms",
         "error",
         "is_batchable",
         "is_done",
         "marker",
-        "queued_ms",
         "result",
         "transaction",
     )
@@ -124,7 +127,7 @@ class CoordinatorOperation(Generic[S]):
         self.error: Exception | None = None
         self._future: asyncio.Future[Any] | None = None
         # Monotonic enqueue time, or None if the operation ran immediately.
-        self.queued_ms: float | None = None
+        self.enqueued_at_ms: float | None = None
 
     def run(self, shard: S) -> bool:
         """Run the command. If it raises, fail the operation and return False."""
@@ -178,10 +181,10 @@ class CoordinatorContext(Generic[S]):
         "is_busy",
         "is_lingering",
         "is_writing",
-        "load_callbacks",
+        "linger_backoff_remaining",
+        "on_loaded_callbacks",
         "partition",
         "queue",
-        "remaining_unbatched_writes",
         "shard",
         "state",
     )
@@ -190,17 +193,18 @@ class CoordinatorContext(Generic[S]):
         self.partition = partition
         self.shard = shard
         self.state = CoordinatorState.LOADING
-        self.load_callbacks: deque[Callable[[], None]] = deque()
+        self.on_loaded_callbacks: deque[Callable[[], None]] = deque()
         self.queue: deque[CoordinatorOperation[S]] = deque()
         # True while operations are queued or being written. New operations are then added to the queue.
         self.is_busy = False
-        # True while the queue is being drained. A lingering shard can be busy without writing.
+        # True while `CoordinatorWriter.drain` is running. If operations are only lingering in the queue, `is_busy` is
+        # True and this is False.
         self.is_writing = False
         # True from a batchable write until the end of the event loop iteration. During that time, further batchable
         # writes are queued so that they can share a batch.
         self.is_lingering = False
         # Number of upcoming batchable writes for which lingering is disabled. See LINGER_BACKOFF_WRITES.
-        self.remaining_unbatched_writes = 0
+        self.linger_backoff_remaining = 0
 
     def fail_queued(self, error_factory: Callable[[], Exception]) -> None:
         """Fail all queued operations."""
@@ -240,13 +244,13 @@ class CoordinatorLoader(Generic[S]):
 
     async def _load(self, context: CoordinatorContext[S]) -> None:
         started_ms = self._monotonic_ms()
-        replayed = 0
+        replayed_count = 0
         records_since_yield = 0
         async for batch in self._log.scan(context.partition):
             if context.state is not CoordinatorState.LOADING:
                 return
             count = _replay_batch(context.shard, batch)
-            replayed += count
+            replayed_count += count
             records_since_yield += count
             if records_since_yield >= LOAD_RECORDS_PER_YIELD:
                 records_since_yield = 0
@@ -255,25 +259,29 @@ class CoordinatorLoader(Generic[S]):
             return
         context.state = CoordinatorState.ACTIVE
         context.shard.on_loaded()
-        while context.load_callbacks:
-            context.load_callbacks.popleft()()
+        while context.on_loaded_callbacks:
+            context.on_loaded_callbacks.popleft()()
         self._stats.load_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
-        if replayed:
+        if replayed_count:
             logger.info(
-                "coordinator loaded coordinator=%s partition=%d records=%d", self._name, context.partition, replayed
+                "coordinator loaded coordinator=%s partition=%d records=%d",
+                self._name,
+                context.partition,
+                replayed_count,
             )
 
 
 def _replay_batch(shard: CoordinatorShard, batch: memoryview) -> int:
+    """Replay a batch into the shard and return the number of records in it."""
     header = parse_header(batch)
     count = 0
     for record in iter_records(batch):
         count += 1
         if header.is_control:
-            marker = record.key
-            if header.is_transactional and marker is not None and len(marker) >= 4:
+            control_key = record.key
+            if header.is_transactional and control_key is not None and len(control_key) >= 4:
                 shard.replay_end_transaction(
-                    header.producer_id, is_commit=int.from_bytes(marker[2:4], "big") == ControlRecordType.COMMIT
+                    header.producer_id, is_commit=int.from_bytes(control_key[2:4], "big") == ControlRecordType.COMMIT
                 )
         elif record.key is not None:
             stored = CoordinatorRecord(bytes(record.key), None if record.value is None else bytes(record.value))
@@ -315,7 +323,7 @@ class CoordinatorWriter(Generic[S]):
         self._max_batch_bytes = max_batch_bytes
 
     async def drain(self, context: CoordinatorContext[S]) -> None:
-        """Run and write all queued operations. Suspends only if an append does."""
+        """Run and write all queued operations. Yields to the event loop only if an append has to wait."""
         operations: list[CoordinatorOperation[S]] = []
         context.is_writing = True
         try:
@@ -370,8 +378,8 @@ class CoordinatorWriter(Generic[S]):
                     break
                 size_bytes += operation_bytes
             queue.popleft()
-            if operation.queued_ms is not None:
-                self._stats.queue_seconds.observe((self._monotonic_ms() - operation.queued_ms) / 1000)
+            if operation.enqueued_at_ms is not None:
+                self._stats.queue_seconds.observe((self._monotonic_ms() - operation.enqueued_at_ms) / 1000)
             if result.records:
                 operations.append(operation)
             else:
@@ -393,9 +401,9 @@ class CoordinatorWriter(Generic[S]):
     async def _write_operations(
         self, context: CoordinatorContext[S], operations: list[CoordinatorOperation[S]]
     ) -> None:
-        first = operations[0].result
-        assert first is not None
-        records, is_atomic = first.records, first.is_atomic
+        first_result = operations[0].result
+        assert first_result is not None
+        records, is_atomic = first_result.records, first_result.is_atomic
         if len(operations) > 1:
             results = [operation.result for operation in operations if operation.result is not None]
             records = [record for result in results for record in result.records]
@@ -410,18 +418,18 @@ class CoordinatorWriter(Generic[S]):
                 batch = self._build_batch(chunk, context.partition, transaction)
                 next_offset = await self._log.append(context.partition, batch, verification)
             except Exception as error:  # The command fails, but the shard stays active.
-                cause = self._to_error_code(error)
-                code = map_append_error(cause)
+                append_error_code = self._to_error_code(error)
+                code = map_append_error(append_error_code)
                 logger.warning(
                     "coordinator append failed coordinator=%s partition=%d error=%s records=%d reason=%s",
                     self._name, context.partition, code.name, len(chunk), error,
-                    exc_info=error if cause is ErrorCode.UNKNOWN_SERVER_ERROR else None,
+                    exc_info=error if append_error_code is ErrorCode.UNKNOWN_SERVER_ERROR else None,
                 )  # fmt: skip
                 break
             if context.state is not CoordinatorState.ACTIVE:
                 code = ErrorCode.NOT_COORDINATOR
                 break
-            if first.replay_records:
+            if first_result.replay_records:
                 replay = context.shard.replay
                 for offset, record in enumerate(chunk, start=next_offset - len(chunk)):
                     replay(record, offset=offset, producer_id=producer_id)
@@ -538,7 +546,8 @@ class CoordinatorRuntime(Generic[S]):
         new_contexts = [CoordinatorContext(p, self._shard_factory(p)) for p in partitions if p not in self._contexts]
         for context in new_contexts:
             self._contexts[context.partition] = context
-        # Run inline until the first suspension, so that small partitions are active on return.
+        # Load synchronously until the loader first has to wait. Small partitions are therefore already active when this
+        # method returns.
         is_done, continuation = start_inline(self._loader.load_all(new_contexts))
         if not is_done:
             self._tasks.spawn(f"{self._name}-load", continuation)
@@ -626,7 +635,7 @@ class CoordinatorRuntime(Generic[S]):
     ) -> R:
         """Run a command and return its response once its records are committed.
 
-        Suspends only when queued or waiting for disk I/O. See `schedule` for arguments and exceptions.
+        Waits only if the command is queued or needs disk I/O. See `schedule` for arguments and exceptions.
         """
         result = self.schedule(partition, command, is_batchable=is_batchable)
         if isinstance(result, asyncio.Future):
@@ -695,10 +704,10 @@ class CoordinatorRuntime(Generic[S]):
             result.add_done_callback(self._log_if_failed)
 
     def submit_when_loaded(self, partition: int, command: Callable[[S], CoordinatorResult[None]]) -> None:
-        """Like `submit`, but a loading shard runs the command before its first request instead of dropping it."""
+        """Like `submit`, but if the shard is still loading, run the command as soon as the load finishes."""
         context = self._contexts.get(partition)
         if context is not None and context.state is CoordinatorState.LOADING:
-            context.load_callbacks.append(lambda: self.submit(partition, command))
+            context.on_loaded_callbacks.append(lambda: self.submit(partition, command))
         else:
             self.submit(partition, command)
 
@@ -716,18 +725,18 @@ class CoordinatorRuntime(Generic[S]):
         """Write or queue an operation. Return its response if it completed, otherwise a future."""
         context.queue.append(operation)
         if context.is_busy:
-            operation.queued_ms = self._monotonic_ms()
+            operation.enqueued_at_ms = self._monotonic_ms()
             return operation.future()
         context.is_busy = True
         if operation.is_batchable:
             if context.is_lingering:
-                operation.queued_ms = self._monotonic_ms()
+                operation.enqueued_at_ms = self._monotonic_ms()
                 return operation.future()
-            if context.remaining_unbatched_writes:
-                context.remaining_unbatched_writes -= 1
+            if context.linger_backoff_remaining:
+                context.linger_backoff_remaining -= 1
             else:
                 self._start_linger(context)
-        self._drain(context)
+        self._start_drain(context)
         return operation.response() if operation.is_done else operation.future()
 
     def _start_linger(self, context: CoordinatorContext[S]) -> None:
@@ -741,13 +750,13 @@ class CoordinatorRuntime(Generic[S]):
         contexts, self._lingering = self._lingering, []
         for context in contexts:
             context.is_lingering = False
-            # If a write is in progress, it drains the queue when it completes.
+            # If `CoordinatorWriter.drain` is already running, it also writes the lingering operations.
             if context.queue and not context.is_writing:
                 if len(context.queue) == 1:
-                    context.remaining_unbatched_writes = LINGER_BACKOFF_WRITES
-                self._drain(context)
+                    context.linger_backoff_remaining = LINGER_BACKOFF_WRITES
+                self._start_drain(context)
 
-    def _drain(self, context: CoordinatorContext[S]) -> None:
+    def _start_drain(self, context: CoordinatorContext[S]) -> None:
         # Spawn a task only if the append suspends.
         is_done, continuation = start_inline(self._writer.drain(context))
         if not is_done:

@@ -1,8 +1,10 @@
 """Transaction coordinator service: routes requests to shards and runs background work.
 
-A shard holds the transactional ids of one partition of `__transaction_state`. In the background, the coordinator writes
-the markers of prepared transactions, aborts timed-out transactions and expires idle transactional ids. No transactional
-ids exist until FindCoordinator creates the internal topic.
+A shard holds the transactional ids of one partition of `__transaction_state`. No transactional ids exist until
+FindCoordinator creates that topic.
+
+In the background, the coordinator writes the markers of prepared transactions (those in PrepareCommit or PrepareAbort),
+aborts timed-out transactions and expires idle transactional ids.
 
 Mirrors Kafka's TransactionCoordinator and TransactionStateManager.
 """
@@ -77,7 +79,11 @@ class TransactionFilter(NamedTuple):
     """
 
     def unknown_states(self) -> list[str]:
-        """Return the entries of `states` that are not valid state names."""
+        """Find the entries of `states` that are not valid state names.
+
+        Returns:
+            The invalid names in request order, for the response's UnknownStateFilters field.
+        """
         return [label for label in self.states if label not in STATES_BY_LABEL]
 
     def select(self, listings: Iterable[TransactionListing], *, now_ms: int) -> Iterator[TransactionListing]:
@@ -124,7 +130,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Returns the finalized transaction.version.
         to_error_code: Maps an exception to its Kafka error code.
         run_in_executor: Runs regex matching off the event loop.
-        max_batch_bytes: Size limit when combining or splitting writes.
+        max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
     """
 
     NAME = "transaction-coordinator"
@@ -148,10 +154,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         max_batch_bytes: int = 1_000_000,
     ) -> None:
         self._log = log
-        self._time = time_source
+        self._time_source = time_source
         self._config = config
-        self._producer_ids = producer_ids
-        self._markers = markers
+        self._producer_id_manager = producer_ids
+        self._marker_sender = markers
         self._transaction_version = transaction_version
         self._run_in_executor = run_in_executor
         super().__init__(
@@ -165,17 +171,16 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             max_batch_bytes=max_batch_bytes,
         )
         self._abort_timer = self._timers.create_timer(self._abort_periodically)
-        self._expire_timer = self._timers.create_timer(self._expire_periodically)
-        # True while a scan for timed-out transactions is running.
-        self._is_aborting = False
-        self.completing_count = 0
+        self._id_expiration_timer = self._timers.create_timer(self._expire_periodically)
+        self._is_timeout_scan_running = False
+        self.completing_transaction_count = 0
         self.timed_out_count = 0
 
     # -- lifecycle --------------------------------------------------------------------------------------------------
 
     def _start_periodic_tasks(self) -> None:
-        self._abort_timer.start(self._config.abort_interval_ms)
-        self._expire_timer.start(self._config.expire_interval_ms)
+        self._abort_timer.start(self._config.timeout_check_interval_ms)
+        self._id_expiration_timer.start(self._config.expiration_check_interval_ms)
 
     def _new_shard(self, partition: int) -> TransactionShard:
         return TransactionShard(partition, self._now_ms, self._transaction_version, self._on_prepared)
@@ -211,7 +216,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             raise InvalidTransactionTimeout
         partition = self._partition_for(transactional_id)
         producer = await self._execute_with_producer_id(
-            partition, lambda shard, new_id: shard.init_producer_id(transactional_id, expected, timeout_ms, new_id)
+            partition,
+            lambda shard, new_producer_id: shard.init_producer_id(
+                transactional_id, expected, timeout_ms, new_producer_id
+            ),
         )
         if producer is None:
             raise ConcurrentTransactions
@@ -223,7 +231,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         producer: ProducerIdAndEpoch,
         partitions: Collection[TopicPartition],
         *,
-        client_version: int = 0,
+        client_transaction_version: int = 0,
     ) -> None:
         """Add partitions to a transaction, starting it if necessary.
 
@@ -231,14 +239,14 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             transactional_id: The producer's transactional id.
             producer: Its producer id and epoch.
             partitions: Partitions to add.
-            client_version: Transaction protocol version of the request.
+            client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
 
         Raises:
-            CoordinatorError: The producer is unknown or fenced, or another transition is pending.
+            CoordinatorError: The producer is unknown or fenced, or the transaction is still changing state.
         """
         await self._runtime.execute(
             self._partition_for(transactional_id),
-            lambda shard: shard.add_partitions(transactional_id, producer, partitions, client_version),
+            lambda shard: shard.add_partitions(transactional_id, producer, partitions, client_transaction_version),
             is_batchable=True,
         )
 
@@ -258,7 +266,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             producer_id: Its producer id.
             producer_epoch: Its epoch.
             partitions: Partitions that the producer wants to write to.
-            add: Add the partitions implicitly, as transaction version 2 requires.
+            add: True to add missing partitions to the transaction instead of rejecting them (transaction version 2).
 
         Returns:
             An error code per partition; NONE allows the write. Coordinator errors are returned, not raised.
@@ -268,7 +276,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             if not add:
                 partition = self._partition_for(transactional_id)
                 return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
-            await self.add_partitions(transactional_id, producer, partitions, client_version=TRANSACTION_VERSION_2)
+            await self.add_partitions(
+                transactional_id, producer, partitions, client_transaction_version=TRANSACTION_VERSION_2
+            )
         except CoordinatorError as error:
             return dict.fromkeys(partitions, self._to_error_code(error))
         return dict.fromkeys(partitions, ErrorCode.NONE)
@@ -288,48 +298,48 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return transaction is not None and transaction.state in PREPARED_STATES
 
     async def end_transaction(
-        self, transactional_id: str, producer: ProducerIdAndEpoch, *, is_commit: bool, client_version: int
+        self, transactional_id: str, producer: ProducerIdAndEpoch, *, is_commit: bool, client_transaction_version: int
     ) -> ProducerIdAndEpoch:
-        """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is committed.
+        """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
         Args:
             transactional_id: The producer's transactional id.
             producer: Its producer id and epoch.
             is_commit: True to commit, False to abort.
-            client_version: Transaction protocol version of the request.
+            client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
 
         Returns:
             The producer id and epoch for the next transaction.
 
         Raises:
-            CoordinatorError: The producer is unknown or fenced, another transition is pending, or the state does not
-                allow this result.
+            CoordinatorError: The producer is unknown or fenced, the transaction is still changing state, or it cannot
+                be committed or aborted in its current state.
         """
         return await self._execute_with_producer_id(
             self._partition_for(transactional_id),
-            lambda shard, new_id: shard.end_transaction(
+            lambda shard, new_producer_id: shard.end_transaction(
                 transactional_id,
                 producer,
                 is_commit=is_commit,
-                client_version=client_version,
-                new_producer_id=new_id,
+                client_transaction_version=client_transaction_version,
+                new_producer_id=new_producer_id,
             ),
         )
 
     async def _execute_with_producer_id(
         self, partition: int, command: Callable[[TransactionShard, int | None], CoordinatorResult[R]]
     ) -> R:
-        """Run a command, retrying with a new producer id if it needs one."""
+        """Run `command` on the shard. If it raises ProducerIdNeeded, allocate an id and run it again with that id."""
         try:
             return await self._runtime.execute(partition, lambda shard: command(shard, None), is_batchable=True)
         except ProducerIdNeeded:
-            new_id = await self._producer_ids.generate_producer_id()
-        return await self._runtime.execute(partition, lambda shard: command(shard, new_id), is_batchable=True)
+            new_producer_id = await self._producer_id_manager.generate_producer_id()
+        return await self._runtime.execute(partition, lambda shard: command(shard, new_producer_id), is_batchable=True)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
     def _on_prepared(self, shard: TransactionShard, transactional_id: str) -> None:
-        self.completing_count += 1
+        self.completing_transaction_count += 1
         self._tasks.spawn("transaction-markers", self._write_markers_and_complete(shard, transactional_id))
 
     async def _write_markers_and_complete(self, shard: TransactionShard, transactional_id: str) -> None:
@@ -337,13 +347,15 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         try:
             transaction = shard.transactions[transactional_id]
             coordinator_epoch = self._log.leader_epoch(shard.partition)
-            if await self._markers.send(transactional_id, transaction, coordinator_epoch, lambda: shard.is_closed):
-                await self._complete(shard, transactional_id)
+            if await self._marker_sender.send(
+                transactional_id, transaction, coordinator_epoch, lambda: shard.is_closed
+            ):
+                await self._write_completion_with_retries(shard, transactional_id)
         finally:
-            self.completing_count -= 1
+            self.completing_transaction_count -= 1
 
-    async def _complete(self, shard: TransactionShard, transactional_id: str) -> None:
-        backoff = ExponentialBackoff(self._time)
+    async def _write_completion_with_retries(self, shard: TransactionShard, transactional_id: str) -> None:
+        backoff = ExponentialBackoff(self._time_source)
         while not shard.is_closed:
             try:
                 await self._runtime.execute(
@@ -364,9 +376,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     # -- periodic ---------------------------------------------------------------------------------------------------
 
     def _abort_periodically(self) -> None:
-        self._abort_timer.start(self._config.abort_interval_ms)
-        if not self._is_aborting:
-            self._is_aborting = True
+        self._abort_timer.start(self._config.timeout_check_interval_ms)
+        if not self._is_timeout_scan_running:
+            self._is_timeout_scan_running = True
             self._tasks.spawn("transaction-timeouts", self._abort_timed_out_transactions())
 
     async def _abort_timed_out_transactions(self) -> None:
@@ -376,14 +388,14 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                     await self._abort_if_timed_out(partition, transactional_id)
                 await asyncio.sleep(0)  # Yield after each partition, which may hold many ids.
         except (NotCoordinator, CoordinatorLoadInProgress):
-            pass  # The partition was unloaded or is reloading. The next scan covers the rest.
+            pass  # The partition was unloaded or is reloading. The next scan checks the remaining partitions.
         finally:
-            self._is_aborting = False
+            self._is_timeout_scan_running = False
 
     async def _abort_if_timed_out(self, partition: int, transactional_id: str) -> None:
         try:
             was_aborted = await self._execute_with_producer_id(
-                partition, lambda shard, new_id: shard.abort_if_timed_out(transactional_id, new_id)
+                partition, lambda shard, new_producer_id: shard.abort_if_timed_out(transactional_id, new_producer_id)
             )
         except NotCoordinator:
             raise
@@ -398,22 +410,25 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             logger.info("aborted timed-out transaction transactional_id=%s", transactional_id)
 
     def _expire_periodically(self) -> None:
-        self._expire_timer.start(self._config.expire_interval_ms)
+        self._id_expiration_timer.start(self._config.expiration_check_interval_ms)
         self._tasks.spawn("expire-transactional-ids", self._submit_to_all_shards(self._expire_transactional_ids))
 
     def _expire_transactional_ids(self, shard: TransactionShard) -> CoordinatorResult[None]:
-        expired = shard.expire(self._config.id_expiration_ms)
-        if expired.response:
-            logger.info("transactional ids expired partition=%d count=%d", shard.partition, expired.response)
-        return CoordinatorResult(None, expired.records, expired.on_written, replay_records=False, is_atomic=False)
+        result = shard.expire_idle_ids(self._config.transactional_id_expiration_ms)
+        if result.response:
+            logger.info("transactional ids expired partition=%d count=%d", shard.partition, result.response)
+        return CoordinatorResult(None, result.records, result.on_written, replay_records=False, is_atomic=False)
 
     # -- admin requests --
 
     def describe(self, transactional_id: str) -> TransactionMetadata:
-        """Return the metadata of a transactional id.
+        """Look up a transactional id for DescribeTransactions.
 
         Args:
-            transactional_id: The id from a DescribeTransactions request; must not be empty.
+            transactional_id: The id to describe; must not be empty.
+
+        Returns:
+            The id's producer, state and partitions. A change that is still being written is not included.
 
         Raises:
             TransactionalIdNotFound: The id is unknown or has expired.
@@ -463,6 +478,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return Counter(listing.transaction.state.label for listing in self._iter_listings())
 
     @property
-    def retrying_count(self) -> int:
+    def retrying_marker_count(self) -> int:
         """The number of failed marker writes that are waiting for a retry."""
-        return self._markers.retrying_count
+        return self._marker_sender.retrying_count

@@ -1,7 +1,8 @@
-"""Writes the commit or abort markers of prepared transactions.
+"""Writes the commit or abort markers of transactions in the PrepareCommit or PrepareAbort state.
 
-A prepared transaction cannot be reverted, so each marker is retried as long as its partition exists and this broker
-remains the coordinator. Retries use capped exponential backoff, because a partition may be offline for hours.
+The outcome of such a "prepared" transaction is final, so each marker is retried as long as its partition exists and
+this broker remains the coordinator. Retries use capped exponential backoff, because a partition may be offline for
+hours.
 
 Mirrors Kafka's TransactionMarkerChannelManager and TransactionMarkerRequestCompletionHandler.
 """
@@ -44,16 +45,18 @@ class ExponentialBackoff:
     """A retry delay that doubles up to MAX_BACKOFF_MS."""
 
     def __init__(self, time_source: TimeSource) -> None:
-        self._time = time_source
-        self._next_ms = INITIAL_BACKOFF_MS
+        self._time_source = time_source
+        self._next_delay_ms = INITIAL_BACKOFF_MS
 
     async def wait(self) -> None:
         """Sleep for the current delay and double the next one."""
-        elapsed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        handle = self._time.call_later(self._next_ms, lambda: None if elapsed.done() else elapsed.set_result(None))
-        self._next_ms = min(2 * self._next_ms, MAX_BACKOFF_MS)
+        wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        handle = self._time_source.call_later(
+            self._next_delay_ms, lambda: None if wakeup.done() else wakeup.set_result(None)
+        )
+        self._next_delay_ms = min(2 * self._next_delay_ms, MAX_BACKOFF_MS)
         try:
-            await elapsed
+            await wakeup
         finally:
             handle.cancel()
 
@@ -75,10 +78,10 @@ class TransactionMarkerSender:
         to_error_code: Callable[[BaseException], ErrorCode],
         time_source: TimeSource,
     ) -> None:
-        self._write = write
-        self._exists = exists
+        self._append_marker = write
+        self._partition_exists = exists
         self._to_error_code = to_error_code
-        self._time = time_source
+        self._time_source = time_source
         # Failed marker writes that are waiting for a retry.
         self.retrying_count = 0
 
@@ -111,18 +114,18 @@ class TransactionMarkerSender:
         coordinator_epoch: int,
         is_cancelled: Callable[[], bool],
     ) -> bool:
-        backoff = ExponentialBackoff(self._time)
+        backoff = ExponentialBackoff(self._time_source)
         while not is_cancelled():
-            if not self._exists(tp):
+            if not self._partition_exists(tp):
                 return True  # The partition was deleted along with the transaction's records.
             try:
-                await self._write(
+                await self._append_marker(
                     tp,
                     transaction.producer_id,
                     transaction.producer_epoch,
                     is_commit=transaction.state is TransactionState.PREPARE_COMMIT,
                     coordinator_epoch=coordinator_epoch,
-                    transaction_version=transaction.client_version,
+                    transaction_version=transaction.client_transaction_version,
                 )
                 return True
             except Exception as error:  # The transaction cannot complete without the marker, so retry.
@@ -131,10 +134,10 @@ class TransactionMarkerSender:
                     # The partition rejects the marker's producer epoch as stale. This means that the marker was already
                     # written before the coordinator restarted.
                     return True
-                unexpected = error if code is ErrorCode.UNKNOWN_SERVER_ERROR else None
+                unexpected_error = error if code is ErrorCode.UNKNOWN_SERVER_ERROR else None
                 logger.warning(
                     "failed to write transaction marker, retrying transactional_id=%s partition=%s error=%s",
-                    transactional_id, tp, code.name, exc_info=unexpected,
+                    transactional_id, tp, code.name, exc_info=unexpected_error,
                 )  # fmt: skip
             self.retrying_count += 1
             try:

@@ -1,4 +1,7 @@
-"""Producer id allocation. Only the end of each block is persisted, and no id is ever reused.
+"""Producer id allocation.
+
+The controller reserves ids in blocks and persists only where each block ends. After a restart, the unused ids of the
+last block are skipped, so no id is ever reused.
 
 Mirrors Kafka's ProducerIdManager (KIP-730).
 """
@@ -21,10 +24,10 @@ class ProducerIdManager:
     """
 
     def __init__(self, allocate: Callable[[], Awaitable[ProducerIdBlock]]) -> None:
-        self._allocate = allocate
-        # Unused ids of the current block: [_next, _end).
-        self._next = 0
-        self._end = 0
+        self._allocate_block = allocate
+        # Unused ids of the current block: [_next_id, _block_end).
+        self._next_id = 0
+        self._block_end = 0
         # Not None while a block is being allocated. Concurrent callers wait on it.
         self._allocation_done: asyncio.Event | None = None
 
@@ -34,20 +37,20 @@ class ProducerIdManager:
         Raises:
             CoordinatorNotAvailable: A new block is needed and the controller is closed.
         """
-        while self._next >= self._end:
+        while self._next_id >= self._block_end:
             if self._allocation_done is not None:
                 await self._allocation_done.wait()
             else:
                 await self._fetch_block()
-        producer_id = self._next
-        self._next += 1
+        producer_id = self._next_id
+        self._next_id += 1
         return producer_id
 
     async def _fetch_block(self) -> None:
         allocation_done = self._allocation_done = asyncio.Event()
         try:
-            block = await self._allocate()
-            self._next, self._end = block.first, block.first + block.size
+            block = await self._allocate_block()
+            self._next_id, self._block_end = block.first, block.first + block.size
         except ControllerClosed:
             raise CoordinatorNotAvailable from None
         finally:

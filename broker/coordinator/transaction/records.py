@@ -24,7 +24,7 @@ def transaction_record(
     transactional_id: str, transaction: TransactionMetadata, *, transaction_version: int
 ) -> CoordinatorRecord:
     """Build the record for a transactional id's metadata."""
-    version = min(transaction_version, _FIRST_FLEXIBLE_VERSION)
+    value_version = min(transaction_version, _FIRST_FLEXIBLE_VERSION)
     value = TransactionLogValue(
         producer_id=transaction.producer_id,
         producer_epoch=transaction.producer_epoch,
@@ -34,11 +34,13 @@ def transaction_record(
         transaction_last_update_timestamp_ms=transaction.updated_ms,
         transaction_start_timestamp_ms=transaction.started_ms,
     )
-    if version >= _FIRST_FLEXIBLE_VERSION:
+    if value_version >= _FIRST_FLEXIBLE_VERSION:
         value.previous_producer_id = transaction.previous_producer_id
         value.next_producer_id = transaction.next_producer_id
-        value.client_transaction_version = transaction.client_version
-    return CoordinatorRecord(_encode_key(transactional_id), prefix_version(version, encode_bytes(value, version)))
+        value.client_transaction_version = transaction.client_transaction_version
+    return CoordinatorRecord(
+        _encode_key(transactional_id), prefix_version(value_version, encode_bytes(value, value_version))
+    )
 
 
 def transaction_tombstone(transactional_id: str) -> CoordinatorRecord:
@@ -52,7 +54,7 @@ def parse_key(key: bytes) -> str | None:
     Raises:
         ProtocolError: The key is malformed.
     """
-    if _parse_version(key) != TransactionLogKey.RECORD_TYPE:
+    if _parse_type_or_version(key) != TransactionLogKey.RECORD_TYPE:
         return None
     return decode(TransactionLogKey, 0, key, VERSION_SIZE).transactional_id
 
@@ -63,7 +65,7 @@ def parse_value(value: bytes) -> TransactionMetadata | None:
     Raises:
         ProtocolError: The value is malformed.
     """
-    version = _parse_version(value)
+    version = _parse_type_or_version(value)
     if not TransactionLogValue.MIN_VERSION <= version <= TransactionLogValue.MAX_VERSION:
         return None
     parsed = decode(TransactionLogValue, version, value, VERSION_SIZE)
@@ -85,7 +87,7 @@ def parse_value(value: bytes) -> TransactionMetadata | None:
         started_ms=parsed.transaction_start_timestamp_ms,
         previous_producer_id=parsed.previous_producer_id,
         next_producer_id=parsed.next_producer_id,
-        client_version=parsed.client_transaction_version,
+        client_transaction_version=parsed.client_transaction_version,
     )
 
 
@@ -115,7 +117,7 @@ def _encode_key(transactional_id: str) -> bytes:
     return prefix_version(TransactionLogKey.RECORD_TYPE, encode_bytes(key, 0))
 
 
-def _parse_version(data: bytes) -> int:
+def _parse_type_or_version(data: bytes) -> int:
     if len(data) < VERSION_SIZE:
         raise ProtocolError(f"record data of {len(data)} bytes is too short to contain a version")
     return int.from_bytes(data[:VERSION_SIZE], "big", signed=True)

@@ -1,9 +1,11 @@
 """Validation of transactional requests and selection of the resulting state transition.
 
-The request functions take the current metadata (None for an unknown transactional id) and return the metadata to write,
-or None if the request succeeds without a write. A transition is pending while its record is being written, and from
-PrepareCommit or PrepareAbort until the last marker is written. Concurrent requests must retry. Checks run in the same
-order as in Kafka, because the order determines which error clients see.
+`init_producer_id`, `add_partitions` and `end_transaction` take the current metadata (None for an unknown transactional
+id). They return the metadata to write, or None if the request succeeds without a write. Checks run in the same order as
+in Kafka, because the order determines which error clients see.
+
+A transition is "pending" while its record is being written, and while the transaction is in PrepareCommit or
+PrepareAbort. Other requests for that transactional id then fail with CONCURRENT_TRANSACTIONS, and the client retries.
 
 Mirrors Kafka's TransactionCoordinator; see KIP-890 for EndTxn v5 and later.
 """
@@ -44,7 +46,7 @@ class TransitionContext(NamedTuple):
     now_ms: int
     transaction_version: int
     """The finalized transaction.version."""
-    is_pending: bool = False
+    has_pending_transition: bool = False
     new_producer_id: int | None = None
 
 
@@ -54,14 +56,14 @@ def init_producer_id(
     timeout_ms: int,
     context: TransitionContext,
 ) -> TransactionMetadata:
-    """Return the metadata for a new producer, or PrepareAbort if a transaction is still ongoing.
+    """Return the metadata for a new producer or, if a transaction is ongoing, the metadata that aborts it.
 
     Raises:
         ConcurrentTransactions: Another transition is pending.
-        ProducerFenced: `expected` is outdated.
-        ProducerIdNeeded: The transactional id is new or its epoch is exhausted.
+        ProducerFenced: `expected`, the producer id and epoch in the request, is outdated.
+        ProducerIdNeeded: The transactional id is new or its epoch has reached the maximum.
     """
-    if context.is_pending:
+    if context.has_pending_transition:
         raise ConcurrentTransactions
     if metadata is None:
         if context.new_producer_id is None:
@@ -70,7 +72,7 @@ def init_producer_id(
     if expected is not None and not _is_valid_producer_id(metadata, expected):
         raise ProducerFenced
     if metadata.state is TransactionState.ONGOING:
-        return fence(metadata, context)
+        return abort_and_fence(metadata, context)
     return prepare_increment_epoch(
         metadata,
         expected=expected,
@@ -93,7 +95,7 @@ def add_partitions(
     metadata: TransactionMetadata | None,
     producer: ProducerIdAndEpoch,
     partitions: Collection[TopicPartition],
-    client_version: int,
+    client_transaction_version: int,
     context: TransitionContext,
 ) -> TransactionMetadata | None:
     """Add partitions to the transaction, starting it if necessary.
@@ -103,13 +105,16 @@ def add_partitions(
         InvalidProducerIdMapping: The producer id does not match the transactional id.
         ProducerFenced: The producer epoch is not current.
     """
-    if context.is_pending:
-        # Check this first: the producer may already be using a producer id that the pending transition will install.
+    if context.has_pending_transition:
+        # Check this before the producer id. After an epoch overflow, EndTxn returns a new producer id that becomes
+        # current only when the transaction completes. A producer that already uses it must get a retriable error.
         raise ConcurrentTransactions
     current = _validate_producer(metadata, producer)
     if current.state is TransactionState.ONGOING and current.partitions.issuperset(partitions):
         return None
-    return prepare_add_partitions(current, partitions, now_ms=context.now_ms, client_version=client_version)
+    return prepare_add_partitions(
+        current, partitions, now_ms=context.now_ms, client_transaction_version=client_transaction_version
+    )
 
 
 def verify_partitions(
@@ -141,7 +146,7 @@ def end_transaction(
     producer: ProducerIdAndEpoch,
     *,
     is_commit: bool,
-    client_version: int,
+    client_transaction_version: int,
     context: TransitionContext,
 ) -> TransactionMetadata | None:
     """Return the PrepareCommit or PrepareAbort metadata, or None for a retry of a completed request.
@@ -149,58 +154,62 @@ def end_transaction(
     Raises:
         ConcurrentTransactions: Another transition is pending.
         InvalidProducerIdMapping: The producer id does not match the transactional id.
-        InvalidTxnState: The current state does not allow this result.
+        InvalidTxnState: The transaction cannot be committed or aborted in its current state.
         ProducerFenced: The producer epoch is not current.
-        ProducerIdNeeded: The epoch is exhausted.
+        ProducerIdNeeded: The epoch has reached the maximum.
     """
     if metadata is None:
         raise InvalidProducerIdMapping
-    if client_version >= TRANSACTION_VERSION_2:
-        is_retry = _validate_end_v2(metadata, producer, is_commit=is_commit, is_pending=context.is_pending)
+    if client_transaction_version >= TRANSACTION_VERSION_2:
+        is_retry = _validate_end_with_epoch_bump(
+            metadata, producer, is_commit=is_commit, has_pending_transition=context.has_pending_transition
+        )
     else:
-        is_retry = _validate_end_v1(metadata, producer, is_commit=is_commit, is_pending=context.is_pending)
+        is_retry = _validate_end_without_epoch_bump(
+            metadata, producer, is_commit=is_commit, has_pending_transition=context.has_pending_transition
+        )
     if is_retry:
         return None
     return prepare_abort_or_commit(
         metadata,
         is_commit=is_commit,
-        client_version=client_version,
+        client_transaction_version=client_transaction_version,
         now_ms=context.now_ms,
         new_producer_id=context.new_producer_id,
     )
 
 
-def _validate_end_v1(
-    metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, is_pending: bool
+def _validate_end_without_epoch_bump(
+    metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, has_pending_transition: bool
 ) -> bool:
     """Validate EndTxn under transaction versions 0 and 1, and return whether the request is a retry."""
     _validate_producer(metadata, producer)
-    if is_pending:
+    if has_pending_transition:
         raise ConcurrentTransactions
     if metadata.state is TransactionState.ONGOING:
         return False
-    if metadata.state is not _complete_state(is_commit):
+    if metadata.state is not _completed_state_for(is_commit):
         raise InvalidTxnState
     return True
 
 
-def _validate_end_v2(
-    metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, is_pending: bool
+def _validate_end_with_epoch_bump(
+    metadata: TransactionMetadata, producer: ProducerIdAndEpoch, *, is_commit: bool, has_pending_transition: bool
 ) -> bool:
     """Validate EndTxn under transaction version 2, and return whether the request is a retry.
 
     Every EndTxn bumps the epoch, so a retry carries the previous epoch. A request that has the current epoch while no
     transaction is ongoing refers to an empty transaction, which can be aborted but not committed.
     """
-    if is_pending:
+    if has_pending_transition:
         raise ConcurrentTransactions
-    is_retry_on_overflow = (
+    is_retry_after_epoch_overflow = (
         metadata.previous_producer_id == producer.producer_id
         and producer.epoch == MAX_USABLE_EPOCH
         and metadata.producer_epoch == 0
     )
-    is_retry = metadata.producer_epoch == producer.epoch + 1 or is_retry_on_overflow
-    if metadata.producer_id != producer.producer_id and not is_retry_on_overflow:
+    is_retry = metadata.producer_epoch == producer.epoch + 1 or is_retry_after_epoch_overflow
+    if metadata.producer_id != producer.producer_id and not is_retry_after_epoch_overflow:
         raise InvalidProducerIdMapping
     is_complete = metadata.state in (TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT)
     if metadata.producer_epoch != producer.epoch and not (is_complete and is_retry):
@@ -211,17 +220,21 @@ def _validate_end_v2(
         if is_commit:
             raise InvalidTxnState
         return False
-    if metadata.state is not _complete_state(is_commit):
+    if metadata.state is not _completed_state_for(is_commit):
         raise InvalidTxnState
     return True
 
 
-def _complete_state(is_commit: bool) -> TransactionState:
+def _completed_state_for(is_commit: bool) -> TransactionState:
     return TransactionState.COMPLETE_COMMIT if is_commit else TransactionState.COMPLETE_ABORT
 
 
-def fence(metadata: TransactionMetadata, context: TransitionContext) -> TransactionMetadata:
-    """Abort an ongoing transaction and fence its producer. May raise ProducerIdNeeded."""
+def abort_and_fence(metadata: TransactionMetadata, context: TransitionContext) -> TransactionMetadata:
+    """Return the metadata that aborts an ongoing transaction and fences its producer.
+
+    Raises:
+        ProducerIdNeeded: The epoch has reached the maximum.
+    """
     return prepare_fence_producer(
         metadata,
         transaction_version=context.transaction_version,

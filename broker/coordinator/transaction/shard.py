@@ -1,9 +1,11 @@
 """The transaction coordinator's state machine for one partition of `__transaction_state`.
 
 A command is a method that the coordinator runtime calls to get the records to write and a response. While the record
-for a transactional id is being written, other commands on that id fail with CONCURRENT_TRANSACTIONS, so commands on
-different ids can share a batch. State is updated after a successful write by `on_written` rather than `replay`, because
-the last producer epoch is not persisted.
+for a transactional id is being written, other commands on that id fail with CONCURRENT_TRANSACTIONS. No command can
+therefore depend on an unwritten record, which makes it safe to write several commands in one batch.
+
+After a successful write, the command's `on_written` callback stores the new metadata. Replaying the record instead
+would lose the producer's previous epoch, which is needed to recognize retries but is not part of the record.
 
 Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
 """
@@ -39,7 +41,7 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 
 PreparedCallback = Callable[["TransactionShard", str], None]
-"""Called once a transaction is durably prepared. Must write its markers, then call `complete`."""
+"""Called once a PrepareCommit or PrepareAbort record is stored. Must write the markers, then call `complete`."""
 
 
 class TransactionShard:
@@ -61,8 +63,7 @@ class TransactionShard:
         self._on_prepared = on_prepared
         # Updated by replay, and by commands after their records are committed.
         self.transactions: dict[str, TransactionMetadata] = {}
-        # Ids whose records are being written.
-        self._pending_writes: set[str] = set()
+        self._ids_being_written: set[str] = set()
         self.is_closed = False
 
     # -- replay -----------------------------------------------------------------------------------------------------
@@ -117,21 +118,21 @@ class TransactionShard:
         now_ms = self._now_ms()
         return [key for key, metadata in self.transactions.items() if metadata.is_timed_out(now_ms)]
 
-    def _is_pending(self, transactional_id: str) -> bool:
+    def _has_pending_transition(self, transactional_id: str) -> bool:
         current = self.transactions.get(transactional_id)
-        return transactional_id in self._pending_writes or (current is not None and current.state in PREPARED_STATES)
+        return transactional_id in self._ids_being_written or (current is not None and current.state in PREPARED_STATES)
 
     def _transition_context(self, transactional_id: str, new_producer_id: int | None = None) -> TransitionContext:
         return TransitionContext(
-            self._now_ms(), self._transaction_version(), self._is_pending(transactional_id), new_producer_id
+            self._now_ms(), self._transaction_version(), self._has_pending_transition(transactional_id), new_producer_id
         )
 
-    def _effective_version(self, client_version: int) -> int:
+    def _effective_transaction_version(self, client_transaction_version: int) -> int:
         """Return the transaction protocol version to use for a request.
 
         This is the client's version, or 0 if that is higher than the cluster's transaction.version.
         """
-        return client_version if self._transaction_version() >= client_version else 0
+        return client_transaction_version if self._transaction_version() >= client_transaction_version else 0
 
     # -- commands ---------------------------------------------------------------------------------------------------
 
@@ -141,7 +142,7 @@ class TransactionShard:
         """Initialize a producer. The response is None if an ongoing transaction must be aborted first."""
         context = self._transition_context(transactional_id, new_producer_id)
         updated = rules.init_producer_id(self.transactions.get(transactional_id), expected, timeout_ms, context)
-        return self._write_transition(
+        return self._begin_transition(
             transactional_id, updated, None if updated.state in PREPARED_STATES else updated.producer
         )
 
@@ -150,15 +151,15 @@ class TransactionShard:
         transactional_id: str,
         producer: ProducerIdAndEpoch,
         partitions: Collection[TopicPartition],
-        client_version: int,
+        client_transaction_version: int,
     ) -> CoordinatorResult[None]:
         """Add partitions to a transaction."""
         current = self.transactions.get(transactional_id)
-        version = self._effective_version(client_version)
+        version = self._effective_transaction_version(client_transaction_version)
         updated = rules.add_partitions(
             current, producer, partitions, version, self._transition_context(transactional_id)
         )
-        return CoordinatorResult(None) if updated is None else self._write_transition(transactional_id, updated, None)
+        return CoordinatorResult(None) if updated is None else self._begin_transition(transactional_id, updated, None)
 
     def end_transaction(
         self,
@@ -166,64 +167,67 @@ class TransactionShard:
         producer: ProducerIdAndEpoch,
         *,
         is_commit: bool,
-        client_version: int,
+        client_transaction_version: int,
         new_producer_id: int | None,
     ) -> CoordinatorResult[ProducerIdAndEpoch]:
         """Prepare a commit or abort, responding with the producer id and epoch for the next transaction."""
         current = self.transactions.get(transactional_id)
         context = self._transition_context(transactional_id, new_producer_id)
-        version = self._effective_version(client_version)
-        updated = rules.end_transaction(current, producer, is_commit=is_commit, client_version=version, context=context)
+        version = self._effective_transaction_version(client_transaction_version)
+        updated = rules.end_transaction(
+            current, producer, is_commit=is_commit, client_transaction_version=version, context=context
+        )
         if updated is None:
             assert current is not None
             return CoordinatorResult(current.producer)
-        return self._write_transition(transactional_id, updated, producer_after_completion(updated))
+        return self._begin_transition(transactional_id, updated, producer_after_completion(updated))
 
     def abort_if_timed_out(self, transactional_id: str, new_producer_id: int | None) -> CoordinatorResult[bool]:
         """Abort the transaction if it is still timed out, responding with whether it was aborted."""
         current = self.transactions.get(transactional_id)
         context = self._transition_context(transactional_id, new_producer_id)
-        if current is None or context.is_pending or not current.is_timed_out(context.now_ms):
+        if current is None or context.has_pending_transition or not current.is_timed_out(context.now_ms):
             return CoordinatorResult(False)
-        return self._write_transition(transactional_id, rules.fence(current, context), True)
+        return self._begin_transition(transactional_id, rules.abort_and_fence(current, context), True)
 
     def complete(self, transactional_id: str) -> CoordinatorResult[None]:
         """Complete a prepared transaction after all its markers are written."""
         current = self.transactions.get(transactional_id)
         if current is None or current.state not in PREPARED_STATES:
             return CoordinatorResult(None)
-        if transactional_id in self._pending_writes:
+        if transactional_id in self._ids_being_written:
             raise ConcurrentTransactions
-        return self._write_transition(transactional_id, prepare_complete(current, now_ms=self._now_ms()), None)
+        return self._begin_transition(transactional_id, prepare_complete(current, now_ms=self._now_ms()), None)
 
-    def expire(self, expiration_ms: int) -> CoordinatorResult[int]:
+    def expire_idle_ids(self, expiration_ms: int) -> CoordinatorResult[int]:
         """Delete idle transactional ids, responding with the number deleted."""
         now_ms = self._now_ms()
-        expired = [
+        expired_ids = [
             key
             for key, metadata in self.transactions.items()
-            if key not in self._pending_writes
+            if key not in self._ids_being_written
             and rules.is_expired(metadata, now_ms=now_ms, expiration_ms=expiration_ms)
         ]
-        self._pending_writes.update(expired)
+        self._ids_being_written.update(expired_ids)
         return CoordinatorResult(
-            len(expired),
-            [transaction_tombstone(key) for key in expired],
-            on_written=lambda code: self._on_tombstones_written(expired, code),
+            len(expired_ids),
+            [transaction_tombstone(key) for key in expired_ids],
+            on_written=lambda code: self._on_tombstones_written(expired_ids, code),
             replay_records=False,
             is_atomic=False,
         )
 
     def _on_tombstones_written(self, transactional_ids: Iterable[str], code: ErrorCode) -> None:
-        self._pending_writes.difference_update(transactional_ids)
+        self._ids_being_written.difference_update(transactional_ids)
         if code is ErrorCode.NONE:
             for transactional_id in transactional_ids:
                 del self.transactions[transactional_id]
 
-    def _write_transition(
+    def _begin_transition(
         self, transactional_id: str, updated: TransactionMetadata, response: R
     ) -> CoordinatorResult[R]:
-        self._pending_writes.add(transactional_id)
+        """Mark the id as being written, and return a result that writes `updated` and then stores it in memory."""
+        self._ids_being_written.add(transactional_id)
         record = transaction_record(transactional_id, updated, transaction_version=self._transaction_version())
         return CoordinatorResult(
             response,
@@ -233,7 +237,7 @@ class TransactionShard:
         )
 
     def _on_transition_written(self, transactional_id: str, updated: TransactionMetadata, code: ErrorCode) -> None:
-        self._pending_writes.discard(transactional_id)
+        self._ids_being_written.discard(transactional_id)
         if code is not ErrorCode.NONE:
             return
         self.transactions[transactional_id] = updated

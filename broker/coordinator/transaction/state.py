@@ -1,7 +1,10 @@
 """Transaction metadata and its state transitions, as pure functions.
 
-The `rules` module validates requests and selects the transition. Producers use epochs up to 32766. Epoch 32767 is
-reserved for fencing; a producer that would reach it gets a new producer id instead.
+Each `prepare_*` function returns the metadata to write for one transition. The prefix comes from Kafka and does not
+refer to the PrepareCommit and PrepareAbort states. The `rules` module validates requests and selects the transition.
+
+Producers use epochs up to 32766. At that value the epoch is "exhausted", and the next bump gives the producer a new
+producer id with epoch 0. Epoch 32767 is reserved for the markers that fence the old producer id.
 
 Mirrors Kafka's TransactionState and TransactionMetadata (KIP-98, KIP-360, KIP-890).
 """
@@ -47,10 +50,10 @@ class TransactionState(IntEnum):
 STATES_BY_LABEL = {state.label: state for state in TransactionState}
 
 PREPARED_STATES = frozenset({TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT})
-"""The outcome is durable, and markers are being written."""
+"""States in which the decision to commit or abort is stored and the markers are being written."""
 
 IDLE_STATES = frozenset({TransactionState.EMPTY, TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT})
-"""No transaction is in progress, so a new one can start or the id can expire."""
+"""States without a transaction in progress. A new one can start, or the transactional id can expire."""
 
 
 class ProducerIdAndEpoch(NamedTuple):
@@ -71,13 +74,13 @@ class TransactionMetadata(NamedTuple):
     partitions: frozenset[TopicPartition] = frozenset()
     started_ms: int = NO_START_TIMESTAMP
     previous_producer_id: int = NO_PRODUCER_ID
-    """Producer id before the last transition, used to detect retries after an id rotation."""
+    """Producer id before the last transition. Identifies a retry that still carries a replaced producer id."""
     next_producer_id: int = NO_PRODUCER_ID
     """Producer id to switch to once the markers are written, if the epoch is exhausted."""
     last_producer_epoch: int = NO_PRODUCER_EPOCH
     """Previous epoch, used to detect retries. Not persisted, so it is lost on restart."""
-    client_version: int = 0
-    """Transaction protocol version of the last transition."""
+    client_transaction_version: int = 0
+    """Transaction version (KIP-890) that the last transition used. From version 2, EndTxn bumps the epoch."""
 
     @property
     def is_epoch_exhausted(self) -> bool:
@@ -102,7 +105,7 @@ def prepare_increment_epoch(
     now_ms: int,
     new_producer_id: int | None,
 ) -> TransactionMetadata:
-    """Bump the epoch for InitProducerId, rotating the producer id if the epoch is exhausted.
+    """Bump the epoch for InitProducerId, or switch to `new_producer_id` if the epoch is exhausted.
 
     `expected` is the id and epoch sent by a producer that is recovering from an error, or None.
 
@@ -116,7 +119,7 @@ def prepare_increment_epoch(
         if epoch not in (NO_PRODUCER_EPOCH, expected.epoch):
             if expected.epoch != current.last_producer_epoch:
                 raise ProducerFenced
-            # A retry after a lost response; no other producer has initialized since.
+            # The producer is retrying because it missed the response to its epoch bump. Return the same epoch again.
             return _reset_to_empty(current, current.producer, expected.epoch, timeout_ms, now_ms)
         last_epoch = epoch
     if current.is_epoch_exhausted:
@@ -143,21 +146,30 @@ def _reset_to_empty(
 
 
 def prepare_add_partitions(
-    current: TransactionMetadata, added: Collection[TopicPartition], *, now_ms: int, client_version: int
+    current: TransactionMetadata,
+    added_partitions: Collection[TopicPartition],
+    *,
+    now_ms: int,
+    client_transaction_version: int,
 ) -> TransactionMetadata:
     """Add partitions, starting a transaction if none is ongoing."""
     return current._replace(
         previous_producer_id=current.producer_id,
         state=TransactionState.ONGOING,
-        partitions=current.partitions.union(added),
+        partitions=current.partitions.union(added_partitions),
         started_ms=now_ms if current.state in IDLE_STATES else current.started_ms,
         updated_ms=now_ms,
-        client_version=client_version,
+        client_transaction_version=client_transaction_version,
     )
 
 
 def prepare_abort_or_commit(
-    current: TransactionMetadata, *, is_commit: bool, client_version: int, now_ms: int, new_producer_id: int | None
+    current: TransactionMetadata,
+    *,
+    is_commit: bool,
+    client_transaction_version: int,
+    now_ms: int,
+    new_producer_id: int | None,
 ) -> TransactionMetadata:
     """Transition to PrepareCommit or PrepareAbort. Transaction version 2 also bumps the epoch.
 
@@ -169,9 +181,9 @@ def prepare_abort_or_commit(
         state=TransactionState.PREPARE_COMMIT if is_commit else TransactionState.PREPARE_ABORT,
         started_ms=now_ms if current.state in IDLE_STATES else current.started_ms,
         updated_ms=now_ms,
-        client_version=client_version,
+        client_transaction_version=client_transaction_version,
     )
-    if client_version < TRANSACTION_VERSION_2:
+    if client_transaction_version < TRANSACTION_VERSION_2:
         return updated
     if current.is_epoch_exhausted and new_producer_id is None:
         raise ProducerIdNeeded
@@ -197,7 +209,11 @@ def prepare_fence_producer(
         current = current._replace(producer_epoch=bumped_epoch, last_producer_epoch=NO_PRODUCER_EPOCH)
         transaction_version = 0
     return prepare_abort_or_commit(
-        current, is_commit=False, client_version=transaction_version, now_ms=now_ms, new_producer_id=new_producer_id
+        current,
+        is_commit=False,
+        client_transaction_version=transaction_version,
+        now_ms=now_ms,
+        new_producer_id=new_producer_id,
     )
 
 
@@ -211,7 +227,7 @@ def prepare_complete(current: TransactionMetadata, *, now_ms: int) -> Transactio
         partitions=frozenset(),
         updated_ms=now_ms,
     )
-    if current.client_version >= TRANSACTION_VERSION_2 and current.next_producer_id != NO_PRODUCER_ID:
+    if current.client_transaction_version >= TRANSACTION_VERSION_2 and current.next_producer_id != NO_PRODUCER_ID:
         return updated._replace(producer_id=current.next_producer_id, producer_epoch=0)
     return updated
 

@@ -22,7 +22,7 @@ from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
 ANY = 1
 WILDCARD = "*"
-CLUSTER_NAME = "kafka-cluster"
+CLUSTER_RESOURCE_NAME = "kafka-cluster"
 
 
 class ResourceType(IntEnum):
@@ -193,8 +193,8 @@ def _matches_name(acl_filter: AclFilter, acl: Acl) -> bool:
 
 
 def _validate_new_acl(acl: Acl) -> None:
-    if acl.resource_type == ResourceType.CLUSTER and acl.resource_name != CLUSTER_NAME:
-        raise InvalidRequest(f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}")
+    if acl.resource_type == ResourceType.CLUSTER and acl.resource_name != CLUSTER_RESOURCE_NAME:
+        raise InvalidRequest(f"The only valid name for the CLUSTER resource is {CLUSTER_RESOURCE_NAME}")
     if not acl.resource_name:
         raise InvalidRequest("Invalid empty resource name")
     if acl.resource_type == ANY or acl.resource_type not in ResourceType.__members__.values():

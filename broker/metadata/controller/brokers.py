@@ -21,7 +21,7 @@ from odradek.broker.metadata.image import (
     EndpointImage,
     MetadataImage,
     PartitionDelta,
-    iter_partitions,
+    iter_partition_deltas,
 )
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.stored.cluster import (
@@ -58,17 +58,20 @@ def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -
             f"Broker ID {broker_id} is the only active broker in this cluster and cannot be unregistered."
         )
     records: list[object] = [
-        _remove_from_leader_and_isr(entry, broker_id)
+        _build_broker_removal_record(entry, broker_id)
         for topic in image.topics_by_name.values()
-        for entry in iter_partitions(topic)
+        for entry in iter_partition_deltas(topic)
         if broker_id == entry.image.leader or (broker_id in entry.image.isr and len(entry.image.isr) > 1)
     ]
     records.append(UnregisterBrokerRecord(broker_id=broker_id, broker_epoch=broker.epoch))
     return ControllerResult(records, None)
 
 
-def _remove_from_leader_and_isr(entry: PartitionDelta, broker_id: int) -> PartitionChangeRecord:
-    """Remove a broker as leader and ISR member. The last ISR member stays, as it has the only copy."""
+def _build_broker_removal_record(entry: PartitionDelta, broker_id: int) -> PartitionChangeRecord:
+    """Build a record that removes a broker as a partition's leader and ISR member.
+
+    The last ISR member stays in the ISR, because no other replica is known to have all committed records.
+    """
     topic, partition_id, partition = entry
     change = PartitionChangeRecord(partition_id=partition_id, topic_id=topic.topic_id)
     remaining_isr = [member for member in partition.isr if member != broker_id]

@@ -45,25 +45,27 @@ from odradek.config.validation import (
 )
 from odradek.protocol.stored.cluster import ConfigRecord
 
-_NOT_A_LIST_MESSAGE = "Can't {operation} to key {key} because its type is not LIST."
+_NOT_A_LIST_TEMPLATE = "Can't {operation} to key {key} because its type is not LIST."
 
 
-class DeliveryConfigValidator:
+class ScheduledDeliveryValidator:
     """Rejects broker config changes that conflict with a topic's `delivery.mode=scheduled`.
 
-    Such a topic hides records until their timestamp, and must not inherit values such as `cleanup.policy=compact`. Each
-    resource in a request is validated against the result of the earlier ones, so the later of two conflicting changes
-    is rejected.
+    A scheduled topic hides each record from consumers until the record's timestamp has passed. It must not inherit
+    incompatible broker defaults, such as `log.cleanup.policy=compact`.
+
+    Each resource in a request is validated as if the changes to the earlier resources had been applied. If two changes
+    conflict, the later one is rejected.
     """
 
     def __init__(self, image: MetadataImage, resolver: ConfigResolver) -> None:
         self._image = image
         self.resolver = resolver  # the config that topics would inherit
-        self._topics: dict[str, Mapping[str, str]] = {}  # topics altered by earlier entries
+        self._altered_topics: dict[str, Mapping[str, str]] = {}  # new overrides set earlier in this request
 
     def update_topic(self, name: str, overrides: Mapping[str, str]) -> None:
         """Record a topic's new overrides, which the caller has validated against `resolver`."""
-        self._topics[name] = overrides
+        self._altered_topics[name] = overrides
 
     def update_broker(self, name: str, values: Mapping[str, str]) -> None:
         """Record a broker's new dynamic configs, or the cluster-wide defaults if `name` is empty.
@@ -74,16 +76,16 @@ class DeliveryConfigValidator:
         source = ConfigSource.DYNAMIC_BROKER if name else ConfigSource.DYNAMIC_DEFAULT_BROKER
         proposed = self.resolver.with_layers({source: filter_valid_configs(values, is_default=not name)})
         try:
-            check_scheduled_topics(self._iter_scheduled_topics(), self.resolver, proposed)
+            check_scheduled_topics(self._iter_scheduled_or_altered_topics(), self.resolver, proposed)
         except InvalidConfig as error:
             raise InvalidConfiguration(str(error)) from error
         self.resolver = proposed
 
-    def _iter_scheduled_topics(self) -> Iterator[tuple[str, Mapping[str, str]]]:
+    def _iter_scheduled_or_altered_topics(self) -> Iterator[tuple[str, Mapping[str, str]]]:
         for (resource_type, name), overrides in self._image.configs.items():
-            if resource_type == TOPIC_RESOURCE and name not in self._topics and is_scheduled(overrides):
+            if resource_type == TOPIC_RESOURCE and name not in self._altered_topics and is_scheduled(overrides):
                 yield name, overrides
-        yield from self._topics.items()
+        yield from self._altered_topics.items()
 
 
 class ConfigChange(NamedTuple):
@@ -112,26 +114,26 @@ class AlterConfigResult(NamedTuple):
 
 
 def plan_alter_configs(
-    image: MetadataImage, entries: Sequence[ResourceChange], resolver: ConfigResolver, node_id: int
+    image: MetadataImage, resource_changes: Sequence[ResourceChange], resolver: ConfigResolver, node_id: int
 ) -> ControllerResult[list[AlterConfigResult]]:
-    """Validate config changes, and return their records and one result per entry in request order.
+    """Validate config changes, and return their records and one result per resource in request order.
 
     Raises:
         PolicyViolation: The request needs too many records.
     """
-    counts = Counter(entry.resource for entry in entries)
-    delivery_validator = DeliveryConfigValidator(image, resolver)
+    counts = Counter(resource_change.resource for resource_change in resource_changes)
+    delivery_validator = ScheduledDeliveryValidator(image, resolver)
     records: list[object] = []
     results: list[AlterConfigResult] = []
-    for entry in entries:
+    for resource_change in resource_changes:
         try:
-            if counts[entry.resource] > 1:
+            if counts[resource_change.resource] > 1:
                 raise InvalidRequest("Each resource must appear at most once.")
-            records.extend(_plan_resource_change(image, entry, resolver, node_id, delivery_validator))
+            records.extend(_plan_resource_change(image, resource_change, resolver, node_id, delivery_validator))
         except MetadataError as error:
-            results.append(AlterConfigResult(entry.resource, error))
+            results.append(AlterConfigResult(resource_change.resource, error))
         else:
-            results.append(AlterConfigResult(entry.resource))
+            results.append(AlterConfigResult(resource_change.resource))
     if len(records) > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
     return ControllerResult(records, results)
@@ -152,55 +154,57 @@ def topic_config_records(topic: str, configs: Mapping[str, str]) -> list[ConfigR
 
 def _plan_resource_change(
     image: MetadataImage,
-    entry: ResourceChange,
+    resource_change: ResourceChange,
     resolver: ConfigResolver,
     node_id: int,
-    delivery_validator: DeliveryConfigValidator,
+    delivery_validator: ScheduledDeliveryValidator,
 ) -> Iterator[ConfigRecord]:
-    _check_well_formed(entry)
-    resource_type, name = entry.resource
-    current = image.configs.get(entry.resource, {})
+    _check_well_formed(resource_change)
+    resource_type, name = resource_change.resource
+    current = image.configs.get(resource_change.resource, {})
     if resource_type == TOPIC_RESOURCE:
         if not name:
             raise InvalidRequest("Default topic resources are not allowed.")
         check_topic_name(name)
-        updated = _alter_topic_configs(entry, current, delivery_validator.resolver)
+        updated = _alter_topic_configs(resource_change, current, delivery_validator.resolver)
         if name not in image.topics_by_name:
             raise UnknownTopicOrPartition(f"The topic '{name}' does not exist.")
         delivery_validator.update_topic(name, updated)
     elif resource_type == BROKER_RESOURCE:
-        _check_broker_name(name, node_id)
-        updated = _alter_broker_configs(entry, current, resolver)
+        _check_broker_resource_name(name, node_id)
+        updated = _alter_broker_configs(resource_change, current, resolver)
         delivery_validator.update_broker(name, updated)
     elif resource_type == GROUP_RESOURCE:
         if not name:
             raise InvalidRequest("Default group resources are not allowed.")
-        updated = _alter_group_configs(entry, current, resolver)
+        updated = _alter_group_configs(resource_change, current, resolver)
     elif resource_type == CLIENT_METRICS_RESOURCE:
         if not name:
             raise InvalidRequest("Subscription name can't be empty")
-        updated = _alter_client_metrics_configs(entry, current)
+        updated = _alter_client_metrics_configs(resource_change, current)
     else:
         raise InvalidRequest(f"Unknown resource type {resource_type}")
     changed: dict[str, str | None] = {key: value for key, value in updated.items() if current.get(key) != value}
     changed |= {key: None for key in current if key not in updated}
-    return _build_config_records(entry.resource, changed)
+    return _build_config_records(resource_change.resource, changed)
 
 
-def _check_well_formed(entry: ResourceChange) -> None:
-    if len({change.name for change in entry.changes}) < len(entry.changes):
+def _check_well_formed(resource_change: ResourceChange) -> None:
+    if len({change.name for change in resource_change.changes}) < len(resource_change.changes):
         raise InvalidRequest("Error due to duplicate config keys")
     null_keys = [
-        change.name for change in entry.changes if change.value is None and change.operation != AlterConfigOpType.DELETE
+        change.name
+        for change in resource_change.changes
+        if change.value is None and change.operation != AlterConfigOpType.DELETE
     ]
     if null_keys:
         raise InvalidRequest(f"Null value not supported for : {', '.join(null_keys)}")
-    for change in entry.changes:
+    for change in resource_change.changes:
         if change.operation not in AlterConfigOpType.__members__.values():
             raise InvalidRequest(f"Unknown operations type {change.operation}")
 
 
-def _check_broker_name(name: str, node_id: int) -> None:
+def _check_broker_resource_name(name: str, node_id: int) -> None:
     if not name:
         return
     try:
@@ -211,24 +215,30 @@ def _check_broker_name(name: str, node_id: int) -> None:
         raise InvalidRequest(f"Unexpected broker id, expected {node_id}, but received {name}")
 
 
-def _alter_topic_configs(entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver) -> dict[str, str]:
-    values = _apply_changes(entry, current, TOPIC_KEYS.get, _NOT_A_LIST_MESSAGE)
+def _alter_topic_configs(
+    resource_change: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
+) -> dict[str, str]:
+    values = _apply_changes(resource_change, current, TOPIC_KEYS.get, _NOT_A_LIST_TEMPLATE)
     try:
         return validate_topic_configs(values, resolver, current)
     except InvalidConfig as error:
         raise InvalidConfiguration(str(error)) from error
 
 
-def _alter_group_configs(entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver) -> dict[str, str]:
+def _alter_group_configs(
+    resource_change: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
+) -> dict[str, str]:
     try:
-        return validate_group_configs(_apply_changes(entry, current, GROUP_KEYS.get, _NOT_A_LIST_MESSAGE), resolver)
+        return validate_group_configs(
+            _apply_changes(resource_change, current, GROUP_KEYS.get, _NOT_A_LIST_TEMPLATE), resolver
+        )
     except InvalidConfig as error:
         raise InvalidConfiguration(str(error)) from error
 
 
-def _alter_client_metrics_configs(entry: ResourceChange, current: Mapping[str, str]) -> dict[str, str]:
+def _alter_client_metrics_configs(resource_change: ResourceChange, current: Mapping[str, str]) -> dict[str, str]:
     # Kafka's controller does not know the types of these keys, so it rejects list operations on them.
-    values = _apply_changes(entry, current, lambda _: None, _NOT_A_LIST_MESSAGE)
+    values = _apply_changes(resource_change, current, lambda _: None, _NOT_A_LIST_TEMPLATE)
     try:
         return validate_client_metrics_configs(values)
     except InvalidClientMetricsConfig as error:
@@ -238,19 +248,19 @@ def _alter_client_metrics_configs(entry: ResourceChange, current: Mapping[str, s
 
 
 def _alter_broker_configs(
-    entry: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
+    resource_change: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
 ) -> dict[str, str]:
-    is_default = not entry.resource[1]
+    is_default = not resource_change.resource[1]
     valid_configs = filter_valid_configs(current, is_default=is_default)
     # Stored configs that are no longer valid skip validation, and are preserved unless the request alters them.
-    altered_keys = {change.name for change in entry.changes}
+    altered_keys = {change.name for change in resource_change.changes}
     preserved = (
         {}
-        if entry.replaces_all
+        if resource_change.replaces_all
         else {key: current[key] for key in current if key not in valid_configs and key not in altered_keys}
     )
     values = _apply_changes(
-        entry, valid_configs, find_broker_key, "Config value {verb} is not allowed for config key: {key}"
+        resource_change, valid_configs, find_broker_key, "Config value {verb} is not allowed for config key: {key}"
     )
     try:
         return preserved | validate_broker_configs(values, resolver, is_default=is_default)
@@ -260,14 +270,14 @@ def _alter_broker_configs(
 
 
 def _apply_changes(
-    entry: ResourceChange,
+    resource_change: ResourceChange,
     current: Mapping[str, str],
     find_definition: Callable[[str], ConfigKey | None],
-    not_a_list_message: str,
+    not_a_list_template: str,
 ) -> dict[str, str]:
     """Return the resource's unvalidated values after applying the changes."""
-    values = {} if entry.replaces_all else dict(current)
-    for change in entry.changes:
+    values = {} if resource_change.replaces_all else dict(current)
+    for change in resource_change.changes:
         operation = AlterConfigOpType(change.operation)
         if operation is AlterConfigOpType.DELETE:
             values.pop(change.name, None)
@@ -277,7 +287,7 @@ def _apply_changes(
             definition = find_definition(change.name)
             if definition is None or definition.type is not ConfigType.LIST:
                 raise InvalidConfiguration(
-                    not_a_list_message.format(operation=operation.name, verb=operation.name.lower(), key=change.name)
+                    not_a_list_template.format(operation=operation.name, verb=operation.name.lower(), key=change.name)
                 )
             text = apply_list_operation(definition, values.get(change.name), operation, text)
         values[change.name] = text

@@ -17,12 +17,18 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.features import supports_cordoned_dirs
-from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionDelta, PartitionImage, iter_partitions
+from odradek.broker.metadata.image import (
+    NO_LEADER,
+    MetadataImage,
+    PartitionDelta,
+    PartitionImage,
+    iter_partition_deltas,
+)
 from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
 from odradek.storage.types import TopicPartition
 
 DirectoryAssignments = Mapping[TopicPartition, bytes]
-"""The id of the directory that holds each partition's current log, even if that directory has failed."""
+"""Maps each partition to the id of the log directory that stores it, even if that directory failed."""
 
 
 def plan_startup_elections(
@@ -35,17 +41,17 @@ def plan_startup_elections(
     broker = image.brokers[broker_id]
     changes = []
     for replica in _iter_replicas(image, broker_id):
-        actual_dir = assignments.get(replica.partition.topic_partition, replica.directory)
+        actual_dir = assignments.get(replica.partition.topic_partition, replica.assigned_dir)
         if not broker.has_online_dir(actual_dir):
-            if replica.image.leader == broker_id:
-                changes.append(_clear_leader(replica, broker_id))
-        elif _is_electable(replica.image, broker_id):
-            changes.append(_elect_leader(replica, broker_id, actual_dir))
+            if replica.partition_image.leader == broker_id:
+                changes.append(_build_no_leader_record(replica, broker_id))
+        elif _is_electable(replica.partition_image, broker_id):
+            changes.append(_build_election_record(replica, broker_id, actual_dir))
     return changes
 
 
 def plan_dirs_offline(
-    image: MetadataImage, broker_id: int, offline: Collection[bytes], assignments: DirectoryAssignments
+    image: MetadataImage, broker_id: int, offline_dir_ids: Collection[bytes], assignments: DirectoryAssignments
 ) -> ControllerResult[None]:
     """Plan the removal of failed directories from the registration, leaving their partitions leaderless.
 
@@ -53,37 +59,37 @@ def plan_dirs_offline(
     """
     records: list[object] = []
     for replica in _iter_replicas(image, broker_id):
-        actual_dir = assignments.get(replica.partition.topic_partition, replica.directory)
-        if actual_dir in offline:
-            if replica.image.leader == broker_id or actual_dir != replica.directory:
-                records.append(_clear_leader(replica, broker_id, actual_dir))
-        elif replica.directory in offline:
-            records.append(_build_change_record(replica, directories=_replace_directory(replica, actual_dir)))
+        actual_dir = assignments.get(replica.partition.topic_partition, replica.assigned_dir)
+        if actual_dir in offline_dir_ids:
+            if replica.partition_image.leader == broker_id or actual_dir != replica.assigned_dir:
+                records.append(_build_no_leader_record(replica, broker_id, actual_dir))
+        elif replica.assigned_dir in offline_dir_ids:
+            records.append(_build_change_record(replica, directories=_directories_after_move(replica, actual_dir)))
     broker = image.brokers[broker_id]
-    remaining = [directory for directory in broker.log_dirs if directory not in offline]
-    if len(remaining) < len(broker.log_dirs):
+    online_dir_ids = [directory for directory in broker.log_dirs if directory not in offline_dir_ids]
+    if len(online_dir_ids) < len(broker.log_dirs):
         records.append(
-            BrokerRegistrationChangeRecord(broker_id=broker_id, broker_epoch=broker.epoch, log_dirs=remaining)
+            BrokerRegistrationChangeRecord(broker_id=broker_id, broker_epoch=broker.epoch, log_dirs=online_dir_ids)
         )
     return ControllerResult(records, None)
 
 
 def plan_assign_directories(
-    image: MetadataImage, broker_id: int, directories: DirectoryAssignments
+    image: MetadataImage, broker_id: int, assignments: DirectoryAssignments
 ) -> ControllerResult[None]:
     """Plan directory assignments, skipping unchanged replicas and deleted partitions.
 
     A partition whose new directory has failed in the meantime loses its leader.
     """
     records: list[object] = []
-    for replica in _iter_replicas(image, broker_id, directories):
-        actual_dir = directories[replica.partition.topic_partition]
-        if actual_dir == replica.directory:
+    for replica in _iter_replicas(image, broker_id, assignments):
+        actual_dir = assignments[replica.partition.topic_partition]
+        if actual_dir == replica.assigned_dir:
             continue
         if image.brokers[broker_id].has_online_dir(actual_dir):
-            records.append(_build_change_record(replica, directories=_replace_directory(replica, actual_dir)))
+            records.append(_build_change_record(replica, directories=_directories_after_move(replica, actual_dir)))
         else:
-            records.append(_clear_leader(replica, broker_id, actual_dir))
+            records.append(_build_no_leader_record(replica, broker_id, actual_dir))
     return ControllerResult(records, None)
 
 
@@ -95,8 +101,10 @@ def plan_cordon_directories(
     A new registration has no cordoned directory list, so the first call produces a record even if `cordoned` is empty.
     """
     broker = image.brokers[broker_id]
-    recorded = broker.cordoned_log_dirs
-    if not supports_cordoned_dirs(image) or (recorded is not None and set(recorded) == set(cordoned)):
+    stored_cordoned_dirs = broker.cordoned_log_dirs
+    if not supports_cordoned_dirs(image) or (
+        stored_cordoned_dirs is not None and set(stored_cordoned_dirs) == set(cordoned)
+    ):
         return ControllerResult([], None)
     change = BrokerRegistrationChangeRecord(
         broker_id=broker_id, broker_epoch=broker.epoch, cordoned_log_dirs=list(cordoned)
@@ -111,12 +119,12 @@ class _Replica(NamedTuple):
     replica_index: int
 
     @property
-    def image(self) -> PartitionImage:
+    def partition_image(self) -> PartitionImage:
         return self.partition.image
 
     @property
-    def directory(self) -> bytes:
-        return self.image.directories[self.replica_index]
+    def assigned_dir(self) -> bytes:
+        return self.partition_image.directories[self.replica_index]
 
 
 def _iter_replicas(
@@ -124,7 +132,7 @@ def _iter_replicas(
 ) -> Iterator[_Replica]:
     """Yield a broker's replicas, optionally limited to `partitions`."""
     if partitions is None:
-        entries = (entry for topic in image.topics_by_name.values() for entry in iter_partitions(topic))
+        entries = (entry for topic in image.topics_by_name.values() for entry in iter_partition_deltas(topic))
     else:
         entries = (
             PartitionDelta(image.topics_by_name[tp.topic], tp.partition, partition)
@@ -137,34 +145,41 @@ def _iter_replicas(
 
 
 def _is_electable(partition: PartitionImage, broker_id: int) -> bool:
-    """Return whether the broker is in the ISR, or is an eligible leader after a clean Kafka shutdown."""
+    """Return whether the broker may become the partition's leader at startup.
+
+    An ISR member may, unless another broker is the leader. The ISR can be empty after Apache Kafka shut down cleanly.
+    In that case any eligible leader replica (KIP-966) may become the leader, or any replica if there are none.
+    """
     if broker_id in partition.isr:
         return partition.leader in (NO_LEADER, broker_id)
     return not partition.isr and broker_id in (partition.eligible_leader_replicas or partition.replicas)
 
 
-def _elect_leader(replica: _Replica, broker_id: int, directory: bytes) -> PartitionChangeRecord:
+def _build_election_record(replica: _Replica, broker_id: int, directory: bytes) -> PartitionChangeRecord:
     change = _build_change_record(replica, leader=broker_id)
-    if broker_id not in replica.image.isr:
+    if broker_id not in replica.partition_image.isr:
         change.isr, change.eligible_leader_replicas, change.last_known_elr = [broker_id], [], []
-    if directory != replica.directory:
-        change.directories = _replace_directory(replica, directory)
+    if directory != replica.assigned_dir:
+        change.directories = _directories_after_move(replica, directory)
     return change
 
 
-def _clear_leader(replica: _Replica, broker_id: int, directory: bytes | None = None) -> PartitionChangeRecord:
-    """Clear the leader, shrink the ISR unless it would become empty, and record a changed directory."""
+def _build_no_leader_record(replica: _Replica, broker_id: int, directory: bytes | None = None) -> PartitionChangeRecord:
+    """Build a record that clears the leader and removes the broker from the ISR.
+
+    The last ISR member stays in the ISR. If `directory` is given, the record also assigns the replica to it.
+    """
     change = _build_change_record(replica, leader=NO_LEADER)
-    remaining_isr = [member for member in replica.image.isr if member != broker_id]
-    if remaining_isr and len(remaining_isr) < len(replica.image.isr):
+    remaining_isr = [member for member in replica.partition_image.isr if member != broker_id]
+    if remaining_isr and len(remaining_isr) < len(replica.partition_image.isr):
         change.isr = remaining_isr
-    if directory is not None and directory != replica.directory:
-        change.directories = _replace_directory(replica, directory)
+    if directory is not None and directory != replica.assigned_dir:
+        change.directories = _directories_after_move(replica, directory)
     return change
 
 
-def _replace_directory(replica: _Replica, directory: bytes) -> list[bytes]:
-    directories = list(replica.image.directories)
+def _directories_after_move(replica: _Replica, directory: bytes) -> list[bytes]:
+    directories = list(replica.partition_image.directories)
     directories[replica.replica_index] = directory
     return directories
 

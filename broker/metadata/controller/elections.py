@@ -1,4 +1,4 @@
-"""ElectLeaders as a pure function of a metadata image.
+"""Validates ElectLeaders requests and generates their metadata records.
 
 Only this node can lead, so elections matter only for metadata imported from a larger cluster. A partition whose entire
 ISR is offline stays leaderless until an operator requests an unclean election.
@@ -78,7 +78,7 @@ def plan_elections(
     results: list[ElectionResult] = []
     for tp in partitions:
         try:
-            record = _elect(image, election_type, tp)
+            record = _build_election_record(image, election_type, tp)
             if len(records) == MAX_RECORDS_PER_COMMAND:
                 raise PolicyViolation("Excessively large number of partitions per request.")
             records.append(record)
@@ -100,7 +100,9 @@ def all_partitions(image: MetadataImage) -> Iterable[TopicPartition]:
             yield TopicPartition(topic.name, partition_id)
 
 
-def _elect(image: MetadataImage, election_type: ElectionType, tp: TopicPartition) -> PartitionChangeRecord:
+def _build_election_record(
+    image: MetadataImage, election_type: ElectionType, tp: TopicPartition
+) -> PartitionChangeRecord:
     topic = image.topics_by_name.get(tp.topic)
     if topic is None:
         raise UnknownTopicOrPartition(f"No such topic as {tp.topic}")
@@ -110,11 +112,11 @@ def _elect(image: MetadataImage, election_type: ElectionType, tp: TopicPartition
     has_leader = partition.leader != NO_LEADER
     if has_leader and (election_type is ElectionType.UNCLEAN or partition.leader == partition.replicas[0]):
         raise ElectionNotNeeded("Leader election not needed for topic partition.")
-    available = [broker for broker in partition.replicas if _can_lead(image, partition, broker)]
-    in_sync = [broker for broker in available if broker in partition.isr]
+    available = [broker_id for broker_id in partition.replicas if _can_lead(image, partition, broker_id)]
+    in_sync = [broker_id for broker_id in available if broker_id in partition.isr]
     change = PartitionChangeRecord(partition_id=tp.partition, topic_id=topic.topic_id)
     if election_type is ElectionType.PREFERRED:
-        # A leaderless partition accepts any ISR member. Otherwise only the preferred replica may take over.
+        # If the partition has no leader, any ISR member can be elected. Otherwise only the preferred replica can.
         candidates = in_sync if not has_leader else [replica for replica in in_sync if replica == partition.replicas[0]]
         if not candidates:
             raise PreferredLeaderNotAvailable("The preferred leader was not available.")

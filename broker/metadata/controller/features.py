@@ -58,7 +58,7 @@ def plan_update_features(
     """
     records: list[object] = []
     for update in {update.name: update for update in updates}.values():
-        error_message = _validate_update(image, update, node_id)
+        error_message = _update_error_message(image, update, node_id)
         if error_message is not None:
             raise InvalidUpdateVersion(
                 f"The update failed for all features since the following feature had an error: {error_message}"
@@ -72,7 +72,7 @@ def _current_level(image: MetadataImage, name: str) -> int:
     return image.kraft_version if name == KRAFT_VERSION else image.features.get(name, 0)
 
 
-def _validate_update(image: MetadataImage, update: FeatureUpdate, node_id: int) -> str | None:
+def _update_error_message(image: MetadataImage, update: FeatureUpdate, node_id: int) -> str | None:
     """Return the error message for an invalid update, or None."""
     reason = _invalid_update_reason(image, update, node_id)
     if reason is not None:
@@ -96,13 +96,13 @@ def _invalid_update_reason(image: MetadataImage, update: FeatureUpdate, node_id:
         return "The controller does not support the given upgrade type."
     if level < 0:
         return "A feature version cannot be less than 0."
-    unsupported = _unsupported_level_reason(f"Local controller {node_id}", SUPPORTED_FEATURES, name, level)
+    unsupported_reason = _unsupported_level_reason(f"Local controller {node_id}", SUPPORTED_FEATURES, name, level)
     for broker in image.brokers.values():
-        unsupported = unsupported or _unsupported_level_reason(
+        unsupported_reason = unsupported_reason or _unsupported_level_reason(
             f"Broker {broker.broker_id}", broker.features, name, level
         )
-    if unsupported is not None:
-        return unsupported
+    if unsupported_reason is not None:
+        return unsupported_reason
     current = _current_level(image, name)
     if level < current and upgrade_type == UpgradeType.UPGRADE:
         return (
@@ -116,13 +116,15 @@ def _invalid_update_reason(image: MetadataImage, update: FeatureUpdate, node_id:
     return None
 
 
-def _unsupported_level_reason(node: str, features: Iterable[FeatureRange], name: str, level: int) -> str | None:
-    supported = next((feature for feature in features if feature.name == name), None)
-    if supported is None:
+def _unsupported_level_reason(
+    node_description: str, features: Iterable[FeatureRange], name: str, level: int
+) -> str | None:
+    supported_range = next((feature for feature in features if feature.name == name), None)
+    if supported_range is None:
         # An unsupported feature is implicitly at level 0.
-        return f"{node} does not support this feature." if level else _unknown_feature_reason(name)
-    if not supported.min_level <= level <= supported.max_level:
-        return f"{node} only supports versions {supported.min_level}-{supported.max_level}"
+        return f"{node_description} does not support this feature." if level else _unknown_feature_reason(name)
+    if not supported_range.min_level <= level <= supported_range.max_level:
+        return f"{node_description} only supports versions {supported_range.min_level}-{supported_range.max_level}"
     return None
 
 

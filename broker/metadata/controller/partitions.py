@@ -1,7 +1,7 @@
-"""Replica placement and CreatePartitions, as pure functions of a metadata image.
+"""Places replicas, validates CreatePartitions requests and generates their metadata records.
 
 Placement is trivial on a single node, but validation errors match Kafka's. If the broker has several log directories, a
-new replica stays unassigned until the log manager chooses one and reports it.
+new replica has no directory until the log manager chooses one and reports it to the controller.
 
 Source: ReplicationControlManager.createPartitions.
 """
@@ -42,45 +42,53 @@ def place_replicas(
     cordoned_brokers: Container[int] = (),
 ) -> list[list[int]]:
     """Return the replicas of each new partition, leader first, or raise InvalidReplicationFactor."""
-    usable = [broker.broker_id for _, broker in sorted(brokers.items()) if broker.broker_id not in cordoned_brokers]
-    unfenced = [broker_id for broker_id in usable if not brokers[broker_id].fenced]
+    uncordoned = [broker.broker_id for _, broker in sorted(brokers.items()) if broker.broker_id not in cordoned_brokers]
+    unfenced = [broker_id for broker_id in uncordoned if not brokers[broker_id].fenced]
     if not unfenced:
         raise InvalidReplicationFactor("All brokers are currently fenced, or have all their log directories cordoned.")
-    if replication_factor > len(usable):
+    if replication_factor > len(uncordoned):
         raise InvalidReplicationFactor(
-            f"The target replication factor of {replication_factor} cannot be reached because only {len(usable)} "
+            f"The target replication factor of {replication_factor} cannot be reached because only {len(uncordoned)} "
             "broker(s) are registered or some brokers have all their log directories cordoned."
         )
     return [
-        [unfenced[(first + step) % len(unfenced)] for step in range(min(replication_factor, len(unfenced)))]
-        for first in range(partition_count)
+        [
+            unfenced[(partition_index + replica_index) % len(unfenced)]
+            for replica_index in range(min(replication_factor, len(unfenced)))
+        ]
+        for partition_index in range(partition_count)
     ]
 
 
-def check_assignment(brokers: Mapping[int, BrokerImage], replicas: Sequence[int], expected_size: int | None) -> None:
-    """Raise InvalidReplicaAssignment unless `replicas` is valid and, if given, has `expected_size`."""
+def check_assignment(
+    brokers: Mapping[int, BrokerImage], replicas: Sequence[int], replication_factor: int | None
+) -> None:
+    """Raise InvalidReplicaAssignment unless `replicas` lists one or more distinct, registered brokers.
+
+    The number of replicas must equal `replication_factor`, unless that is None.
+    """
     if not replicas:
         raise InvalidReplicaAssignment("The manual partition assignment includes an empty replica list.")
-    unknown = next((broker for broker in sorted(replicas) if broker not in brokers), None)
+    unknown = next((broker_id for broker_id in sorted(replicas) if broker_id not in brokers), None)
     if unknown is not None:
         raise InvalidReplicaAssignment(
             f"The manual partition assignment includes broker {unknown}, but no such broker is registered."
         )
     if len(set(replicas)) != len(replicas):
-        duplicate = next(broker for broker in sorted(replicas) if list(replicas).count(broker) > 1)
+        duplicate = next(broker_id for broker_id in sorted(replicas) if list(replicas).count(broker_id) > 1)
         raise InvalidReplicaAssignment(
             f"The manual partition assignment includes the broker {duplicate} more than once."
         )
-    if expected_size is not None and len(replicas) != expected_size:
+    if replication_factor is not None and len(replicas) != replication_factor:
         raise InvalidReplicaAssignment(
             f"The manual partition assignment includes a partition with {len(replicas)} replica(s), but this is not "
-            f"consistent with previous partitions, which have {expected_size} replica(s)."
+            f"consistent with previous partitions, which have {replication_factor} replica(s)."
         )
 
 
 def new_partition(brokers: Mapping[int, BrokerImage], replicas: Sequence[int]) -> PartitionImage | None:
     """Return a partition led by its first unfenced replica at epoch 0, or None if all are fenced."""
-    isr = tuple(broker for broker in replicas if not brokers[broker].fenced)
+    isr = tuple(broker_id for broker_id in replicas if not brokers[broker_id].fenced)
     if not isr:
         return None
     return PartitionImage(
@@ -89,7 +97,7 @@ def new_partition(brokers: Mapping[int, BrokerImage], replicas: Sequence[int]) -
         partition_epoch=0,
         replicas=tuple(replicas),
         isr=isr,
-        directories=tuple(default_dir(brokers[broker]) for broker in replicas),
+        directories=tuple(default_dir(brokers[broker_id]) for broker_id in replicas),
     )
 
 
@@ -140,8 +148,10 @@ def plan_create_partitions(
             results.append(CreatePartitionsResult(name, error))
             continue
         topic = image.topics_by_name[name]
-        first = len(topic.partitions)
-        records.extend(partition_record(topic.topic_id, first + i, partition) for i, partition in enumerate(added))
+        first_new_id = len(topic.partitions)
+        records.extend(
+            partition_record(topic.topic_id, first_new_id + i, partition) for i, partition in enumerate(added)
+        )
         results.append(CreatePartitionsResult(name))
     return ControllerResult(records, results)
 
@@ -160,19 +170,19 @@ def _build_added_partitions(
             f"The topic {request.name} currently has {current_count} partition(s); "
             f"{request.total_count} would not be an increase."
         )
-    additional = request.total_count - current_count
-    if additional > MAX_RECORDS_PER_COMMAND:
+    added_count = request.total_count - current_count
+    if added_count > MAX_RECORDS_PER_COMMAND:
         raise PolicyViolation("Excessively large number of partitions per request.")
     replication_factor = len(topic.partitions[0].replicas)
     if request.assignments is None:
         assignments: Sequence[Sequence[int]] = place_replicas(
-            image.brokers, additional, replication_factor, cordoned_brokers
+            image.brokers, added_count, replication_factor, cordoned_brokers
         )
     else:
         assignments = request.assignments
-        if len(assignments) != additional:
+        if len(assignments) != added_count:
             raise InvalidReplicaAssignment(
-                f"Attempted to add {additional} additional partition(s), but only {len(assignments)} assignment(s) "
+                f"Attempted to add {added_count} additional partition(s), but only {len(assignments)} assignment(s) "
                 "were specified."
             )
         for replicas in assignments:

@@ -1,6 +1,7 @@
 """Producer id block allocation.
 
-The log stores only the next free id, so a block lost in a crash is never reused.
+The metadata log stores only the first id of the next block. After a restart, the unused ids of the previous block are
+skipped, so no id is assigned twice.
 
 Source: ProducerIdControlManager, KIP-730.
 """

@@ -76,18 +76,18 @@ R = TypeVar("R")
 
 
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
-"""The record count alone never triggers a snapshot below this value, because replaying so few records is fast."""
+"""Lower bound on the number of new records that triggers a snapshot. Fewer records replay quickly."""
 
-BOOTSTRAP_TRANSACTION = "Bootstrap records"
+BOOTSTRAP_TRANSACTION_NAME = "Bootstrap records"
 
 
 class _PendingCommand(NamedTuple):
-    """A command that is applied but not yet durable."""
+    """A command whose records are appended and replayed, but not yet flushed and published."""
 
     end_offset: int
     image: MetadataImage
     delta: MetadataDelta | None
-    committed: asyncio.Future[None]
+    commit_future: asyncio.Future[None]
 
 
 class SnapshotPolicy(NamedTuple):
@@ -136,11 +136,11 @@ class Controller:
         self._rng = rng
         self._run_in_executor = run_in_executor
         self._tasks = tasks
-        self._node_id = topic_policy.broker.node_id
+        self._node_id = topic_policy.broker_config.node_id
         self._publishers = MetadataPublishers()
         # The committed image, visible to the rest of the broker. Replaced after each flush.
         self.image = MetadataImage("")
-        # The image that the next command is planned on. Replaced by every command.
+        # The committed image plus all uncommitted records. The next command is validated against it.
         self._pending_image = self.image
         # Whether the log ends inside a transaction. Set by load.
         self._has_open_transaction = False
@@ -211,15 +211,15 @@ class Controller:
             self._append_and_replay([AbortTransactionRecord(reason="Controller failover")])
         if METADATA_VERSION not in self._pending_image.features:
             self._append_and_replay(
-                [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION), *bootstrap_records(), EndTransactionRecord()]
+                [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION_NAME), *bootstrap_records(), EndTransactionRecord()]
             )
         self._append_and_replay([broker_record(new_broker_image(registration, self._log.end_offset))])
         changes = [
             *plan_fencing(self._pending_image, self._node_id),
             *plan_startup_elections(self._pending_image, self._node_id, assignments),
         ]
-        for first in range(0, len(changes), MAX_RECORDS_PER_COMMAND):
-            self._append_and_replay(changes[first : first + MAX_RECORDS_PER_COMMAND])
+        for batch_start in range(0, len(changes), MAX_RECORDS_PER_COMMAND):
+            self._append_and_replay(changes[batch_start : batch_start + MAX_RECORDS_PER_COMMAND])
         await self._commit()
         self.image = self._pending_image
         self._started = True
@@ -242,9 +242,11 @@ class Controller:
             StorageFailure: Closing failed, or the log had failed earlier. A failed log is not flushed again, because a
                 second fsync could falsely report success.
         """
-        running = [task for task in (self._flush_task, self._snapshot_task, self._retention_task) if task is not None]
-        if running:
-            await asyncio.wait(running)
+        running_tasks = [
+            task for task in (self._flush_task, self._snapshot_task, self._retention_task) if task is not None
+        ]
+        if running_tasks:
+            await asyncio.wait(running_tasks)
         self._fail(ControllerClosed("the controller is closed"))
         if isinstance(self._failure, StorageFailure):
             self._log.close_without_flush()
@@ -269,7 +271,7 @@ class Controller:
             One result per distinct name, in request order.
         """
         plan = plan_create_topics(self._pending_image, topics, self._topic_policy, self._new_topic_id, charge_quota)
-        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
 
     async def delete_topics(
         self, topics: Sequence[TopicToDelete], *, charge_quota: ChargeMutationQuota = unlimited_quota
@@ -286,9 +288,9 @@ class Controller:
         Raises:
             TopicDeletionDisabled: `delete.topic.enable` is false.
         """
-        if not self._topic_policy.broker.delete_topic_enable:
+        if not self._topic_policy.broker_config.delete_topic_enable:
             raise TopicDeletionDisabled("Topic deletion is disabled.")
-        return await self._execute(plan_delete_topics(self._pending_image, topics, charge_quota))
+        return await self._submit_and_wait(plan_delete_topics(self._pending_image, topics, charge_quota))
 
     async def create_partitions(
         self,
@@ -309,7 +311,7 @@ class Controller:
         """
         image = self._pending_image
         plan = plan_create_partitions(image, topics, self._topic_policy.cordoned_brokers(image), charge_quota)
-        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
 
     async def alter_partition_reassignments(
         self, targets: Sequence[Reassignment], *, allow_replication_factor_change: bool
@@ -323,7 +325,7 @@ class Controller:
         Returns:
             An error or None per target, in request order.
         """
-        return await self._execute(
+        return await self._submit_and_wait(
             plan_reassignments(
                 self._pending_image, targets, allow_replication_factor_change=allow_replication_factor_change
             )
@@ -343,7 +345,7 @@ class Controller:
         """
         image = self._pending_image
         plan = plan_alter_configs(image, entries, self._topic_policy.resolver(image), self._node_id)
-        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
 
     async def auto_create_topics(
         self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota
@@ -372,7 +374,7 @@ class Controller:
         Args:
             directories: Directory id by partition.
         """
-        await self._execute(plan_assign_directories(self._pending_image, self._node_id, directories))
+        await self._submit_and_wait(plan_assign_directories(self._pending_image, self._node_id, directories))
 
     async def handle_directories_offline(self, offline: Collection[bytes], assignments: DirectoryAssignments) -> None:
         """Record log directory failures and leave the affected partitions without a leader.
@@ -383,8 +385,10 @@ class Controller:
         """
         records = plan_dirs_offline(self._pending_image, self._node_id, offline, assignments).records
         batch_starts = range(0, len(records), MAX_RECORDS_PER_COMMAND)
-        futures = [self._submit(records[first : first + MAX_RECORDS_PER_COMMAND]) for first in batch_starts]
-        await asyncio.gather(*(committed for committed in futures if committed is not None))
+        futures = [
+            self._submit(records[batch_start : batch_start + MAX_RECORDS_PER_COMMAND]) for batch_start in batch_starts
+        ]
+        await asyncio.gather(*(commit_future for commit_future in futures if commit_future is not None))
 
     async def cordon_directories(self, cordoned: Collection[bytes]) -> None:
         """Record which log directories accept no new replicas, if `metadata.version` supports it.
@@ -392,11 +396,11 @@ class Controller:
         Args:
             cordoned: Ids of all cordoned directories.
         """
-        await self._execute(plan_cordon_directories(self._pending_image, self._node_id, cordoned))
+        await self._submit_and_wait(plan_cordon_directories(self._pending_image, self._node_id, cordoned))
 
     async def allocate_producer_ids(self) -> ProducerIdBlock:
         """Allocate and return a block of producer ids that have never been used."""
-        return await self._execute(plan_allocate_block(self._pending_image, self._node_id))
+        return await self._submit_and_wait(plan_allocate_block(self._pending_image, self._node_id))
 
     async def execute(
         self, planner: Callable[[MetadataImage], ControllerResult[R]], *, validate_only: bool = False
@@ -411,7 +415,7 @@ class Controller:
             The planner's result.
         """
         plan = planner(self._pending_image)
-        return await self._execute(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
 
     def run_maintenance(self) -> None:
         """Start a snapshot if one is due, and apply metadata retention in the background."""
@@ -420,11 +424,11 @@ class Controller:
             if self._retention_task is None:
                 self._retention_task = self._tasks.spawn("retention", self._apply_retention())
 
-    async def _execute(self, plan: ControllerResult[R]) -> R:
+    async def _submit_and_wait(self, plan: ControllerResult[R]) -> R:
         """Append and replay the records, then wait until they and all earlier records are durable."""
-        committed = self._submit(plan.records)
-        if committed is not None:
-            await committed
+        commit_future = self._submit(plan.records)
+        if commit_future is not None:
+            await commit_future
         return plan.result
 
     def _submit(self, records: Sequence[object]) -> asyncio.Future[None] | None:
@@ -434,11 +438,11 @@ class Controller:
         delta = self._append_and_replay(records) if records else None
         if delta is None and not self._pending_commands:
             return None
-        committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._pending_commands.append(_PendingCommand(self._log.end_offset, self._pending_image, delta, committed))
+        commit_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._pending_commands.append(_PendingCommand(self._log.end_offset, self._pending_image, delta, commit_future))
         if self._flush_task is None:
             self._flush_task = self._tasks.spawn("flush", self._flush_pending())
-        return committed
+        return commit_future
 
     def _append_and_replay(self, records: Sequence[object]) -> MetadataDelta:
         """Append records as one batch and replay them on the pending image. A write error is fatal."""
@@ -460,7 +464,7 @@ class Controller:
         """Flush until no commands are pending. At most one such task runs at a time."""
         try:
             while self._pending_commands:
-                await self._flush_once()
+                await self._commit_and_publish()
         except BaseException as failure:
             self._fail(failure)
             raise
@@ -468,20 +472,20 @@ class Controller:
             self._flush_task = None
         self._maybe_snapshot()
 
-    async def _flush_once(self) -> None:
+    async def _commit_and_publish(self) -> None:
         end_offset = await self._commit()
         while self._pending_commands and self._pending_commands[0].end_offset <= end_offset:
             command = self._pending_commands[0]
             if command.delta is not None:
-                await self._publishers.prepare(command.delta, command.image)
+                await self._publishers.run_pre_publish_hooks(command.delta, command.image)
                 if self._failure is not None:
                     return  # an append failed meanwhile, which failed all pending commands
             self._pending_commands.popleft()
             self.image = command.image
             if command.delta is not None:
                 self._publishers.publish(command.delta, command.image)
-            if not command.committed.done():
-                command.committed.set_result(None)
+            if not command.commit_future.done():
+                command.commit_future.set_result(None)
 
     async def _commit(self) -> int:
         """Flush all appended records and return the committed end offset."""
@@ -491,9 +495,9 @@ class Controller:
             try:
                 await self._run_in_executor(plan.run)
             except BaseException:
-                self._log.on_commit_failed(plan)
+                self._log.on_flush_failed(plan)
                 raise
-        self._log.on_committed(plan, end_offset)
+        self._log.on_flush_completed(plan, end_offset)
         return end_offset
 
     def _maybe_snapshot(self) -> None:
@@ -501,6 +505,11 @@ class Controller:
             self._snapshot_task = self._tasks.spawn("snapshot", self._write_snapshot())
 
     def _is_snapshot_due(self) -> bool:
+        """Return whether the byte, time or record count threshold for a snapshot has been reached.
+
+        The record count threshold is about twice the number of records that the snapshot would contain, and at least
+        `min_records`.
+        """
         policy, elapsed_ns = self._snapshot_policy, self._clock.monotonic_ns() - self._last_snapshot_ns
         if self._log.bytes_since_snapshot >= policy.max_bytes:
             return True
@@ -518,9 +527,9 @@ class Controller:
     async def _apply_retention(self) -> None:
         """Delete snapshots that breach retention, and the segments before the oldest remaining snapshot."""
         log = self._log
-        unlink = log.take_due_deletions()
-        if unlink is not None:
-            await self._run_in_executor(unlink)
+        unlink_due_files = log.take_due_deletions()
+        if unlink_due_files is not None:
+            await self._run_in_executor(unlink_due_files)
         snapshots = await self._run_in_executor(log.list_snapshot_files)
         while reason := snapshot_deletion_reason(
             snapshots, self._snapshot_policy.retention, log_size_bytes=log.size_bytes, now_ms=self._clock.now_ms()
@@ -541,10 +550,10 @@ class Controller:
         if self._failure is None:
             self._failure = failure
         while self._pending_commands:
-            committed = self._pending_commands.popleft().committed
-            if not committed.done():
-                committed.set_exception(ControllerClosed(f"the controller stopped: {self._failure}"))
-                committed.exception()  # stop asyncio from logging the exception if the caller never awaits it
+            commit_future = self._pending_commands.popleft().commit_future
+            if not commit_future.done():
+                commit_future.set_exception(ControllerClosed(f"the controller stopped: {self._failure}"))
+                commit_future.exception()  # stop asyncio from logging the exception if the caller never awaits it
 
     def _new_topic_id(self) -> bytes:
         return random_uuid(self._rng.random_bytes)

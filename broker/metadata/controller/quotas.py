@@ -1,7 +1,8 @@
-"""AlterClientQuotas and DescribeClientQuotas as pure functions of a metadata image.
+"""Controller logic for AlterClientQuotas and DescribeClientQuotas. These functions change no state.
 
-An entity is a user, a client id, both, or an IP address. Each component is a name or the default for its type. Each
-entity is altered atomically and independently. Enforcement is in the quota package.
+A quota applies to an entity, which consists of components: a user, a client id, both of these, or an IP address. Each
+component has either a name or None, which stands for the default, such as the default user. Each entity is altered
+atomically and independently. The quota package enforces the quotas.
 
 Source: ClientQuotaControlManager, ClientQuotasImage, QuotaConfig; KIP-546, KIP-612.
 """
@@ -130,8 +131,8 @@ def describe_quotas(
             continue
         if all(
             entity_type in names
-            and (component.match_type == QuotaMatchType.SPECIFIED or names[entity_type] == component.name)
-            for entity_type, component in filters_by_type.items()
+            and (quota_filter.match_type == QuotaMatchType.SPECIFIED or names[entity_type] == quota_filter.name)
+            for entity_type, quota_filter in filters_by_type.items()
         ):
             yield entity, values
 
@@ -144,13 +145,13 @@ def _plan_alteration(
         raise InvalidRequest(f"Duplicate quota key {duplicates[0]} of entity {_format_entity(alteration.entity)}")
     valid_keys = _validate_entity(alteration.entity, unknown_hosts)
     current = image.access.quotas.get(alteration.entity, {})
-    changes: list[object] = []
+    records: list[object] = []
     for key, value in alteration.changes:
         if value is not None:
             _check_value(valid_keys, key, value)
         if current.get(key) != value:
-            changes.append(quota_record(alteration.entity, key, value))
-    return iter(changes)
+            records.append(quota_record(alteration.entity, key, value))
+    return iter(records)
 
 
 def _validate_entity(entity: QuotaEntity, unknown_hosts: Collection[str]) -> Mapping[str, tuple[str, float] | None]:
@@ -180,31 +181,33 @@ def _check_value(valid_keys: Mapping[str, tuple[str, float] | None], key: str, v
     integer_type = valid_keys[key]
     if integer_type is None:
         return
-    name, max_value = integer_type
+    type_name, max_value = integer_type
     if value > max_value:
-        raise InvalidRequest(f"Proposed value for {key} is too large for {'an' if name == 'INT' else 'a'} {name}.")
+        raise InvalidRequest(
+            f"Proposed value for {key} is too large for {'an' if type_name == 'INT' else 'a'} {type_name}."
+        )
     if value % 1.0 > _INTEGER_TOLERANCE:
         raise InvalidRequest(f"{key} cannot be a fractional value.")
 
 
 def _validate_filters(filters: Iterable[QuotaFilter]) -> dict[str, QuotaFilter]:
     filters_by_type: dict[str, QuotaFilter] = {}
-    for component in filters:
-        entity_type = component.entity_type
+    for quota_filter in filters:
+        entity_type = quota_filter.entity_type
         if not entity_type:
             raise InvalidRequest("Invalid empty entity type.")
         if entity_type in filters_by_type:
             raise InvalidRequest(f"Entity type {entity_type} cannot appear more than once in the filter.")
         if entity_type not in ENTITY_TYPES:
             raise UnsupportedVersion(f"Unsupported entity type {entity_type}")
-        if component.match_type not in QuotaMatchType.__members__.values():
-            raise InvalidRequest(f"Unknown match type {component.match_type}")
-        if component.match_type == QuotaMatchType.EXACT and component.name is None:
+        if quota_filter.match_type not in QuotaMatchType.__members__.values():
+            raise InvalidRequest(f"Unknown match type {quota_filter.match_type}")
+        if quota_filter.match_type == QuotaMatchType.EXACT and quota_filter.name is None:
             raise InvalidRequest("Request specified MATCH_TYPE_EXACT, but set match string to null.")
-        if component.match_type != QuotaMatchType.EXACT and component.name is not None:
-            match = QuotaMatchType(component.match_type).name
-            raise InvalidRequest(f"Request specified MATCH_TYPE_{match}, but also specified a match string.")
-        filters_by_type[entity_type] = component
+        if quota_filter.match_type != QuotaMatchType.EXACT and quota_filter.name is not None:
+            match_type_name = QuotaMatchType(quota_filter.match_type).name
+            raise InvalidRequest(f"Request specified MATCH_TYPE_{match_type_name}, but also specified a match string.")
+        filters_by_type[entity_type] = quota_filter
     if IP in filters_by_type and len(filters_by_type) > 1:
         raise InvalidRequest(
             "Invalid entity filter component combination. IP filter component should not be used with user or "

@@ -1,11 +1,12 @@
-"""AlterPartitionReassignments and ListPartitionReassignments as pure functions of a metadata image.
+"""Controller logic for AlterPartitionReassignments and ListPartitionReassignments.
 
-Partitions succeed or fail independently. Checks run in Kafka's order: topic, partition, cancellation, then the target
-(empty, unknown broker, duplicate broker, changed replication factor).
+Partitions succeed or fail independently. As in Kafka, the topic and the partition must exist before anything else is
+checked. The target replicas are then checked for an empty list, an unknown broker, a duplicate broker and a changed
+replication factor, in that order.
 
-Without replication, reassignments complete immediately and adding a replica is rejected. Replicas of other brokers in
-imported metadata can be removed if the remaining ones are in sync. Imported in-progress reassignments can be listed and
-cancelled.
+This broker does not replicate, so it rejects new replicas and completes every other reassignment immediately. Metadata
+imported from a Kafka cluster can list replicas on other brokers, which can be removed if the remaining replicas are in
+sync. It can also contain reassignments in progress, which can be listed and cancelled.
 
 Source: ReplicationControlManager, PartitionReassignmentReplicas, PartitionReassignmentRevert; KIP-455, KIP-860.
 """
@@ -84,11 +85,11 @@ def list_reassignments(
         if topic is None:
             continue
         for partition_id in dict.fromkeys(partition_ids):
-            if 0 <= partition_id < len(topic.partitions) and _is_in_progress(topic.partitions[partition_id]):
+            if 0 <= partition_id < len(topic.partitions) and _is_being_reassigned(topic.partitions[partition_id]):
                 yield OngoingReassignment(name, partition_id, topic.partitions[partition_id])
 
 
-def _is_in_progress(partition: PartitionImage) -> bool:
+def _is_being_reassigned(partition: PartitionImage) -> bool:
     return bool(partition.adding_replicas or partition.removing_replicas)
 
 
@@ -107,13 +108,13 @@ def _plan_reassignment(
     check_assignment(image.brokers, target.replicas, None)
     if not allow_replication_factor_change:
         _check_replication_factor(partition, len(target.replicas))
-    added = next((broker for broker in target.replicas if broker not in partition.replicas), None)
-    if added is not None:
-        raise InvalidReplicaAssignment(f"Broker {added} cannot become a replica: replication is not supported.")
-    if target.replicas == partition.replicas and not _is_in_progress(partition):
+    new_broker_id = next((broker_id for broker_id in target.replicas if broker_id not in partition.replicas), None)
+    if new_broker_id is not None:
+        raise InvalidReplicaAssignment(f"Broker {new_broker_id} cannot become a replica: replication is not supported.")
+    if target.replicas == partition.replicas and not _is_being_reassigned(partition):
         return None
-    is_reordered = len(target.replicas) == len(partition.replicas)
-    if not is_reordered and not {*partition.isr} >= {*target.replicas}:
+    keeps_all_replicas = len(target.replicas) == len(partition.replicas)
+    if not keeps_all_replicas and not {*partition.isr} >= {*target.replicas}:
         raise InvalidReplicaAssignment("A target replica is not in sync with the leader.")
     return _build_change_record(topic, target.partition, target.replicas)
 
@@ -121,9 +122,9 @@ def _plan_reassignment(
 def _original_replicas(topic: TopicImage, partition_id: int) -> tuple[int, ...]:
     """Return the replicas to revert to when a reassignment is cancelled."""
     partition = topic.partitions[partition_id]
-    if not _is_in_progress(partition):
+    if not _is_being_reassigned(partition):
         raise NoReassignmentInProgress
-    replicas = tuple(broker for broker in partition.replicas if broker not in partition.adding_replicas)
+    replicas = tuple(broker_id for broker_id in partition.replicas if broker_id not in partition.adding_replicas)
     if not replicas:
         raise InvalidReplicaAssignment("Invalid replica assignment: addingReplicas contains all replicas.")
     if not {*replicas} & {*partition.isr}:
@@ -135,16 +136,16 @@ def _original_replicas(topic: TopicImage, partition_id: int) -> tuple[int, ...]:
     return replicas
 
 
-def _check_replication_factor(partition: PartitionImage, size: int) -> None:
-    current = len({*partition.replicas, *partition.adding_replicas} - {*partition.removing_replicas})
-    if size != current:
-        raise InvalidReplicationFactor(f"The replication factor is changed from {current} to {size}")
+def _check_replication_factor(partition: PartitionImage, target_factor: int) -> None:
+    current_factor = len({*partition.replicas, *partition.adding_replicas} - {*partition.removing_replicas})
+    if target_factor != current_factor:
+        raise InvalidReplicationFactor(f"The replication factor is changed from {current_factor} to {target_factor}")
 
 
 def _build_change_record(topic: TopicImage, partition_id: int, replicas: tuple[int, ...]) -> PartitionChangeRecord:
     """Build a record that reorders a partition's replicas or reduces them to a subset."""
     partition = topic.partitions[partition_id]
-    isr = [broker for broker in partition.isr if broker in replicas]
+    isr = [broker_id for broker_id in partition.isr if broker_id in replicas]
     change = PartitionChangeRecord(
         partition_id=partition_id,
         topic_id=topic.topic_id,
@@ -152,7 +153,7 @@ def _build_change_record(topic: TopicImage, partition_id: int, replicas: tuple[i
         isr=isr,
         removing_replicas=[],
         adding_replicas=[],
-        directories=[_replica_directory(partition, broker) for broker in replicas],
+        directories=[_replica_directory(partition, broker_id) for broker_id in replicas],
     )
     if len(replicas) < len(partition.replicas):
         # Bump the leader epoch to fence the removed replicas.
@@ -160,6 +161,6 @@ def _build_change_record(topic: TopicImage, partition_id: int, replicas: tuple[i
     return change
 
 
-def _replica_directory(partition: PartitionImage, broker: int) -> bytes:
-    position = partition.replicas.index(broker)
+def _replica_directory(partition: PartitionImage, broker_id: int) -> bytes:
+    position = partition.replicas.index(broker_id)
     return partition.directories[position] if position < len(partition.directories) else UNASSIGNED_DIR

@@ -11,7 +11,7 @@ MAX_RECORDS_PER_COMMAND = 10_000
 """Kafka's limit on the records of one command, which are written atomically in a single batch."""
 
 ChargeMutationQuota = Callable[[int], bool]
-"""Charges a partition count to the client's controller mutation quota. Returns False if it is exceeded."""
+"""Charges a partition count to the client's controller mutation quota. Returns False if over quota."""
 
 
 def unlimited_quota(partitions: int) -> bool:

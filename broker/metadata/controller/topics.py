@@ -1,7 +1,8 @@
-"""CreateTopics and DeleteTopics as pure functions of a metadata image.
+"""Validates CreateTopics and DeleteTopics requests and generates their metadata records.
 
-Checks run in Kafka's order, because clients can observe which error takes precedence: duplicates, names, existence,
-configs, assignment or counts, then placement.
+A topic that fails several checks gets the error of the first one, so CreateTopics checks in Kafka's order: duplicate
+names, name syntax, existence, configs, the manual assignment or the partition and replica counts, and finally replica
+placement.
 
 Source: ReplicationControlManager.createTopics/deleteTopics, ControllerApis.
 """
@@ -107,17 +108,17 @@ class DeleteTopicResult(NamedTuple):
 class TopicPolicy(NamedTuple):
     """The broker config that governs topic creation and deletion."""
 
-    broker: BrokerConfig
-    groups: GroupCoordinatorConfig
+    broker_config: BrokerConfig
+    group_config: GroupCoordinatorConfig
     resolver: Callable[[MetadataImage], ConfigResolver]
     """Returns the config that topics inherit in a given image."""
     accepts_replicas: Callable[[MetadataImage], bool] = lambda image: True
     """Returns whether this broker has an uncordoned log directory in a given image."""
-    transactions: TransactionConfig = TransactionConfig()
+    transaction_config: TransactionConfig = TransactionConfig()
 
     def cordoned_brokers(self, image: MetadataImage) -> frozenset[int]:
         """Return the brokers that are excluded from automatic placement."""
-        return frozenset() if self.accepts_replicas(image) else frozenset({self.broker.node_id})
+        return frozenset() if self.accepts_replicas(image) else frozenset({self.broker_config.node_id})
 
 
 def internal_topic(name: str, policy: TopicPolicy) -> NewTopic | None:
@@ -125,15 +126,18 @@ def internal_topic(name: str, policy: TopicPolicy) -> NewTopic | None:
     configs = INTERNAL_TOPIC_CONFIGS.get(name)
     if configs is None:
         return None
-    partitions, segment_bytes = COORDINATOR_TOPIC_PARTITIONS, COORDINATOR_TOPIC_SEGMENT_BYTES
+    partition_count, segment_bytes = COORDINATOR_TOPIC_PARTITIONS, COORDINATOR_TOPIC_SEGMENT_BYTES
     if name == CONSUMER_OFFSETS:
-        partitions, segment_bytes = (
-            policy.groups.offsets_topic_num_partitions,
-            policy.groups.offsets_topic_segment_bytes,
+        partition_count, segment_bytes = (
+            policy.group_config.offsets_topic_num_partitions,
+            policy.group_config.offsets_topic_segment_bytes,
         )
     elif name == TRANSACTION_STATE:
-        partitions, segment_bytes = policy.transactions.topic_num_partitions, policy.transactions.topic_segment_bytes
-    return NewTopic(name, partitions, 1, configs=(*configs, ("segment.bytes", str(segment_bytes))))
+        partition_count, segment_bytes = (
+            policy.transaction_config.topic_num_partitions,
+            policy.transaction_config.topic_segment_bytes,
+        )
+    return NewTopic(name, partition_count, 1, configs=(*configs, ("segment.bytes", str(segment_bytes))))
 
 
 def plan_create_topics(
@@ -147,7 +151,7 @@ def plan_create_topics(
     counts = Counter(topic.name for topic in topics)
     distinct = {topic.name: topic for topic in topics}
     exceeds_limit = _count_requested_partitions(distinct.values(), policy) > MAX_RECORDS_PER_COMMAND
-    collisions = _build_collision_index(image, topics)
+    names_by_collision_key = _build_collision_index(image, topics)
     resolver = policy.resolver(image)
     records: list[object] = []
     results: list[CreateTopicResult] = []
@@ -157,7 +161,7 @@ def plan_create_topics(
                 raise InvalidRequest("Duplicate topic name.")
             if exceeds_limit:
                 raise PolicyViolation("Excessively large number of partitions per request.")
-            _check_name(image, name, collisions)
+            _check_name(image, name, names_by_collision_key)
             configs = validate_new_topic_configs(topic.configs, resolver)
             created = TopicImage(name, new_topic_id(), tuple(_build_partitions(image, topic, policy)))
             if not charge_quota(len(created.partitions)):
@@ -166,7 +170,7 @@ def plan_create_topics(
             results.append(CreateTopicResult(name, error=error))
             continue
         if has_collision_chars(name):
-            collisions.setdefault(collision_key(name), name)
+            names_by_collision_key.setdefault(collision_key(name), name)
         records.extend(_build_topic_records(created, configs))
         results.append(CreateTopicResult(name, created, configs))
     return ControllerResult(records, results)
@@ -176,13 +180,13 @@ def plan_delete_topics(
     image: MetadataImage, topics: Sequence[TopicToDelete], charge_quota: ChargeMutationQuota = unlimited_quota
 ) -> ControllerResult[list[DeleteTopicResult]]:
     """Validate a DeleteTopics request, and return its records and one result per distinct entry."""
-    names = Counter(topic.name for topic in topics if topic.name is not None)
-    ids = Counter(topic.topic_id for topic in topics if topic.topic_id != ZERO_UUID)
+    name_counts = Counter(topic.name for topic in topics if topic.name is not None)
+    id_counts = Counter(topic.topic_id for topic in topics if topic.topic_id != ZERO_UUID)
     records: list[object] = []
     results: list[DeleteTopicResult] = []
     for entry in dict.fromkeys(topics):
         try:
-            topic = _resolve_topic_to_delete(image, entry, names, ids)
+            topic = _resolve_topic_to_delete(image, entry, name_counts, id_counts)
             if not charge_quota(len(topic.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
@@ -200,25 +204,30 @@ def _count_requested_partitions(topics: Iterable[NewTopic], policy: TopicPolicy)
             total += len(topic.assignments)
         else:
             total += (
-                policy.broker.num_partitions if topic.num_partitions == USE_DEFAULT else max(0, topic.num_partitions)
+                policy.broker_config.num_partitions
+                if topic.num_partitions == USE_DEFAULT
+                else max(0, topic.num_partitions)
             )
     return total
 
 
 def _build_collision_index(image: MetadataImage, topics: Sequence[NewTopic]) -> dict[str, str]:
-    """Map collision keys to existing names; empty when no requested name could collide."""
+    """Index the existing topic names by `collision_key`, which treats '.' and '_' as equal.
+
+    The result is empty if no requested name contains either character.
+    """
     if not any(has_collision_chars(topic.name) for topic in topics):
         return {}
     return {collision_key(name): name for name in image.topics_by_name if has_collision_chars(name)}
 
 
-def _check_name(image: MetadataImage, name: str, collisions: Mapping[str, str]) -> None:
+def _check_name(image: MetadataImage, name: str, names_by_collision_key: Mapping[str, str]) -> None:
     if name == CLUSTER_METADATA:
         raise InvalidRequest(f"Creation of internal topic {CLUSTER_METADATA} is prohibited.")
     check_topic_name(name)
     if name in image.topics_by_name:
         raise TopicAlreadyExists(f"Topic '{name}' already exists.")
-    other = collisions.get(collision_key(name)) if has_collision_chars(name) else None
+    other = names_by_collision_key.get(collision_key(name)) if has_collision_chars(name) else None
     if other is not None:
         raise InvalidTopic(f"Topic '{name}' collides with existing topic: {other}")
 
@@ -230,10 +239,10 @@ def _build_partitions(image: MetadataImage, topic: NewTopic, policy: TopicPolicy
         raise InvalidReplicationFactor("Replication factor must be larger than 0, or -1 to use the default value.")
     if topic.num_partitions == 0 or topic.num_partitions < USE_DEFAULT:
         raise InvalidPartitions("Number of partitions was set to an invalid non-positive value.")
-    count = policy.broker.num_partitions if topic.num_partitions == USE_DEFAULT else topic.num_partitions
+    count = policy.broker_config.num_partitions if topic.num_partitions == USE_DEFAULT else topic.num_partitions
     factor = topic.replication_factor
     if factor == USE_DEFAULT:
-        factor = policy.broker.default_replication_factor
+        factor = policy.broker_config.default_replication_factor
     partitions = []
     try:
         assignments = place_replicas(image.brokers, count, factor, policy.cordoned_brokers(image))
@@ -252,12 +261,12 @@ def _build_assigned_partitions(image: MetadataImage, topic: NewTopic) -> list[Pa
     if topic.num_partitions != USE_DEFAULT:
         raise InvalidRequest("A manual partition assignment was specified, but numPartitions was not set to -1.")
     partitions: dict[int, PartitionImage] = {}
-    size: int | None = None
+    replication_factor: int | None = None
     for partition_id, replicas in topic.assignments:
         if partition_id in partitions:
             raise InvalidReplicaAssignment(f"Found multiple manual partition assignments for partition {partition_id}")
-        check_assignment(image.brokers, replicas, size)
-        size = len(replicas)
+        check_assignment(image.brokers, replicas, replication_factor)
+        replication_factor = len(replicas)
         partition = new_partition(image.brokers, replicas)
         if partition is None:
             raise InvalidReplicaAssignment(
@@ -282,26 +291,26 @@ def _build_topic_records(topic: TopicImage, configs: Mapping[str, str]) -> list[
 
 
 def _resolve_topic_to_delete(
-    image: MetadataImage, entry: TopicToDelete, names: Counter[str], ids: Counter[bytes]
+    image: MetadataImage, entry: TopicToDelete, name_counts: Counter[str], id_counts: Counter[bytes]
 ) -> TopicImage:
     if entry.name is not None and entry.topic_id != ZERO_UUID:
         raise InvalidRequest("You may not specify both topic name and topic id.")
     if entry.name is None and entry.topic_id == ZERO_UUID:
         raise InvalidRequest("Neither topic name nor id were specified.")
     if entry.name is not None:
-        if names[entry.name] > 1:
+        if name_counts[entry.name] > 1:
             raise InvalidRequest("Duplicate topic name.")
         topic = image.topics_by_name.get(entry.name)
         if topic is None:
             raise UnknownTopicOrPartition("This server does not host this topic-partition.")
-        if ids[topic.topic_id]:
+        if id_counts[topic.topic_id]:
             raise InvalidRequest("The provided topic name maps to an ID that was already supplied.")
         return topic
-    if ids[entry.topic_id] > 1:
+    if id_counts[entry.topic_id] > 1:
         raise InvalidRequest("Duplicate topic id.")
     topic = image.topics_by_id.get(entry.topic_id)
     if topic is None:
         raise TopicIdNotFound("This server does not host this topic ID.")
-    if names[topic.name]:
+    if name_counts[topic.name]:
         raise InvalidRequest("The provided topic name maps to an ID that was already supplied.")
     return topic

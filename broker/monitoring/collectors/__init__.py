@@ -1,1 +1,1 @@
-"""Collectors that bind each metric in the catalog to the broker state it is read from."""
+"""Collectors, which read the value of each defined Prometheus metric from the broker's state."""

@@ -39,44 +39,58 @@ def controller_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[AnySo
         started_coordinators = get_coordinators()
         return None if started_coordinators is None else started_coordinators.image
 
-    def brokers() -> Iterable[TableRow]:
+    def cluster_count_rows() -> Iterable[TableRow]:
         if (current_image := get_image()) is not None:
-            active = len(current_image.active_brokers())
-            yield (), (1, active, len(current_image.brokers) - active, len(current_image.topics_by_name))
+            active_broker_count = len(current_image.unfenced_brokers())
+            yield (
+                (),
+                (
+                    1,
+                    active_broker_count,
+                    len(current_image.brokers) - active_broker_count,
+                    len(current_image.topics_by_name),
+                ),
+            )
 
-    def partitions() -> Iterable[TableRow | None]:
-        return () if (current_image := get_image()) is None else _partition_counts(current_image)
+    def partition_count_rows() -> Iterable[TableRow | None]:
+        return () if (current_image := get_image()) is None else _count_partitions(current_image)
 
-    yield TableSource((jmx.ACTIVE_CONTROLLERS, jmx.ACTIVE_BROKERS, jmx.FENCED_BROKERS, jmx.TOPICS), brokers)
-    yield TableSource((jmx.ALL_PARTITIONS, jmx.OFFLINE_PARTITIONS, jmx.PREFERRED_IMBALANCE), partitions)
+    yield TableSource(
+        (jmx.ACTIVE_CONTROLLERS, jmx.ACTIVE_BROKERS, jmx.FENCED_BROKERS, jmx.GLOBAL_TOPIC_COUNT), cluster_count_rows
+    )
+    yield TableSource(
+        (jmx.GLOBAL_PARTITION_COUNT, jmx.OFFLINE_PARTITIONS, jmx.PREFERRED_REPLICA_IMBALANCE), partition_count_rows
+    )
     for metric in ALWAYS_ZERO_METRICS:
         yield scalar_source(metric, lambda: 0)
     yield MetricSource(
-        jmx.CONTROLLER_OFFSET, lambda: (((), current_image.end_offset - 1),) if (current_image := get_image()) else ()
+        jmx.LAST_COMMITTED_METADATA_OFFSET,
+        lambda: (((), current_image.end_offset - 1),) if (current_image := get_image()) else (),
     )
 
 
-def _partition_counts(image: MetadataImage) -> Iterable[TableRow | None]:
-    count = offline = imbalanced = 0
+def _count_partitions(image: MetadataImage) -> Iterable[TableRow | None]:
+    """Yield one row that counts all partitions, offline ones, and those not led by their preferred replica."""
+    partition_count = offline_count = non_preferred_leader_count = 0
     for index, topic in enumerate(image.topics_by_name.values()):
         if not index % TOPICS_PER_YIELD:
             yield None
         for partition in topic.partitions:
-            count += 1
-            offline += partition.leader == NO_LEADER
-            imbalanced += partition.leader != partition.replicas[0]
-    yield (), (count, offline, imbalanced)
+            partition_count += 1
+            offline_count += partition.leader == NO_LEADER
+            non_preferred_leader_count += partition.leader != partition.replicas[0]
+    yield (), (partition_count, offline_count, non_preferred_leader_count)
 
 
 def topic_sources(get_coordinators: CoordinatorsSupplier, partitions: PartitionManager) -> Iterator[AnySource]:
-    """Yield the kafka_exporter metrics that a client could derive from Metadata and ListOffsets."""
+    """Yield the sources for the broker and topic metrics that kafka_exporter gets from Metadata and ListOffsets."""
 
-    def image_source(metric: Metric, samples: Callable[[MetadataImage], Iterable[Sample]]) -> MetricSource:
+    def image_source(metric: Metric, read_samples: Callable[[MetadataImage], Iterable[Sample]]) -> MetricSource:
         return MetricSource(
-            metric, lambda: () if (coordinators := get_coordinators()) is None else samples(coordinators.image)
+            metric, lambda: () if (coordinators := get_coordinators()) is None else read_samples(coordinators.image)
         )
 
-    yield image_source(kafka_exporter.BROKERS, lambda image: (((), len(image.active_brokers())),))
+    yield image_source(kafka_exporter.BROKERS, lambda image: (((), len(image.unfenced_brokers())),))
     yield image_source(kafka_exporter.BROKER_INFO, _broker_address_samples)
     yield image_source(
         kafka_exporter.TOPIC_PARTITIONS,
@@ -104,18 +118,18 @@ def topic_sources(get_coordinators: CoordinatorsSupplier, partitions: PartitionM
 
 
 def _broker_address_samples(image: MetadataImage) -> Iterator[Sample]:
-    for broker in image.active_brokers():
+    for broker in image.unfenced_brokers():
         if broker.endpoints:
             yield (str(broker.broker_id), f"{broker.endpoints[0].host}:{broker.endpoints[0].port}"), 1
 
 
 def _partition_rows(topic: TopicImage, partitions: PartitionManager) -> Iterator[TableRow]:
-    find, name = partitions.find, topic.name
+    find_partition, topic_name = partitions.find, topic.name
     for index, (leader, _, _, replicas, isr, *_) in enumerate(topic.partitions):
-        partition = find((name, index))
+        partition = find_partition((topic_name, index))
         log = partition.log if partition is not None and partition.is_leader else None
         yield (
-            (name, str(index)),
+            (topic_name, str(index)),
             (
                 None if log is None else log.released_end_offset,
                 None if log is None else log.log_start_offset,

@@ -38,25 +38,25 @@ CoordinatorsSupplier = Callable[[], Coordinators | None]
 def lag_sources(lag_monitor: LagMonitor) -> Iterator[AnySource]:
     """Yield the sources backed by the latest lag snapshot: group metrics and oldest record timestamps."""
 
-    def table(columns: Callable[[LagSnapshot], Columns], *metrics: Metric) -> TableSource:
+    def snapshot_source(get_columns: Callable[[LagSnapshot], Columns], *metrics: Metric) -> TableSource:
         def read_rows() -> Iterable[TableRow]:
-            labels, *values = columns(lag_monitor.latest)
+            labels, *values = get_columns(lag_monitor.latest)
             return zip(labels, zip(*values, strict=True), strict=True)
 
         return TableSource(metrics, read_rows)
 
-    yield table(
-        lambda snapshot: (snapshot.partition_labels, snapshot.committed, snapshot.lags, snapshot.lag_seconds),
+    yield snapshot_source(
+        lambda snapshot: (snapshot.partition_labels, snapshot.committed_offsets, snapshot.lags, snapshot.lag_seconds),
         kafka_exporter.GROUP_OFFSET,
         kafka_exporter.GROUP_LAG,
         custom.GROUP_LAG_SECONDS,
     )
-    yield table(
-        lambda snapshot: (snapshot.topic_labels, snapshot.topic_committed, snapshot.topic_lags),
+    yield snapshot_source(
+        lambda snapshot: (snapshot.topic_labels, snapshot.topic_offset_sums, snapshot.topic_lag_sums),
         kafka_exporter.GROUP_OFFSET_SUM,
         kafka_exporter.GROUP_LAG_SUM,
     )
-    yield table(
+    yield snapshot_source(
         lambda snapshot: (
             snapshot.group_labels,
             snapshot.member_counts,
@@ -71,21 +71,24 @@ def lag_sources(lag_monitor: LagMonitor) -> Iterator[AnySource]:
         custom.GROUP_MAX_LAG_SECONDS,
         custom.GROUP_LAST_COMMIT,
     )
-    yield MetricSource(jmx.GROUP_COUNT, lambda: lag_monitor.latest.group_counts.items())
-    yield MetricSource(jmx.GROUPS, lambda: _group_state_samples(lag_monitor.latest.group_counts))
+    yield MetricSource(jmx.GROUPS_BY_PROTOCOL_AND_STATE, lambda: lag_monitor.latest.group_counts.items())
+    yield MetricSource(jmx.GROUPS_BY_STATE, lambda: _group_state_samples(lag_monitor.latest.group_counts))
     yield MetricSource(custom.GROUP_STATE, lambda: ((labels, 1) for labels in lag_monitor.latest.state_labels))
     yield MetricSource(
         custom.GROUP_OMITTED_SERIES,
         lambda: (((kind,), count) for kind, count in lag_monitor.latest.omitted_counts.items()),
     )
-    yield table(lambda snapshot: (snapshot.oldest_labels, snapshot.oldest_timestamp_seconds), OLDEST_TIMESTAMP)
+    yield snapshot_source(
+        lambda snapshot: (snapshot.oldest_timestamp_labels, snapshot.oldest_timestamp_seconds), OLDEST_TIMESTAMP
+    )
 
 
 def _group_state_samples(counts: Mapping[tuple[str, str], int]) -> Iterable[Sample]:
-    states: Counter[str] = Counter()
+    """Convert group counts by (protocol, state) to one sample per state."""
+    counts_by_state: Counter[str] = Counter()
     for (_, state), count in counts.items():
-        states[state] += count
-    return (((state,), count) for state, count in states.items())
+        counts_by_state[state] += count
+    return (((state,), count) for state, count in counts_by_state.items())
 
 
 def coordinator_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[AnySource]:
@@ -115,18 +118,19 @@ def _group_coordinator_sources(get_coordinators: CoordinatorsSupplier) -> Iterat
 
     yield MetricSource(
         jmx.GROUP_REBALANCES,
-        lambda: group_samples(lambda coordinators: _count_samples(coordinators.groups.group_stats.rebalances)),
+        lambda: group_samples(lambda coordinators: _samples_from_counts(coordinators.groups.group_stats.rebalances)),
     )
     yield MetricSource(
-        jmx.OFFSET_COMMITS, lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.commits),))
+        jmx.OFFSET_COMMITS,
+        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.offset_commits),)),
     )
     yield MetricSource(
         jmx.OFFSET_EXPIRATIONS,
-        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.expirations),)),
+        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.offset_expirations),)),
     )
     yield MetricSource(
         jmx.OFFSET_DELETIONS,
-        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.deletions),)),
+        lambda: group_samples(lambda coordinators: (((), coordinators.groups.group_stats.offset_deletions),)),
     )
 
 
@@ -135,9 +139,9 @@ def _transaction_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[Any
         coordinators = get_coordinators()
         return 0 if coordinators is None else extract(coordinators.transactions)
 
-    def states() -> Iterable[Sample]:
+    def state_count_samples() -> Iterable[Sample]:
         coordinators = get_coordinators()
-        return () if coordinators is None else _count_samples(coordinators.transactions.count_by_state())
+        return () if coordinators is None else _samples_from_counts(coordinators.transactions.count_by_state())
 
     def verification_seconds() -> Iterable[tuple[tuple[str, ...], Histogram]]:
         coordinators = get_coordinators()
@@ -147,15 +151,17 @@ def _transaction_sources(get_coordinators: CoordinatorsSupplier) -> Iterator[Any
         coordinators = get_coordinators()
         return 0 if coordinators is None else coordinators.verifier.failure_count
 
-    yield MetricSource(custom.TRANSACTIONAL_IDS, states)
+    yield MetricSource(custom.TRANSACTIONAL_IDS, state_count_samples)
     yield scalar_source(
-        custom.TRANSACTIONS_COMPLETING, lambda: transaction_value(lambda coordinators: coordinators.completing_count)
+        custom.TRANSACTIONS_COMPLETING,
+        lambda: transaction_value(lambda coordinator: coordinator.completing_transaction_count),
     )
     yield scalar_source(
-        custom.TRANSACTION_MARKERS_WAITING, lambda: transaction_value(lambda coordinators: coordinators.retrying_count)
+        custom.TRANSACTION_MARKERS_WAITING,
+        lambda: transaction_value(lambda coordinator: coordinator.retrying_marker_count),
     )
     yield scalar_source(
-        custom.TRANSACTIONS_TIMED_OUT, lambda: transaction_value(lambda coordinators: coordinators.timed_out_count)
+        custom.TRANSACTIONS_TIMED_OUT, lambda: transaction_value(lambda coordinator: coordinator.timed_out_count)
     )
     yield HistogramSource(custom.VERIFICATION_SECONDS, verification_seconds)
     yield scalar_source(custom.VERIFICATION_FAILURES, verification_failures)
@@ -178,6 +184,7 @@ def _runtime_stats(coordinators: Coordinators | None) -> Iterable[tuple[str, Coo
 
 
 def _partition_state_samples(coordinators: Coordinators | None) -> Iterator[Sample]:
+    """Yield the number of __consumer_offsets and __transaction_state partitions in each state."""
     if coordinators is not None:
         for name, coordinator in (("group", coordinators.groups), ("transaction", coordinators.transactions)):
             counts = coordinator.count_partitions()
@@ -185,5 +192,5 @@ def _partition_state_samples(coordinators: Coordinators | None) -> Iterator[Samp
                 yield (name, state), counts[state]
 
 
-def _count_samples(counts: Mapping[str, int]) -> Iterable[Sample]:
-    return (((state,), count) for state, count in counts.items())
+def _samples_from_counts(counts: Mapping[str, int]) -> Iterable[Sample]:
+    return (((label,), count) for label, count in counts.items())

@@ -42,7 +42,7 @@ from odradek.storage.log.retention import SegmentDeletionReason
 
 def log_dir_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     """Yield the sources for log directory and log maintenance metrics."""
-    yield scalar_source(custom.RETENTION_SECONDS, lambda: components.retention.last_run_seconds)
+    yield scalar_source(custom.RETENTION_RUN_SECONDS, lambda: components.retention.last_run_seconds)
     yield MetricSource(
         custom.DELETED_SEGMENTS, lambda: _deletion_reason_samples(components.log_manager.stats.deleted_segments)
     )
@@ -52,7 +52,7 @@ def log_dir_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     yield from _durability_sources(components.durability)
     yield HistogramSource(
         custom.FSYNC_SECONDS,
-        lambda: (((directory,), histogram) for directory, histogram in components.fsync_stats.by_dir.items()),
+        lambda: (((directory,), histogram) for directory, histogram in components.fsync_stats.latency_by_dir.items()),
     )
     yield from _recovery_sources(components.recovery)
     yield from _dir_status_sources(components.log_manager, components.log_dir_monitor)
@@ -79,29 +79,29 @@ def _recovery_sources(recovery: LogRecoveryManager) -> Iterator[MetricSource]:
 
 
 def _dir_status_sources(log_manager: LogManager, monitor: LogDirMonitor) -> Iterator[AnySource]:
-    yield scalar_source(jmx.OFFLINE_DIRS, lambda: sum(not log_dir.is_online for log_dir in log_manager.dirs))
+    yield scalar_source(jmx.OFFLINE_DIR_COUNT, lambda: sum(not log_dir.is_online for log_dir in log_manager.dirs))
     yield MetricSource(
         jmx.DIR_OFFLINE, lambda: (((log_dir.path,), int(not log_dir.is_online)) for log_dir in log_manager.dirs)
     )
     yield MetricSource(
         custom.DIR_CORDONED,
-        lambda: (((log_dir.path,), int(log_dir.path in log_manager.cordoned)) for log_dir in log_manager.dirs),
+        lambda: (((log_dir.path,), int(log_dir.path in log_manager.cordoned_paths)) for log_dir in log_manager.dirs),
     )
-    yield TableSource((custom.DIR_LOGS, custom.DIR_SIZE), lambda: _dir_usage_rows(log_manager))
-    yield MetricSource(custom.DIR_TOTAL, lambda: _disk_space_samples(monitor, lambda space: space.total_bytes))
-    yield MetricSource(custom.DIR_USABLE, lambda: _disk_space_samples(monitor, lambda space: space.usable_bytes))
+    yield TableSource((custom.DIR_LOG_COUNT, custom.DIR_SIZE_BYTES), lambda: _dir_usage_rows(log_manager))
+    yield MetricSource(custom.DIR_TOTAL_BYTES, lambda: _disk_space_samples(monitor, lambda space: space.total_bytes))
+    yield MetricSource(custom.DIR_USABLE_BYTES, lambda: _disk_space_samples(monitor, lambda space: space.usable_bytes))
 
 
 def _dir_usage_rows(log_manager: LogManager) -> Iterable[TableRow | None]:
-    counts: Counter[str] = Counter()
-    sizes: Counter[str] = Counter()
+    log_counts: Counter[str] = Counter()
+    sizes_bytes: Counter[str] = Counter()
     for index, (path, size_bytes) in enumerate(log_manager.log_sizes()):
-        counts[path] += 1
-        sizes[path] += size_bytes
+        log_counts[path] += 1
+        sizes_bytes[path] += size_bytes
         if not index % ITEMS_PER_YIELD:
             yield None
     for log_dir in log_manager.online_dirs():
-        yield (log_dir.path,), (counts[log_dir.path], sizes[log_dir.path])
+        yield (log_dir.path,), (log_counts[log_dir.path], sizes_bytes[log_dir.path])
 
 
 def _disk_space_samples(monitor: LogDirMonitor, extract: Callable[[DiskSpace], int]) -> Iterable[Sample]:
@@ -109,20 +109,24 @@ def _disk_space_samples(monitor: LogDirMonitor, extract: Callable[[DiskSpace], i
 
 
 def _log_dir_move_sources(moves: AlterLogDirsManager) -> Iterator[MetricSource]:
-    yield scalar_source(jmx.LOG_DIR_MOVES_MAX_LAG, lambda: max((move.lag for move in moves.active_moves()), default=0))
+    yield scalar_source(
+        jmx.LOG_DIR_MOVES_MAX_LAG, lambda: max((move.offset_lag for move in moves.active_moves()), default=0)
+    )
     yield scalar_source(jmx.LOG_DIR_MOVES_FAILING, lambda: moves.failing_count)
     yield scalar_source(custom.MOVES_RUNNING, lambda: len(moves.active_moves()))
     yield scalar_source(custom.MOVES_COMPLETED, lambda: moves.completed_count)
     yield scalar_source(custom.MOVES_COPIED_BYTES, lambda: moves.copied_bytes)
-    yield scalar_source(custom.MOVES_LIMIT, lambda: moves.throttle.limit)
+    yield scalar_source(custom.MOVES_THROTTLE_RATE, lambda: moves.throttle.max_bytes_per_second)
     yield MetricSource(
-        custom.MOVE_DONE_BYTES, lambda: _log_dir_move_samples(moves, lambda move, _: move.completed_bytes)
+        custom.MOVE_DONE_BYTES, lambda: _log_dir_move_samples(moves, lambda move, _: move.future_log_bytes)
     )
     yield MetricSource(
         custom.MOVE_REMAINING_BYTES, lambda: _log_dir_move_samples(moves, lambda move, _: move.remaining_bytes)
     )
-    yield MetricSource(custom.MOVE_LAG, lambda: _log_dir_move_samples(moves, lambda move, _: move.lag))
-    yield MetricSource(custom.MOVE_RATE, lambda: _log_dir_move_samples(moves, lambda move, now_ns: move.rate(now_ns)))
+    yield MetricSource(custom.MOVE_LAG, lambda: _log_dir_move_samples(moves, lambda move, _: move.offset_lag))
+    yield MetricSource(
+        custom.MOVE_RATE, lambda: _log_dir_move_samples(moves, lambda move, now_ns: move.bytes_per_second(now_ns))
+    )
     yield MetricSource(
         custom.MOVE_REMAINING_SECONDS,
         lambda: _log_dir_move_samples(moves, lambda move, now_ns: move.remaining_seconds(now_ns)),
@@ -132,7 +136,7 @@ def _log_dir_move_sources(moves: AlterLogDirsManager) -> Iterator[MetricSource]:
 def _log_dir_move_samples(
     moves: AlterLogDirsManager, extract: Callable[[LogDirMove, int], float | None]
 ) -> Iterable[Sample]:
-    now_ns = moves.now_ns()
+    now_ns = moves.monotonic_ns()
     for move in moves.active_moves():
         sample_value = extract(move, now_ns)
         if sample_value is not None:
@@ -141,13 +145,13 @@ def _log_dir_move_samples(
 
 def _cleaner_sources(cleaner: LogCleaner) -> Iterator[AnySource]:
     stats = cleaner.stats
-    yield scalar_source(jmx.CLEANER_DEAD_THREADS, lambda: int(cleaner.is_failing))
+    yield scalar_source(jmx.CLEANER_DEAD_THREADS, lambda: int(cleaner.has_last_scan_failed))
     yield scalar_source(
         jmx.CLEANER_RECOPY_PERCENT,
         lambda: 100 * stats.last_pass.written_bytes // max(stats.last_pass.copy_read_bytes, 1),
     )
-    yield scalar_source(jmx.CLEANER_MAX_CLEAN_SECONDS, lambda: int(stats.last_pass.seconds))
-    yield scalar_source(jmx.CLEANER_BUFFER_UTILIZATION, lambda: round(100 * stats.last_pass.map_utilization))
+    yield scalar_source(jmx.CLEANER_MAX_CLEAN_SECONDS, lambda: int(stats.last_pass.duration_seconds))
+    yield scalar_source(jmx.CLEANER_BUFFER_UTILIZATION, lambda: round(100 * stats.last_pass.offset_map_utilization))
     yield scalar_source(jmx.CLEANER_MAX_DELAY_SECONDS, lambda: stats.max_compaction_delay_ms // 1000)
     yield scalar_source(jmx.CLEANER_MAX_DIRTY_PERCENT, lambda: int(100 * stats.max_dirty_ratio))
     yield scalar_source(jmx.CLEANER_SINCE_LAST_RUN, lambda: cleaner.time_since_last_run_ms)
@@ -155,17 +159,18 @@ def _cleaner_sources(cleaner: LogCleaner) -> Iterator[AnySource]:
     yield MetricSource(jmx.UNCLEANABLE_BYTES, lambda: _uncleanable_samples(cleaner, lambda log: log.size_bytes))
     yield scalar_source(custom.CLEANER_RUNNING, lambda: cleaner.running_count)
     yield TableSource(
-        (custom.CLEANING_READ_BYTES, custom.CLEANING_REMAINING_BYTES), lambda: _cleaning_progress_rows(cleaner)
+        (custom.CLEANER_CURRENT_PASS_READ_BYTES, custom.CLEANER_CURRENT_PASS_REMAINING_BYTES),
+        lambda: _cleaning_progress_rows(cleaner),
     )
     yield scalar_source(custom.CLEANER_WAITING, lambda: cleaner.waiting_count)
-    yield scalar_source(custom.CLEANER_OLDEST_WAITING, lambda: cleaner.oldest_waiting_seconds)
-    yield scalar_source(custom.CLEANER_PASSES, lambda: stats.passes)
-    yield scalar_source(custom.CLEANER_FAILURES, lambda: stats.failures)
-    yield scalar_source(custom.CLEANER_ABORTED, lambda: stats.aborted)
+    yield scalar_source(custom.CLEANER_LONGEST_WAIT_SECONDS, lambda: cleaner.oldest_waiting_seconds)
+    yield scalar_source(custom.CLEANER_PASSES, lambda: stats.completed_pass_count)
+    yield scalar_source(custom.CLEANER_FAILURES, lambda: stats.failed_pass_count)
+    yield scalar_source(custom.CLEANER_ABORTED, lambda: stats.aborted_pass_count)
     yield scalar_source(custom.CLEANER_READ_BYTES, lambda: stats.read_bytes)
     yield scalar_source(custom.CLEANER_WRITTEN_BYTES, lambda: stats.written_bytes)
     yield scalar_source(custom.CLEANER_REMOVED_RECORDS, lambda: stats.removed_records)
-    yield scalar_source(custom.CLEANER_SECONDS, lambda: stats.seconds)
+    yield scalar_source(custom.CLEANER_SECONDS, lambda: stats.total_pass_seconds)
 
 
 def _cleaning_progress_rows(cleaner: LogCleaner) -> Iterable[TableRow]:
@@ -197,17 +202,17 @@ def _recovery_thread_samples(recovery: LogRecoveryManager) -> Iterable[Sample]:
     return (
         ((loader.log_dir.path, str(index)), worker.remaining_segments)
         for loader in recovery.loaders
-        for index, worker in enumerate(loader.workers)
+        for index, worker in enumerate(loader.worker_progress)
     )
 
 
 def _durability_sources(durability: DurabilityManager) -> Iterator[AnySource]:
-    writeback, page_cache = durability.writeback, durability.page_cache
+    writeback, page_cache = durability.writeback_scheduler, durability.page_cache
     yield histogram_source(custom.FLUSH_SECONDS, durability.flusher.latency_seconds)
     yield histogram_source(custom.DIRECT_WRITE_SECONDS, durability.direct_writes.latency_seconds)
     yield histogram_source(custom.WRITEBACK_SECONDS, writeback.latency_seconds)
     yield scalar_source(custom.WRITEBACKS_RUNNING, lambda: writeback.running_count)
-    yield scalar_source(custom.WRITEBACK_WAITS, lambda: writeback.wait_count)
-    yield scalar_source(custom.WRITEBACK_WAIT_SECONDS, lambda: writeback.wait_seconds)
+    yield scalar_source(custom.WRITEBACK_WAITS, lambda: writeback.append_pause_count)
+    yield scalar_source(custom.WRITEBACK_WAIT_SECONDS, lambda: writeback.append_pause_seconds)
     yield scalar_source(custom.PAGE_CACHE_BYTES, lambda: page_cache.size_bytes)
-    yield scalar_source(custom.PAGE_CACHE_DROPPED, lambda: page_cache.dropped_bytes)
+    yield scalar_source(custom.PAGE_CACHE_DROPPED_BYTES, lambda: page_cache.dropped_bytes)

@@ -42,46 +42,48 @@ from odradek.protocol.errors import ErrorCode
 MAX_QUOTA_SERIES = 200
 """Maximum number of series per quota type. Clients choose their own ids, so there is no natural limit."""
 
-_CODE_NAMES = {int(code): code.name for code in ErrorCode}
+_ERROR_CODE_NAMES = {int(code): code.name for code in ErrorCode}
 _EMPTY_HISTOGRAM = Histogram()
 _ZERO_SUMMARY = Summary(tuple((quantile, 0) for quantile in QUANTILES), 0, 0)
-PURGATORIES = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "DeleteRecords": ApiKey.DELETE_RECORDS}
+API_KEYS_BY_PURGATORY = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "DeleteRecords": ApiKey.DELETE_RECORDS}
 
 
 def client_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     """Yield the sources for connection, scrape, fetch session, quota and client telemetry metrics."""
     yield from _connection_sources(components.socket_server)
     yield from _scrape_sources(components.stats.scrapes)
-    yield from _session_sources(components.fetch_sessions)
+    yield from _fetch_session_sources(components.fetch_sessions)
     yield from _quota_sources(components.client_quotas, components.connection_quotas)
     yield from _telemetry_sources(components.client_metrics)
 
 
 def _connection_sources(socket_server: SocketServer) -> Iterator[AnySource]:
-    def per_listener() -> Iterable[Sample | None]:
+    def connection_count_samples() -> Iterable[Sample | None]:
         for counts in count_connections_by_listener(socket_server):
             if counts is None:
                 yield None
             else:
                 yield from (((listener,), count) for listener, count in counts.items())
 
-    def buffered_bytes() -> Iterable[TableRow | None]:
+    def buffer_usage_rows() -> Iterable[TableRow | None]:
         for totals in measure_buffer_usage(socket_server):
             yield None if totals is None else ((), totals)
 
-    yield MetricSource(jmx.CONNECTIONS, per_listener)
-    yield MetricSource(jmx.CONNECTIONS_STRIMZI, per_listener)
+    yield MetricSource(jmx.CONNECTIONS, connection_count_samples)
+    yield MetricSource(jmx.CONNECTIONS_STRIMZI, connection_count_samples)
     yield scalar_source(jmx.CONNECTIONS_ACCEPTED, lambda: socket_server.accepted_count)
-    yield TableSource((custom.BUFFERED_REQUEST_BYTES, custom.RECEIVE_BUFFER_BYTES, custom.UNSENT_BYTES), buffered_bytes)
+    yield TableSource(
+        (custom.BUFFERED_REQUEST_BYTES, custom.RECEIVE_BUFFER_BYTES, custom.UNSENT_BYTES), buffer_usage_rows
+    )
 
 
 def _scrape_sources(stats: ScrapeStats) -> Iterator[AnySource]:
-    yield histogram_source(custom.SCRAPE_SECONDS, stats.seconds)
+    yield histogram_source(custom.SCRAPE_SECONDS, stats.duration_seconds)
     yield scalar_source(custom.SCRAPE_BUSY_SECONDS, lambda: stats.busy_ns / 1e9)
     yield scalar_source(custom.SCRAPE_LONGEST_SLICE_SECONDS, lambda: stats.longest_slice_ns / 1e9)
 
 
-def _session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
+def _fetch_session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
     yield scalar_source(jmx.FETCH_SESSIONS, lambda: len(sessions))
     yield scalar_source(jmx.FETCH_SESSION_PARTITIONS, lambda: sessions.partition_count)
     yield scalar_source(jmx.FETCH_SESSION_EVICTIONS, lambda: sessions.evicted_count)
@@ -89,19 +91,20 @@ def _session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
 
 def _quota_sources(client_quotas: ClientQuotas, connection_quotas: ConnectionRateQuotas) -> Iterator[MetricSource]:
 
-    def per_quota_key(value: Callable[[QuotaSensor[Any], int], float]) -> Iterable[Sample]:
+    def samples_per_quota_key(extract: Callable[[QuotaSensor[Any], int], float]) -> Iterable[Sample]:
         now_ms = client_quotas.now_ms()
         for quota_manager in client_quotas.managers:
             for quota_key, sensor in quota_manager.most_throttled(MAX_QUOTA_SERIES):
-                yield (quota_manager.name, quota_key.user, quota_key.client_id), value(sensor, now_ms)
+                yield (quota_manager.name, quota_key.user, quota_key.client_id), extract(sensor, now_ms)
 
     yield MetricSource(
-        custom.QUOTA_USAGE, lambda: per_quota_key(lambda sensor, now_ms: sensor.stat.metric_value(sensor.limit, now_ms))
+        custom.QUOTA_USAGE,
+        lambda: samples_per_quota_key(lambda sensor, now_ms: sensor.stat.metric_value(sensor.limit, now_ms)),
     )
-    yield MetricSource(custom.QUOTA_LIMIT, lambda: per_quota_key(lambda sensor, _: sensor.limit))
-    yield MetricSource(custom.QUOTA_THROTTLED, lambda: per_quota_key(lambda sensor, _: sensor.throttled_count))
+    yield MetricSource(custom.QUOTA_LIMIT, lambda: samples_per_quota_key(lambda sensor, _: sensor.limit))
+    yield MetricSource(custom.QUOTA_THROTTLED, lambda: samples_per_quota_key(lambda sensor, _: sensor.throttled_count))
     yield MetricSource(
-        custom.QUOTA_THROTTLE_SECONDS, lambda: per_quota_key(lambda sensor, _: sensor.throttled_ms / 1000)
+        custom.QUOTA_THROTTLE_SECONDS, lambda: samples_per_quota_key(lambda sensor, _: sensor.throttled_ms / 1000)
     )
     yield MetricSource(
         custom.QUOTA_ENTITIES,
@@ -132,8 +135,8 @@ def request_sources(
             if api_stats.received_bytes or api_stats.errors
         ]
 
-    def per_api(value: Callable[[RequestStats], int]) -> Iterable[Sample]:
-        return (((api,), value(api_stats)) for api, api_stats in active_apis())
+    def samples_per_api(extract: Callable[[RequestStats], int]) -> Iterable[Sample]:
+        return (((api,), extract(api_stats)) for api, api_stats in active_apis())
 
     yield HistogramSource(
         custom.REQUEST_SECONDS, lambda: (((api,), api_stats.latency) for api, api_stats in active_apis())
@@ -144,11 +147,11 @@ def request_sources(
             ((api,), api_stats.delayed.wait_time) for api, api_stats in active_apis() if api_stats.delayed is not None
         ),
     )
-    yield MetricSource(custom.REQUEST_BYTES, lambda: per_api(lambda api_stats: api_stats.received_bytes))
-    yield MetricSource(custom.REQUEST_FAILURES, lambda: per_api(lambda api_stats: api_stats.failed))
-    yield MetricSource(custom.REQUEST_MALFORMED, lambda: per_api(lambda api_stats: api_stats.malformed))
+    yield MetricSource(custom.REQUEST_BYTES, lambda: samples_per_api(lambda api_stats: api_stats.received_bytes))
+    yield MetricSource(custom.REQUEST_FAILURES, lambda: samples_per_api(lambda api_stats: api_stats.failed_count))
+    yield MetricSource(custom.REQUEST_MALFORMED, lambda: samples_per_api(lambda api_stats: api_stats.malformed_count))
     yield scalar_source(custom.REJECTED_FRAMES, lambda: stats.rejected_frames)
-    yield MetricSource(custom.NETWORK_ERRORS, lambda: _error_samples(active_apis()))
+    yield MetricSource(custom.RESPONSE_ERRORS, lambda: _error_samples(active_apis()))
     yield MetricSource(custom.DELAYED_REQUESTS, lambda: _delayed_request_samples(socket_server))
     yield from _jmx_request_sources(active_apis, socket_server, monotonic_ns)
 
@@ -156,7 +159,7 @@ def request_sources(
 def _error_samples(active_apis: Iterable[tuple[str, RequestStats]]) -> Iterable[Sample]:
     for api, api_stats in active_apis:
         for code, count in tuple(api_stats.errors.items()):
-            yield (api, _CODE_NAMES.get(code, str(code))), count
+            yield (api, _ERROR_CODE_NAMES.get(code, str(code))), count
 
 
 def _delayed_request_samples(socket_server: SocketServer) -> Iterable[Sample | None]:
@@ -186,18 +189,19 @@ def _jmx_request_sources(
             if api == "fetch":
                 yield ("FetchConsumer",), api, api_stats
 
-    def errors() -> Iterable[Sample]:
+    def jmx_error_samples() -> Iterable[Sample]:
         for labels, api, api_stats in labeled_stats():
             yield from (((*labels, code), count) for (_, code), count in _error_samples([(api, api_stats)]))
 
     def zero_summaries() -> Iterable[tuple[Labels, Summary]]:
+        """Report a queue time of 0 for every request. Odradek does not have Kafka's request and response queues."""
         return (
             (labels, _ZERO_SUMMARY._replace(observation_count=api_stats.latency.count))
             for labels, _, api_stats in labeled_stats()
         )
 
     def summary_reader(
-        histograms: Callable[[RequestStats], tuple[Histogram, ...]],
+        get_histograms: Callable[[RequestStats], tuple[Histogram, ...]],
     ) -> Callable[[], Iterable[tuple[Labels, Summary]]]:
         windows: dict[str, WindowedQuantiles] = {}
 
@@ -205,14 +209,14 @@ def _jmx_request_sources(
             now_ns = monotonic_ns()
             for labels, api, api_stats in labeled_stats():
                 window = windows.setdefault(api, WindowedQuantiles())
-                yield labels, window.summarize(now_ns, *histograms(api_stats))
+                yield labels, window.summarize(now_ns, *get_histograms(api_stats))
 
         return summaries
 
     yield MetricSource(
         jmx.REQUESTS, lambda: ((labels, api_stats.latency.count) for labels, _, api_stats in labeled_stats())
     )
-    yield MetricSource(jmx.ERRORS, errors)
+    yield MetricSource(jmx.ERRORS, jmx_error_samples)
     yield SummarySource(jmx.TOTAL_TIME, summary_reader(lambda api_stats: (api_stats.latency,)))
     yield SummarySource(jmx.LOCAL_TIME, summary_reader(_local_time_histograms))
     yield SummarySource(jmx.REMOTE_TIME, summary_reader(_remote_time_histograms))
@@ -228,22 +232,28 @@ def _purgatory_samples(socket_server: SocketServer) -> Iterable[Sample | None]:
         if counts is None:
             yield None
         else:
-            yield from (((name,), counts[key]) for name, key in PURGATORIES.items())
+            yield from (((name,), counts[key]) for name, key in API_KEYS_BY_PURGATORY.items())
 
 
 def _local_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
-    """Return the histogram for Kafka's LocalTimeMs, the processing time without time spent in purgatory."""
+    """Return the histogram for Kafka's LocalTimeMs, the processing time without time spent in purgatory.
+
+    The result is the latency histogram, with the total time of each delayed request replaced by its local time.
+    """
     if api_stats.delayed is None:
         return (api_stats.latency,)
-    local = Histogram()
-    local.counts = [
-        total - delayed_count + local_count
-        for total, delayed_count, local_count in zip(
-            api_stats.latency.counts, api_stats.delayed.total.counts, api_stats.delayed.local_time.counts, strict=True
+    local_time = Histogram()
+    local_time.counts = [
+        request_count - delayed_count + local_count
+        for request_count, delayed_count, local_count in zip(
+            api_stats.latency.counts,
+            api_stats.delayed.total_time.counts,
+            api_stats.delayed.local_time.counts,
+            strict=True,
         )
     ]
-    local.total = api_stats.latency.total - api_stats.delayed.wait_time.total
-    return (local,)
+    local_time.total = api_stats.latency.total - api_stats.delayed.wait_time.total
+    return (local_time,)
 
 
 def _remote_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:

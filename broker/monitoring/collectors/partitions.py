@@ -45,7 +45,7 @@ def _delivery_rows(partitions: PartitionManager) -> Iterable[TableRow | None]:
         if delivery is not None:
             (topic, index), due_ms = partition.tp, delivery.due_ms
             due_seconds = None if due_ms is None else due_ms / 1000
-            yield (topic, str(index)), (delivery.watermark, delivery.unreleased_count, due_seconds)
+            yield (topic, str(index)), (delivery.watermark, delivery.unreleased_offset_count, due_seconds)
 
 
 def partition_sources(partitions: PartitionManager) -> Iterator[AnySource]:
@@ -75,7 +75,7 @@ def partition_sources(partitions: PartitionManager) -> Iterator[AnySource]:
 
 
 def _topic_traffic_sources(traffic: BrokerTopicStats) -> Iterator[AnySource]:
-    invalid = traffic.invalid_records
+    invalid_record_counts = traffic.invalid_records
     yield TableSource(
         (
             *(jmx.BYTES_IN, jmx.MESSAGES_IN, jmx.BYTES_OUT, jmx.BYTES_REJECTED),
@@ -87,10 +87,10 @@ def _topic_traffic_sources(traffic: BrokerTopicStats) -> Iterator[AnySource]:
         *(jmx.PRODUCE_CONVERSIONS, jmx.FETCH_CONVERSIONS, jmx.REPLICATION_BYTES_IN, jmx.REPLICATION_BYTES_OUT),
     ):
         yield scalar_source(metric, lambda: 0)
-    yield scalar_source(jmx.INVALID_MAGIC, lambda: invalid.wrong_magic)
-    yield scalar_source(jmx.INVALID_CRC, lambda: invalid.wrong_checksum)
-    yield scalar_source(jmx.INVALID_OFFSETS, lambda: invalid.wrong_offsets)
-    yield scalar_source(jmx.MISSING_KEYS, lambda: invalid.missing_key)
+    yield scalar_source(jmx.INVALID_MAGIC, lambda: invalid_record_counts.wrong_magic)
+    yield scalar_source(jmx.INVALID_CRC, lambda: invalid_record_counts.wrong_checksum)
+    yield scalar_source(jmx.INVALID_OFFSETS, lambda: invalid_record_counts.wrong_offsets)
+    yield scalar_source(jmx.MISSING_KEYS, lambda: invalid_record_counts.missing_key)
 
 
 def _topic_rows(traffic: BrokerTopicStats) -> Iterable[TableRow]:
@@ -128,20 +128,20 @@ def _replica_rows(partitions: PartitionManager) -> Iterable[TableRow]:
 
 def _replica_values(partition: Partition) -> tuple[int, int, int, int, int]:
     """Return the replica count, the ISR size and the under-replicated, under-min-ISR and at-min-ISR flags."""
-    replicas, in_sync = partition.replica_count, len(partition.isr)
-    min_isr = min(partition.log.config.min_insync_replicas, replicas)
-    return replicas, in_sync, int(in_sync < replicas), int(in_sync < min_isr), int(in_sync == min_isr)
+    replica_count, isr_size = partition.replica_count, len(partition.isr)
+    min_isr = min(partition.log.config.min_insync_replicas, replica_count)
+    return replica_count, isr_size, int(isr_size < replica_count), int(isr_size < min_isr), int(isr_size == min_isr)
 
 
 def _count_leader_partitions(partitions: PartitionManager) -> Iterable[TableRow | None]:
-    leaders = under_replicated = under_min_isr = at_min_isr = 0
+    leader_count = under_replicated_count = under_min_isr_count = at_min_isr_count = 0
     for index, partition in enumerate(tuple(partitions)):
         if not index % ITEMS_PER_YIELD:
             yield None
         if partition.is_leader:
             _, _, is_under_replicated, is_under_min_isr, is_at_min_isr = _replica_values(partition)
-            leaders += 1
-            under_replicated += is_under_replicated
-            under_min_isr += is_under_min_isr
-            at_min_isr += is_at_min_isr
-    yield (), (leaders, under_replicated, under_min_isr, at_min_isr)
+            leader_count += 1
+            under_replicated_count += is_under_replicated
+            under_min_isr_count += is_under_min_isr
+            at_min_isr_count += is_at_min_isr
+    yield (), (leader_count, under_replicated_count, under_min_isr_count, at_min_isr_count)

@@ -26,16 +26,16 @@ def process_sources(loop_monitor: EventLoopMonitor, durability: DurabilityManage
         custom.BUILD_INFO, lambda: (((VERSION, _compiled.build_type(), ".".join(map(str, sys.version_info[:3]))), 1),)
     )
     yield histogram_source(custom.LOOP_LAG, loop_monitor.lag)
-    yield scalar_source(custom.LOOP_BUSY, lambda: loop_monitor.busy_ratio)
+    yield scalar_source(custom.LOOP_BUSY_RATIO, lambda: loop_monitor.busy_ratio)
     yield scalar_source(jmx.NETWORK_IDLE, lambda: 1 - loop_monitor.busy_ratio)
     yield scalar_source(jmx.HANDLERS_IDLE, lambda: 1 - loop_monitor.busy_ratio)
     yield scalar_source(custom.MEMORY_LIMIT, lambda: get_memory_limit_bytes())
     yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: durability.page_cache.default_bytes)
-    yield MetricSource(jmx.DISK_READ_BYTES, lambda: _read_io_counter("read_bytes"))
-    yield MetricSource(jmx.DISK_WRITE_BYTES, lambda: _read_io_counter("write_bytes"))
+    yield MetricSource(jmx.DISK_READ_BYTES, lambda: _io_counter_samples("read_bytes"))
+    yield MetricSource(jmx.DISK_WRITE_BYTES, lambda: _io_counter_samples("write_bytes"))
 
 
-def _read_io_counter(name: str) -> Iterable[Sample]:
+def _io_counter_samples(name: str) -> Iterable[Sample]:
     """Yield a disk I/O counter, or nothing if the platform does not provide it."""
     if (value := read_io_counter(name)) is not None:
         yield (), value

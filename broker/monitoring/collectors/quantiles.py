@@ -1,8 +1,8 @@
-"""Sliding-window quantiles, estimated from cumulative histograms.
+"""Sliding-window quantiles, estimated from histograms that accumulate from startup.
 
-Kafka computes its quantiles from a reservoir that decays within minutes. To approximate that, the current bucket counts
-are compared with a snapshot taken a few minutes earlier. As in Prometheus, observations are assumed to be uniformly
-distributed within a bucket. All work happens at scrape time.
+Kafka's quantiles mostly reflect the last few minutes, because its histograms give older samples less weight. To
+approximate that, a snapshot of the bucket counts from a few minutes earlier is subtracted from the current counts. As
+in Prometheus, observations are assumed to be uniformly distributed within a bucket. All work happens at scrape time.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from odradek.broker.runtime.instruments import Histogram
 
 QUANTILES = {"0.50": 0.5, "0.75": 0.75, "0.95": 0.95, "0.98": 0.98, "0.99": 0.99, "0.999": 0.999}
 WINDOW_NS = 300_000_000_000
-"""Minimum length of the window, once the broker has been up that long."""
+"""Minimum length of the window, once the first scrape is at least that old."""
 SNAPSHOT_INTERVAL_NS = 60_000_000_000
 MS_PER_S = 1000
 
@@ -39,16 +39,16 @@ class WindowedQuantiles:
             population: A histogram of all requests, if `histogram` covers only some of them. Each request that
                 `histogram` does not cover is counted with a duration of zero.
         """
-        count = histogram.count if population is None else population.count
-        zero_count = count - histogram.count
-        counts = tuple(histogram.counts)
+        observation_count = histogram.count if population is None else population.count
+        zero_count = observation_count - histogram.count
+        bucket_counts = tuple(histogram.counts)
         snapshots = self._snapshots
         while len(snapshots) > 1 and now_ns - snapshots[1][0] >= WINDOW_NS:
             snapshots.popleft()
-        _, previous_counts, previous_zero_count = snapshots[0] if snapshots else (0, (0,) * len(counts), 0)
-        window_counts = [current - previous for current, previous in zip(counts, previous_counts, strict=True)]
+        _, previous_counts, previous_zero_count = snapshots[0] if snapshots else (0, (0,) * len(bucket_counts), 0)
+        window_counts = [current - previous for current, previous in zip(bucket_counts, previous_counts, strict=True)]
         if not snapshots or now_ns - snapshots[-1][0] >= SNAPSHOT_INTERVAL_NS:
-            snapshots.append((now_ns, counts, zero_count))
+            snapshots.append((now_ns, bucket_counts, zero_count))
         quantiles = tuple(
             (
                 name,
@@ -57,11 +57,21 @@ class WindowedQuantiles:
             )
             for name, fraction in QUANTILES.items()
         )
-        return Summary(quantiles, count, MS_PER_S * histogram.total)
+        return Summary(quantiles, observation_count, MS_PER_S * histogram.total)
 
 
 def estimate_quantile(fraction: float, bounds: Sequence[float], counts: Sequence[int], zero_count: int = 0) -> float:
-    """Estimate a quantile from bucket counts. Returns NaN if there are no observations."""
+    """Estimate a quantile from bucket counts.
+
+    Args:
+        fraction: The quantile to estimate, e.g. 0.99.
+        bounds: The upper bound of each bucket, in ascending order.
+        counts: The number of observations in each bucket, followed by the number above the last bound.
+        zero_count: The number of additional observations, not included in `counts`, that have the value 0.
+
+    Returns:
+        The estimate, which never exceeds the last bound, or NaN if there are no observations.
+    """
     total = zero_count + sum(counts)
     if not total:
         return math.nan

@@ -1,4 +1,4 @@
-"""The complete list of metric sources, in exposition order."""
+"""The complete list of metric sources, in the order in which `/metrics` lists them."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from odradek.broker.monitoring.metrics.catalog import jmx
 from odradek.broker.monitoring.metrics.sources import AnySource, scalar_source
 
 _BROKER_STATE_BY_PHASE = {"running": 3, "log recovery": 2}
-_STARTING, _STOPPING = 1, 6
+_STARTING, _SHUTTING_DOWN = 1, 6
 
 
 def broker_state(phase: str) -> int:
     """Map a lifecycle phase to Kafka's numeric BrokerState."""
-    return _BROKER_STATE_BY_PHASE.get(phase, _STOPPING if phase.startswith("stop") else _STARTING)
+    return _BROKER_STATE_BY_PHASE.get(phase, _SHUTTING_DOWN if phase.startswith("stop") else _STARTING)
 
 
 def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> Iterator[AnySource]:
     """Yield the sources for all metrics in the catalog."""
-    yield scalar_source(jmx.BROKER_STATE, lambda: broker_state(components.lifecycle.current))
+    yield scalar_source(jmx.BROKER_STATE, lambda: broker_state(components.lifecycle.current_phase))
     yield from request_sources(components.stats, components.socket_server, components.clock.monotonic_ns)
     yield from client_sources(components)
     yield from partition_sources(components.partitions)
     yield from delivery_sources(components.partitions, components.delivery_scheduler, components.stats.deliveries)
     yield from log_dir_sources(components)
-    yield from coordinator_sources(components.coordinators)
-    yield from topic_sources(components.coordinators, components.partitions)
+    yield from coordinator_sources(components.get_coordinators)
+    yield from topic_sources(components.get_coordinators, components.partitions)
     yield from lag_sources(lag_monitor)
-    yield from controller_sources(components.coordinators)
+    yield from controller_sources(components.get_coordinators)
     yield from process_sources(components.loop_monitor, components.durability)

@@ -25,18 +25,21 @@ gen_log.addFilter(lambda record: bool(record.exc_info) or not _is_broker_connect
 
 
 async def serve_request(sock: socket.socket, respond: Responder, max_header_bytes: int) -> None:
-    """Read a request, send the response and close the socket. Must run in its own task; cancel it to disconnect."""
+    """Read a request, send the response and close the socket.
+
+    Run this coroutine in its own task, because it sets a context variable. Cancel the task to disconnect the client.
+    """
     _is_broker_connection.set(True)
-    with closing(_Stream(sock, max_buffer_size=8 * max_header_bytes)) as stream:
+    with closing(_ClientStream(sock, max_buffer_size=8 * max_header_bytes)) as stream:
         parameters = HTTP1ConnectionParameters(no_keep_alive=True, max_header_size=max_header_bytes)
         connection = HTTP1Connection(stream, is_client=False, params=parameters)
         await connection.read_response(_RequestDelegate(connection, respond))  # on a server, this reads a request
 
 
-class _Stream(IOStream):
+class _ClientStream(IOStream):
     def close_fd(self) -> None:
         with suppress(OSError):
-            if isinstance(self.error, UnsatisfiableReadError):  # Tornado would disconnect without a response
+            if isinstance(self.error, UnsatisfiableReadError):  # headers too large; Tornado sends no response
                 self.socket.send(b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n")
             elif self.writing():  # reset the connection so that the kernel also discards its unsent data
                 self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

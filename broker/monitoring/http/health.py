@@ -15,7 +15,7 @@ ScrapeHandler = Callable[[str, str], Awaitable[tuple[str, bytes, bool]]]
 NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 
 
-def health_routes(scrape: ScrapeHandler, not_ready_reason: ReadinessCheck) -> HttpRoutes:
+def metrics_and_health_routes(scrape: ScrapeHandler, not_ready_reason: ReadinessCheck) -> HttpRoutes:
     """Build the routes that are served even when the status page is disabled.
 
     Args:

@@ -26,7 +26,7 @@ MAX_UNSENT_BYTES = 64 * 1024 * 1024
 """Maximum total size of the responses buffered for slow clients. A single response may exceed it."""
 HEADER_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
-METHODS = ("GET", "HEAD")
+ALLOWED_METHODS = ("GET", "HEAD")
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 DENY_ALL_POLICY = "default-src 'none'; frame-ancestors 'none'"
 
@@ -51,7 +51,12 @@ class HttpResponse(NamedTuple):
 
 
 class HttpError(Exception):
-    """Raised by a handler to reject a request with a status and a plain text reason."""
+    """Raised by a handler to reject a request.
+
+    Args:
+        status: Status code and phrase, e.g. "404 Not Found".
+        reason: Explanation for the client, sent as the plain text body.
+    """
 
     def __init__(self, status: str, reason: str) -> None:
         super().__init__(reason)
@@ -61,18 +66,26 @@ class HttpError(Exception):
 HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 HttpRoutes = Mapping[str, HttpHandler]
-"""Handlers by path. A path such as "/topics/" also matches every path below it."""
+"""Handlers by path. A top-level path with a trailing slash, such as "/topics/", also matches the paths below it."""
 
 
 def text_response(body: str, status: str = "200 OK") -> HttpResponse:
-    """Build a response with one line of plain text."""
+    """Build a response with one line of plain text.
+
+    Args:
+        body: The text, without a trailing newline.
+        status: Status code and phrase.
+
+    Returns:
+        A UTF-8 response whose body ends with a newline.
+    """
     return HttpResponse(status, TEXT_CONTENT_TYPE, f"{body}\n".encode())
 
 
 class _WaitingConnection(NamedTuple):
     """A connection on which the server is waiting for the client to send its request or read the response."""
 
-    timeout: asyncio.TimerHandle
+    timer: asyncio.TimerHandle
     unsent_bytes: int
 
 
@@ -91,7 +104,7 @@ class HttpServer:
         self._import_lock = asyncio.Lock()
         self._is_tornado_imported = False
         self._tasks = TaskOwner("http")
-        self._connections: dict[socket.socket, asyncio.Task[None]] = {}
+        self._connection_tasks: dict[socket.socket, asyncio.Task[None]] = {}
         self._waiting_connections: dict[socket.socket, _WaitingConnection] = {}  # oldest first
 
     async def open(self, host: str, port: int) -> int:
@@ -119,40 +132,41 @@ class HttpServer:
             await listener.wait_closed()
 
     def _accept(self, sock: socket.socket) -> None:
-        if len(self._connections) >= MAX_CONNECTIONS and self._waiting_connections:
+        if len(self._connection_tasks) >= MAX_CONNECTIONS and self._waiting_connections:
             self._disconnect(next(iter(self._waiting_connections)))
-        if len(self._connections) >= MAX_CONNECTIONS or self._listener is None:
+        if len(self._connection_tasks) >= MAX_CONNECTIONS or self._listener is None:
             sock.close()
             return
-        task = self._connections[sock] = self._tasks.spawn("request", self._serve(sock))
-        # Not a `finally` clause, which would be skipped if the task is cancelled before it starts.
+        task = self._connection_tasks[sock] = self._tasks.spawn("request", self._serve(sock))
+        # Clean up in callbacks: a `finally` clause in _serve() would not run if the task is cancelled before it starts.
         task.add_done_callback(lambda _: self._disconnect(sock))
         task.add_done_callback(lambda _: sock.close())
         self._start_client_timeout(sock, HEADER_TIMEOUT_S)
 
     def _disconnect(self, sock: socket.socket) -> None:
         self._cancel_client_timeout(sock)
-        if task := self._connections.pop(sock, None):
+        if task := self._connection_tasks.pop(sock, None):
             task.cancel()
 
     def _start_client_timeout(self, sock: socket.socket, timeout_s: float, unsent_bytes: int = 0) -> None:
-        timeout = asyncio.get_running_loop().call_later(timeout_s, self._disconnect, sock)
-        self._waiting_connections[sock] = _WaitingConnection(timeout, unsent_bytes)
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._disconnect, sock)
+        self._waiting_connections[sock] = _WaitingConnection(timer, unsent_bytes)
 
     def _cancel_client_timeout(self, sock: socket.socket) -> None:
         if waiting := self._waiting_connections.pop(sock, None):
-            waiting.timeout.cancel()
+            waiting.timer.cancel()
 
-    def _evict_slow_readers(self, needed_bytes: int) -> None:
-        excess = (
+    def _disconnect_slow_readers(self, needed_bytes: int) -> None:
+        """Disconnect clients with unsent responses, oldest first, until `needed_bytes` more fit in MAX_UNSENT_BYTES."""
+        excess_bytes = (
             needed_bytes
             + sum(waiting.unsent_bytes for waiting in self._waiting_connections.values())
             - MAX_UNSENT_BYTES
         )
         for sock, waiting in list(self._waiting_connections.items()):
-            if waiting.unsent_bytes and excess > 0:
+            if waiting.unsent_bytes and excess_bytes > 0:
                 self._disconnect(sock)
-                excess -= waiting.unsent_bytes
+                excess_bytes -= waiting.unsent_bytes
 
     async def _serve(self, sock: socket.socket) -> None:
         with suppress(OSError):  # the client disconnected, or the import ran out of file descriptors
@@ -176,12 +190,12 @@ class HttpServer:
             logger.exception("http request failed method=%s target=%r", method, target)
             response = text_response("internal error; see the broker log", "500 Internal Server Error")
         body = b"" if method == "HEAD" else response.body
-        self._evict_slow_readers(len(body))
+        self._disconnect_slow_readers(len(body))
         self._start_client_timeout(sock, SEND_TIMEOUT_S, len(body))
         return response.status, _build_headers(response), body
 
     async def _dispatch(self, method: str, target: str, headers: Mapping[str, str]) -> HttpResponse:
-        if method not in METHODS:
+        if method not in ALLOWED_METHODS:
             raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
         if len(target) > MAX_TARGET_LENGTH:
             raise HttpError("414 URI Too Long", f"the request target exceeds {MAX_TARGET_LENGTH} characters")
@@ -211,7 +225,7 @@ def _build_headers(response: HttpResponse) -> dict[str, str]:
         "Content-Type": response.content_type,
         "Content-Length": str(len(response.body)),
         **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
-        **({"Allow": ", ".join(METHODS)} if response.status.startswith("405") else {}),
+        **({"Allow": ", ".join(ALLOWED_METHODS)} if response.status.startswith("405") else {}),
         "Content-Security-Policy": response.content_security_policy,
         "X-Content-Type-Options": "nosniff",
         "Referrer-Policy": "no-referrer",

@@ -31,7 +31,7 @@ MAX_SERIES = 20_000
 
 Partitions beyond the limit still count towards their group's total and maximum lag.
 """
-NO_LAG = -1
+NO_COMMIT_LAG = -1
 NO_ROW = -1
 GROUPS_PER_YIELD = 64
 MaybeYield = Callable[[], Awaitable[None]]
@@ -59,13 +59,13 @@ class _TopicOffsets:
 class _LaggingPartitions:
     """Parallel lists with one entry per (group, partition) that has unconsumed records, for computing time lag."""
 
-    __slots__ = ("group_rows", "offsets", "partition_rows", "timestamps")
+    __slots__ = ("group_rows", "next_offsets", "partition_rows", "timestamps")
 
     def __init__(self) -> None:
         self.group_rows: list[int] = []  # indexes into the snapshot's group columns
-        self.partition_rows: list[int] = []  # indexes into the partition columns; NO_ROW beyond MAX_SERIES
+        self.partition_rows: list[int] = []  # indexes into the partition columns; NO_ROW if the row was omitted
         self.timestamps: list[PartitionTimestamps] = []
-        self.offsets: list[int] = []
+        self.next_offsets: list[int] = []
 
 
 class LagCollector:
@@ -75,16 +75,16 @@ class LagCollector:
         self,
         image: MetadataImage,
         partitions: PartitionManager,
-        timestamps: RecordTimestampCache,
+        timestamp_cache: RecordTimestampCache,
         now_ms: Callable[[], int],
         maybe_yield: MaybeYield,
     ) -> None:
         self._image = image
         self._find_partition = partitions.find
-        self._timestamp_cache = timestamps
+        self._timestamp_cache = timestamp_cache
         self._now_ms = now_ms
         self._maybe_yield = maybe_yield
-        self._topics: dict[str, _TopicOffsets | None] = {}
+        self._offsets_by_topic: dict[str, _TopicOffsets | None] = {}
         self._lagging = _LaggingPartitions()
         self._oldest_records: list[tuple[PartitionTimestamps, int]] = []
         self.snapshot = LagSnapshot()
@@ -100,21 +100,21 @@ class LagCollector:
 
     async def _select_groups(self, shards: list[GroupCoordinatorShard]) -> list[tuple[GroupCoordinatorShard, AnyGroup]]:
         """Count all groups and select up to MAX_GROUPS to report."""
-        counts = self.snapshot.group_counts
+        counts_by_type_and_state = self.snapshot.group_counts
         active_groups: list[tuple[GroupCoordinatorShard, AnyGroup]] = []
         empty_groups: list[tuple[GroupCoordinatorShard, AnyGroup]] = []
-        count = 0
+        group_count = 0
         for shard in shards:
             for group in list(shard.all_groups()):
-                counts[group.group_type, group.state.value] += 1
+                counts_by_type_and_state[group.group_type, group.state.value] += 1
                 candidates = active_groups if group.members else empty_groups
                 if len(candidates) < MAX_GROUPS:
                     candidates.append((shard, group))
-                count += 1
-                if count % GROUPS_PER_YIELD == 0:
+                group_count += 1
+                if group_count % GROUPS_PER_YIELD == 0:
                     await self._maybe_yield()
         groups = (active_groups + empty_groups)[:MAX_GROUPS]
-        self.snapshot.omitted_counts["groups"] = count - len(groups)
+        self.snapshot.omitted_counts["groups"] = group_count - len(groups)
         return groups
 
     async def request_oldest_timestamps(self, partitions: Iterable[Partition]) -> None:
@@ -124,7 +124,7 @@ class LagCollector:
                 await self._maybe_yield()
             start_offset = partition.log.log_start_offset
             if start_offset < partition.log.high_watermark:
-                timestamps = self._timestamp_cache.for_partition(partition)
+                timestamps = self._timestamp_cache.request_partition(partition)
                 timestamps.request(start_offset)
                 self._oldest_records.append((timestamps, start_offset))
 
@@ -138,24 +138,24 @@ class LagCollector:
             timestamp_ms = timestamps.get_timestamp(offset)
             if timestamp_ms is not None:
                 topic, partition = timestamps.partition.tp
-                snapshot.oldest_labels.append((topic, str(partition)))
+                snapshot.oldest_timestamp_labels.append((topic, str(partition)))
                 snapshot.oldest_timestamp_seconds.append(timestamp_ms / 1000)
 
     async def _compute_time_lag(self) -> None:
         snapshot, lagging, now_ms = self.snapshot, self._lagging, self._now_ms()
-        for index, (group_row, row, timestamps, offset) in enumerate(
-            zip(lagging.group_rows, lagging.partition_rows, lagging.timestamps, lagging.offsets, strict=True)
+        for index, (group_row, partition_row, timestamps, offset) in enumerate(
+            zip(lagging.group_rows, lagging.partition_rows, lagging.timestamps, lagging.next_offsets, strict=True)
         ):
             if index % PARTITIONS_PER_YIELD == 0:
                 await self._maybe_yield()
             append_time_ms = timestamps.estimate_append_time_ms(offset)
             if append_time_ms is not None:
-                seconds = (now_ms - append_time_ms) / 1000 if now_ms > append_time_ms else 0.0
-                if row != NO_ROW:
-                    snapshot.lag_seconds[row] = seconds
+                lag_seconds = (now_ms - append_time_ms) / 1000 if now_ms > append_time_ms else 0.0
+                if partition_row != NO_ROW:
+                    snapshot.lag_seconds[partition_row] = lag_seconds
                 current_max = snapshot.max_lag_seconds[group_row]
-                if current_max is None or seconds > current_max:
-                    snapshot.max_lag_seconds[group_row] = seconds
+                if current_max is None or lag_seconds > current_max:
+                    snapshot.max_lag_seconds[group_row] = lag_seconds
 
     def _add_group(self, group: AnyGroup) -> None:
         snapshot, group_id = self.snapshot, group.group_id
@@ -172,18 +172,18 @@ class LagCollector:
         snapshot = self.snapshot
         last_commit_ms = 0
         for topic_name in list(offsets):
-            topic = self._get_topic_offsets(topic_name)
-            committed = offsets.get(topic_name)
-            if topic is None or not committed:
+            topic_offsets = self._get_topic_offsets(topic_name)
+            commits_by_partition = offsets.get(topic_name)
+            if topic_offsets is None or not commits_by_partition:
                 continue
             sum_committed = sum_lag = 0
-            for index, end_offset in enumerate(topic.end_offsets):
+            for index, end_offset in enumerate(topic_offsets.end_offsets):
                 if index % PARTITIONS_PER_YIELD == PARTITIONS_PER_YIELD - 1:
                     await self._maybe_yield()
-                commit = committed.get(index)
+                commit = commits_by_partition.get(index)
                 if commit is None:
                     self._add_partition_row(
-                        group_id, topic_name, topic.partition_labels[index], NO_OFFSET, NO_LAG, None
+                        group_id, topic_name, topic_offsets.partition_labels[index], NO_OFFSET, NO_COMMIT_LAG, None
                     )
                     continue
                 sum_committed += commit.offset
@@ -191,78 +191,106 @@ class LagCollector:
                     last_commit_ms = commit.commit_timestamp_ms
                 if end_offset is None:
                     self._add_partition_row(
-                        group_id, topic_name, topic.partition_labels[index], commit.offset, None, None
+                        group_id, topic_name, topic_offsets.partition_labels[index], commit.offset, None, None
                     )
                 else:
                     sum_lag += end_offset - commit.offset
-                    self._add_lag(group_id, topic_name, topic, index, commit.offset, end_offset)
+                    self._add_lag(group_id, topic_name, topic_offsets, index, commit.offset, end_offset)
             if len(snapshot.topic_labels) >= MAX_SERIES:
                 snapshot.omitted_counts["topics"] += 1
                 continue
             snapshot.topic_labels.append((group_id, topic_name))
-            snapshot.topic_committed.append(sum_committed)
-            snapshot.topic_lags.append(sum_lag)
+            snapshot.topic_offset_sums.append(sum_committed)
+            snapshot.topic_lag_sums.append(sum_lag)
         if last_commit_ms:
             snapshot.last_commit_seconds[-1] = last_commit_ms / 1000
 
     def _add_lag(
-        self, group_id: str, topic_name: str, topic: _TopicOffsets, index: int, offset: int, end_offset: int
+        self,
+        group_id: str,
+        topic_name: str,
+        topic_offsets: _TopicOffsets,
+        partition_index: int,
+        committed_offset: int,
+        end_offset: int,
     ) -> None:
-        """Add one partition's lag for the most recently added group and request its next record's timestamp."""
+        """Add one partition's lag for the most recently added group.
+
+        If the group is behind, also request the timestamp of the first record that it has not consumed.
+        """
         snapshot, lagging = self.snapshot, self._lagging
         group_row = len(snapshot.group_labels) - 1
-        lag = end_offset - offset
+        lag = end_offset - committed_offset
         current_max = snapshot.max_lags[group_row]
         if current_max is None or lag > current_max:
             snapshot.max_lags[group_row] = lag
-        timestamps = topic.timestamps[index] or self._record_end_offset(topic, index, end_offset)
-        start_offset = topic.start_offsets[index]
-        next_offset = offset if offset > start_offset else start_offset
-        is_lagging = next_offset < end_offset  # false if retention has deleted all the unconsumed records
-        row = self._add_partition_row(
-            group_id, topic_name, topic.partition_labels[index], offset, lag, None if is_lagging else 0.0
+        timestamps = topic_offsets.timestamps[partition_index] or self._track_partition(
+            topic_offsets, partition_index, end_offset
+        )
+        start_offset = topic_offsets.start_offsets[partition_index]
+        next_offset = committed_offset if committed_offset > start_offset else start_offset
+        is_lagging = next_offset < end_offset  # also false if retention has deleted all the unconsumed records
+        partition_row = self._add_partition_row(
+            group_id,
+            topic_name,
+            topic_offsets.partition_labels[partition_index],
+            committed_offset,
+            lag,
+            None if is_lagging else 0.0,
         )
         if is_lagging:
             timestamps.request(next_offset)
             lagging.group_rows.append(group_row)
-            lagging.partition_rows.append(row)
+            lagging.partition_rows.append(partition_row)
             lagging.timestamps.append(timestamps)
-            lagging.offsets.append(next_offset)
+            lagging.next_offsets.append(next_offset)
         elif snapshot.max_lag_seconds[group_row] is None:
             snapshot.max_lag_seconds[group_row] = 0.0
 
     def _add_partition_row(
-        self, group_id: str, topic: str, partition: str, committed: int, lag: int | None, seconds: float | None
+        self,
+        group_id: str,
+        topic: str,
+        partition_label: str,
+        committed_offset: int,
+        lag: int | None,
+        lag_seconds: float | None,
     ) -> int:
+        """Append a row to the snapshot and return its index, or NO_ROW if MAX_SERIES has been reached."""
         snapshot = self.snapshot
-        row = len(snapshot.committed)
+        row = len(snapshot.committed_offsets)
         if row >= MAX_SERIES:
             snapshot.omitted_counts["partitions"] += 1
             return NO_ROW
-        snapshot.partition_labels.append((group_id, topic, partition))
-        snapshot.committed.append(committed)
+        snapshot.partition_labels.append((group_id, topic, partition_label))
+        snapshot.committed_offsets.append(committed_offset)
         snapshot.lags.append(lag)
-        snapshot.lag_seconds.append(seconds)
+        snapshot.lag_seconds.append(lag_seconds)
         return row
 
-    def _record_end_offset(self, topic: _TopicOffsets, index: int, end_offset: int) -> PartitionTimestamps:
-        """Add the partition's end offset to its history. Called once per partition and refresh."""
-        partition = topic.partitions[index]
+    def _track_partition(
+        self, topic_offsets: _TopicOffsets, partition_index: int, end_offset: int
+    ) -> PartitionTimestamps:
+        """Return the partition's timestamp cache entry, after adding the current end offset to the entry's history.
+
+        Called at most once per partition in each refresh.
+        """
+        partition = topic_offsets.partitions[partition_index]
         assert partition is not None
-        timestamps = topic.timestamps[index] = self._timestamp_cache.for_partition(partition)
-        timestamps.record_end_offset(end_offset, self._now_ms())
+        timestamps = topic_offsets.timestamps[partition_index] = self._timestamp_cache.request_partition(partition)
+        timestamps.add_end_offset_sample(end_offset, self._now_ms())
         return timestamps
 
     def _get_topic_offsets(self, topic_name: str) -> _TopicOffsets | None:
         """Return a topic's offsets, or None if the topic has been deleted."""
         try:
-            return self._topics[topic_name]
+            return self._offsets_by_topic[topic_name]
         except KeyError:
-            image = self._image.topics_by_name.get(topic_name)
-            topic = (
+            topic_image = self._image.topics_by_name.get(topic_name)
+            topic_offsets = (
                 None
-                if image is None
-                else _TopicOffsets([self._find_partition((topic_name, n)) for n in range(len(image.partitions))])
+                if topic_image is None
+                else _TopicOffsets([self._find_partition((topic_name, n)) for n in range(len(topic_image.partitions))])
             )
-            self._topics[topic_name] = topic
-            return topic
+            self._offsets_by_topic[topic_name] = topic_offsets
+            return topic_offsets

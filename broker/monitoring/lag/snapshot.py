@@ -13,12 +13,12 @@ PartitionLabels = tuple[str, str, str]
 class LagSnapshot:
     """Group state and lag, stored as parallel lists.
 
-    Each commented block of attributes below is a table: its lists are the columns and have the same length. None means
-    that a value is unknown or does not exist.
+    The lists form four tables, which are marked by comments in `__init__`. Each list is one column, so the lists of a
+    table have the same length. None means that a value is unknown or does not exist.
     """
 
     __slots__ = (
-        "committed",
+        "committed_offsets",
         "epochs",
         "group_counts",
         "group_labels",
@@ -28,14 +28,14 @@ class LagSnapshot:
         "max_lag_seconds",
         "max_lags",
         "member_counts",
-        "oldest_labels",
+        "oldest_timestamp_labels",
         "oldest_timestamp_seconds",
         "omitted_counts",
         "partition_labels",
         "state_labels",
-        "topic_committed",
         "topic_labels",
-        "topic_lags",
+        "topic_lag_sums",
+        "topic_offset_sums",
     )
 
     def __init__(self) -> None:
@@ -50,14 +50,14 @@ class LagSnapshot:
         self.last_commit_seconds: list[float | None] = []  # Unix time
         # One row per group and topic.
         self.topic_labels: list[TopicLabels] = []  # group, topic
-        self.topic_committed: list[int] = []
-        self.topic_lags: list[int] = []
+        self.topic_offset_sums: list[int] = []
+        self.topic_lag_sums: list[int] = []
         # One row per group and partition.
         self.partition_labels: list[PartitionLabels] = []  # group, topic, partition
-        self.committed: list[int] = []
+        self.committed_offsets: list[int] = []
         self.lags: list[int | None] = []
         self.lag_seconds: list[float | None] = []
         self.omitted_counts = {"groups": 0, "topics": 0, "partitions": 0}  # rows dropped to limit cardinality
         # The timestamp of the oldest retained record: one row per partition, independent of groups.
-        self.oldest_labels: list[TopicLabels] = []  # topic, partition
+        self.oldest_timestamp_labels: list[TopicLabels] = []  # topic, partition
         self.oldest_timestamp_seconds: list[float] = []  # Unix time

@@ -23,11 +23,11 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
 from odradek.storage.log.timestamp_search import UNKNOWN_TIMESTAMP, RecordTimestampLookup
 
-MAX_HISTORY_ENTRIES = 64
+MAX_END_OFFSET_SAMPLES = 64
 """Maximum end offset samples per partition. When it is exceeded, every second sample in the older half is dropped."""
 
 OFFSETS_PER_CHUNK = 128
-"""Lookups per executor call, which takes a few milliseconds if no disk read is needed."""
+"""Target number of offsets to look up per executor call. The call takes a few milliseconds without disk reads."""
 PAUSE_FACTOR = 4
 """The pause between two chunks, as a multiple of the previous chunk's duration."""
 
@@ -54,7 +54,7 @@ class EndOffsetHistory:
         self._first_seen_ms = array("q")
         self._last_seen_ms = array("q")
 
-    def record(self, end_offset: int, now_ms: int) -> None:
+    def add_sample(self, end_offset: int, now_ms: int) -> None:
         """Add a sample. The history is cleared first if the log was truncated or the clock moved backwards."""
         end_offsets = self._end_offsets
         if end_offsets and (end_offset < end_offsets[-1] or now_ms < self._last_seen_ms[-1]):
@@ -64,9 +64,9 @@ class EndOffsetHistory:
             return
         for column, value in ((end_offsets, end_offset), (self._first_seen_ms, now_ms), (self._last_seen_ms, now_ms)):
             column.append(value)
-        if len(end_offsets) > MAX_HISTORY_ENTRIES:
+        if len(end_offsets) > MAX_END_OFFSET_SAMPLES:
             for column in (end_offsets, self._first_seen_ms, self._last_seen_ms):
-                del column[1 : MAX_HISTORY_ENTRIES // 2 : 2]
+                del column[1 : MAX_END_OFFSET_SAMPLES // 2 : 2]
 
     def append_time_bounds(self, offset: int) -> tuple[int | None, int | None]:
         """Return the earliest and latest possible append time of an offset; None for an unknown bound."""
@@ -85,58 +85,61 @@ class PartitionTimestamps:
     Attributes:
         cached: Timestamps in epoch milliseconds, by offset. The value is None if there is no record at the offset, and
             TIMESTAMP_UNAVAILABLE if the record has no timestamp or is corrupt.
-        previous: The value of `cached` before the latest refresh. When a group commits a new offset, the timestamp of
-            its old offset serves as an estimate until the new one has been looked up.
-        retained: The entries of `cached` that the current refresh has requested, which will not be evicted.
-        pending: The requested offsets that are not cached, or None if there are none.
+        previously_cached: The value of `cached` before the latest refresh. When a group commits a new offset, the
+            timestamp of its old offset serves as an estimate until the new one has been looked up.
+        entries_to_keep: The entries of `cached` that the current refresh has requested. The other entries are evicted
+            when the refresh ends.
+        pending_offsets: The requested offsets that are not cached, or None if there are none.
     """
 
-    __slots__ = ("cached", "history", "partition", "pending", "previous", "retained")
+    __slots__ = ("cached", "entries_to_keep", "history", "partition", "pending_offsets", "previously_cached")
 
     def __init__(self, partition: Partition) -> None:
         self.partition = partition
-        self.history: EndOffsetHistory | None = None  # created by the first record_end_offset()
+        self.history: EndOffsetHistory | None = None  # created by the first add_end_offset_sample()
         self.cached: dict[int, int | None] = {}
-        self.previous: dict[int, int | None] = {}
-        self.retained: dict[int, int | None] = {}
-        self.pending: set[int] | None = None
+        self.previously_cached: dict[int, int | None] = {}
+        self.entries_to_keep: dict[int, int | None] = {}
+        self.pending_offsets: set[int] | None = None
 
-    def record_end_offset(self, end_offset: int, now_ms: int) -> None:
+    def add_end_offset_sample(self, end_offset: int, now_ms: int) -> None:
         """Add the current end offset to the history."""
         if self.history is None:
             self.history = EndOffsetHistory()
-        self.history.record(end_offset, now_ms)
+        self.history.add_sample(end_offset, now_ms)
 
     def request(self, offset: int) -> None:
-        """Queue a timestamp lookup for an offset, unless it is cached."""
-        if offset in self.retained:
+        """Mark an offset as needed by this refresh: keep its timestamp if it is cached, or else queue a lookup."""
+        if offset in self.entries_to_keep:
             return
         if offset in self.cached:
-            self.retained[offset] = self.cached[offset]
-        elif self.pending is None:
-            self.pending = {offset}
+            self.entries_to_keep[offset] = self.cached[offset]
+        elif self.pending_offsets is None:
+            self.pending_offsets = {offset}
         else:
-            self.pending.add(offset)
+            self.pending_offsets.add(offset)
 
-    def take_pending(self) -> list[int]:
+    def end_refresh(self) -> list[int]:
         """Evict the entries that were not requested and return the offsets to look up."""
-        pending, self.pending = self.pending, None
-        self.previous = self.cached
-        if pending is None and len(self.retained) == len(self.cached):
-            self.retained = self.cached  # the contents are equal, so keep only one dict in memory
+        pending_offsets, self.pending_offsets = self.pending_offsets, None
+        self.previously_cached = self.cached
+        if pending_offsets is None and len(self.entries_to_keep) == len(self.cached):
+            self.entries_to_keep = self.cached  # the contents are equal, so keep only one dict in memory
         else:
-            self.cached = self.retained
-        return sorted(pending) if pending else []
+            self.cached = self.entries_to_keep
+        return sorted(pending_offsets) if pending_offsets else []
 
     def get_timestamp(self, offset: int) -> int | None:
         """Return the timestamp of the record at an offset, or None if it is unavailable or not yet looked up."""
-        cached = self.cached.get(offset)
-        return None if cached == TIMESTAMP_UNAVAILABLE else cached
+        timestamp_ms = self.cached.get(offset)
+        return None if timestamp_ms == TIMESTAMP_UNAVAILABLE else timestamp_ms
 
     def estimate_append_time_ms(self, offset: int) -> int | None:
         """Estimate when a record was appended: its timestamp, clamped to the bounds from the end offset history.
 
-        If the record has no timestamp and is older than the whole history, the time of the first sample is used.
+        If the timestamp is not known, the estimate is the midpoint of the two bounds. If a bound is missing too, the
+        estimate depends on the lookup. After a lookup that found no timestamp, it is the upper bound. While the lookup
+        is pending, it is the previously cached timestamp of the nearest earlier offset.
 
         Returns:
             Epoch milliseconds, or None if nothing is known about the offset yet.
@@ -157,7 +160,7 @@ class PartitionTimestamps:
         """Return the nearest previously cached timestamp at or before an offset, as a lower bound."""
         timestamps = {
             cached_offset: timestamp_ms
-            for cached_offset, timestamp_ms in self.previous.items()
+            for cached_offset, timestamp_ms in self.previously_cached.items()
             if cached_offset <= offset and timestamp_ms not in (None, TIMESTAMP_UNAVAILABLE)
         }
         return timestamps[max(timestamps)] if timestamps else None
@@ -176,21 +179,24 @@ class RecordTimestampCache:
         self._previous_refresh_partitions: dict[Partition, PartitionTimestamps] = {}
         self._requested_partitions: dict[Partition, PartitionTimestamps] = {}
         self._queue: list[tuple[PartitionTimestamps, list[int]]] = []  # pending lookups
-        self._is_idle = asyncio.Event()
-        self._is_idle.set()
+        self._idle_event = asyncio.Event()
+        self._idle_event.set()
 
     def begin_refresh(self) -> None:
         """Start a lag metrics refresh. Only entries requested before `end_refresh` stay cached."""
         self._previous_refresh_partitions, self._requested_partitions = self._requested_partitions, {}
 
-    def for_partition(self, partition: Partition) -> PartitionTimestamps:
-        """Return a partition's timestamps. Call between `begin_refresh` and `end_refresh`."""
-        cached = self._requested_partitions.get(partition)
-        if cached is None:
-            cached = self._previous_refresh_partitions.get(partition) or PartitionTimestamps(partition)
-            cached.retained = {}
-            self._requested_partitions[partition] = cached
-        return cached
+    def request_partition(self, partition: Partition) -> PartitionTimestamps:
+        """Return a partition's cache entry, creating it if necessary, and keep the entry until the next refresh.
+
+        Call between `begin_refresh` and `end_refresh`.
+        """
+        timestamps = self._requested_partitions.get(partition)
+        if timestamps is None:
+            timestamps = self._previous_refresh_partitions.get(partition) or PartitionTimestamps(partition)
+            timestamps.entries_to_keep = {}
+            self._requested_partitions[partition] = timestamps
+        return timestamps
 
     async def end_refresh(self, maybe_yield: Callable[[], Awaitable[None]]) -> None:
         """Evict the entries that were not requested and start looking up the missing ones."""
@@ -199,18 +205,18 @@ class RecordTimestampCache:
         for index, timestamps in enumerate(self._requested_partitions.values()):
             if index % PARTITIONS_PER_YIELD == 0:
                 await maybe_yield()
-            pending = timestamps.take_pending()
-            if pending:
-                queue.append((timestamps, pending))
+            pending_offsets = timestamps.end_refresh()
+            if pending_offsets:
+                queue.append((timestamps, pending_offsets))
         self._queue = queue
-        if self._queue and self._is_idle.is_set():
-            self._is_idle.clear()
+        if self._queue and self._idle_event.is_set():
+            self._idle_event.clear()
             self._tasks.spawn("look-up", self._run_lookups())
 
     async def wait_for_lookups(self, timeout_seconds: float) -> None:
         """Wait until all pending lookups finish or the timeout expires."""
         try:
-            await asyncio.wait_for(self._is_idle.wait(), timeout_seconds)
+            await asyncio.wait_for(self._idle_event.wait(), timeout_seconds)
         except TimeoutError:
             return
 
@@ -222,25 +228,25 @@ class RecordTimestampCache:
         try:
             while self._queue:
                 started_ns = self._monotonic_ns()
-                await self._look_up_chunk(*self._next_chunk())
+                await self._look_up_chunk(*self._take_next_chunk())
                 if self._queue:
                     await asyncio.sleep(PAUSE_FACTOR * (self._monotonic_ns() - started_ns) / 1e9)
         finally:
-            self._is_idle.set()
+            self._idle_event.set()
 
-    def _next_chunk(self) -> tuple[str, list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]]:
+    def _take_next_chunk(self) -> tuple[str, list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]]:
         """Dequeue the next chunk of lookups, all in one log directory, and return that directory and the chunk."""
-        directory, count = "", 0
+        directory, offset_count = "", 0
         chunk: list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]] = []
-        while self._queue and count < OFFSETS_PER_CHUNK:
-            timestamps, pending = self._queue[-1]
+        while self._queue and offset_count < OFFSETS_PER_CHUNK:
+            timestamps, pending_offsets = self._queue[-1]
             log = timestamps.partition.log
             if chunk and os.path.dirname(log.path) != directory:
                 break
             directory = os.path.dirname(log.path)
-            offsets = pending[-OFFSETS_PER_CHUNK:]
-            del pending[-OFFSETS_PER_CHUNK:]
-            if not pending:
+            offsets = pending_offsets[-OFFSETS_PER_CHUNK:]
+            del pending_offsets[-OFFSETS_PER_CHUNK:]
+            if not pending_offsets:
                 self._queue.pop()
             try:
                 chunk.append((timestamps, log.plan_record_timestamp_lookup(offsets), offsets))
@@ -250,7 +256,7 @@ class RecordTimestampCache:
                 timestamps.cached.update(dict.fromkeys(offsets, TIMESTAMP_UNAVAILABLE))
             except StorageFailure as failure:
                 self._on_failure(failure)
-            count += len(offsets)
+            offset_count += len(offsets)
         return directory, chunk
 
     async def _look_up_chunk(

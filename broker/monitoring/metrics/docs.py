@@ -1,4 +1,4 @@
-"""Generates docs/reference/metrics.md from the metrics catalog. Run this module to print it."""
+"""Generates docs/reference/metrics.md from the metrics catalog. Run this module to print the document."""
 
 from __future__ import annotations
 

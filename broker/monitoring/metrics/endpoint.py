@@ -1,10 +1,11 @@
 """The `/metrics` endpoint, which reads and renders all metrics without blocking the event loop for long.
 
 Broker state is not thread-safe, so values must be read on the event loop thread. Rendering stays there too, because
-another thread would hold the GIL and delay the event loop just as much. The scrape therefore yields to the event loop
-after each time slice of TIME_SLICE_NS.
+another thread would hold the GIL and delay the event loop just as much. To keep serving clients, the scrape yields to
+the event loop whenever it has run for TIME_SLICE_NS.
 
-Concurrent scrapes share one result. Process metrics and compression run in an executor.
+Concurrent scrapes share one result if they ask for the same format and encoding. Reading the `process_*` metrics and
+compressing the response happen in an executor.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from odradek.broker.monitoring.metrics.prometheus_adapter import ExpositionFormat
 
 CHUNKS_PER_BLOCK = 8
-"""Number of rendered text chunks that are encoded together, typically tens of KiB in total."""
+"""Number of rendered text chunks that are joined into one block of UTF-8 bytes, typically tens of KiB."""
 GZIP_LEVEL = 1
 """Level 1 compresses about tenfold; higher levels gain little."""
 GZIP_WINDOW_BITS = 31
@@ -44,27 +45,27 @@ class MetricsEndpoint:
     """Renders the broker's metrics.
 
     Args:
-        sources: Metric sources in exposition order.
-        config: Returns the current metrics config.
+        sources: Metric sources, in the order in which the response lists them.
+        get_config: Returns the current metrics config.
         run_in_executor: Runs a blocking call off the event loop.
         monotonic_ns: Monotonic clock for time slicing.
-        stats: Receives the cost of each scrape.
+        stats: Records each scrape's duration and the event loop time that it used.
     """
 
     def __init__(
         self,
         sources: Iterable[AnySource],
-        config: Callable[[], MetricsConfig],
+        get_config: Callable[[], MetricsConfig],
         run_in_executor: RunInExecutor,
         monotonic_ns: Callable[[], int],
         stats: ScrapeStats,
     ) -> None:
         self._sources = tuple(sources)
-        self._get_config = config
+        self._get_config = get_config
         self._run_in_executor = run_in_executor
         self._monotonic_ns = monotonic_ns
         self._tasks = TaskOwner("metrics")
-        self._in_flight: dict[tuple[str, bool], asyncio.Task[ScrapeResult]] = {}
+        self._scrapes_in_progress: dict[tuple[str, bool], asyncio.Task[ScrapeResult]] = {}
         self._negotiate_format: Callable[[str], ExpositionFormat] | None = None  # set by the first scrape
         self._stats = stats
 
@@ -79,14 +80,16 @@ class MetricsEndpoint:
             The response body with its content type and encoding.
         """
         if self._negotiate_format is None:
-            self._negotiate_format = await self._run_in_executor(_import_adapter)
+            self._negotiate_format = await self._run_in_executor(_import_negotiate_format)
         exposition_format = self._negotiate_format(accept)
         is_gzip = accepts_gzip(accept_encoding)
         key = exposition_format.content_type, is_gzip
-        task = self._in_flight.get(key)
+        task = self._scrapes_in_progress.get(key)
         if task is None:
-            task = self._in_flight[key] = self._tasks.spawn("scrape", self._scrape(exposition_format, is_gzip))
-            task.add_done_callback(lambda _: self._in_flight.pop(key))
+            task = self._scrapes_in_progress[key] = self._tasks.spawn(
+                "scrape", self._scrape(exposition_format, is_gzip)
+            )
+            task.add_done_callback(lambda _: self._scrapes_in_progress.pop(key))
         return await asyncio.shield(task)
 
     async def close(self) -> None:
@@ -100,35 +103,35 @@ class MetricsEndpoint:
         )
         blocks.append(await self._run_in_executor(exposition_format.render_process_metrics))
         body = await self._run_in_executor(lambda: gzip_compress(blocks)) if is_gzip else b"".join(blocks)
-        self._stats.seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
+        self._stats.duration_seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
         return ScrapeResult(exposition_format.content_type, body, is_gzip)
 
     async def _encode_in_time_slices(self, chunks: Iterator[str]) -> list[bytes]:
         blocks: list[bytes] = []
-        buffered: list[str] = []
+        buffered_chunks: list[str] = []
         clock = self._monotonic_ns
-        longest_ns = 0
+        longest_slice_ns = 0
         slice_start_ns = clock()
         for chunk in chunks:
             if chunk:
-                buffered.append(chunk)
-            if len(buffered) == CHUNKS_PER_BLOCK:
-                blocks.append("".join(buffered).encode(errors="replace"))
-                buffered.clear()
+                buffered_chunks.append(chunk)
+            if len(buffered_chunks) == CHUNKS_PER_BLOCK:
+                blocks.append("".join(buffered_chunks).encode(errors="replace"))
+                buffered_chunks.clear()
             elapsed_ns = clock() - slice_start_ns
             if elapsed_ns >= TIME_SLICE_NS:
                 self._stats.busy_ns += elapsed_ns
-                longest_ns = max(longest_ns, elapsed_ns)
+                longest_slice_ns = max(longest_slice_ns, elapsed_ns)
                 await asyncio.sleep(0)
                 slice_start_ns = clock()
-        blocks.append("".join(buffered).encode(errors="replace"))
+        blocks.append("".join(buffered_chunks).encode(errors="replace"))
         elapsed_ns = clock() - slice_start_ns
         self._stats.busy_ns += elapsed_ns
-        self._stats.longest_slice_ns = max(longest_ns, elapsed_ns)
+        self._stats.longest_slice_ns = max(longest_slice_ns, elapsed_ns)
         return blocks
 
 
-def _import_adapter() -> Callable[[str], ExpositionFormat]:
+def _import_negotiate_format() -> Callable[[str], ExpositionFormat]:
     from odradek.broker.monitoring.metrics.prometheus_adapter import negotiate_format
 
     return negotiate_format

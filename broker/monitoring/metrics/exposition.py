@@ -67,9 +67,9 @@ def _label_template(names: tuple[str, ...]) -> str:
     return "{" + ",".join(f'{name}="%s"' for name in names) + "}" if names else ""
 
 
-def _format_labels(template: str, values: Labels, escaped: _EscapeCache) -> str:
-    """Format a label set. Empty `values` give no labels, as needed for totals such as the sum over all topics."""
-    return template % tuple(map(escaped.__getitem__, values)) if values else ""
+def _format_labels(template: str, values: Labels, escape_cache: _EscapeCache) -> str:
+    """Format a label set. If `values` is empty, return "": a total, such as the sum over all topics, has no labels."""
+    return template % tuple(map(escape_cache.__getitem__, values)) if values else ""
 
 
 class _EscapeCache(dict[str, str]):
@@ -81,12 +81,12 @@ class _EscapeCache(dict[str, str]):
 
 
 def _render_samples(source: MetricSource) -> Iterator[str]:
-    name, template, escaped = source.metric.exported_name, _label_template(source.metric.labels), _EscapeCache()
+    name, template, escape_cache = source.metric.exported_name, _label_template(source.metric.labels), _EscapeCache()
     lines: list[str] = []
     for sample in source.samples():
         if sample is not None:
             labels, value = sample
-            lines.append(f"{name}{_format_labels(template, labels, escaped)} {format_value(value)}\n")
+            lines.append(f"{name}{_format_labels(template, labels, escape_cache)} {format_value(value)}\n")
         if sample is None or len(lines) == LINES_PER_CHUNK:
             yield "".join(lines)
             lines.clear()
@@ -98,13 +98,13 @@ def _render_table(table: TableSource, config: MetricsConfig, is_openmetrics: boo
     enabled_indexes = [index for index, metric in enumerate(table.metrics) if is_enabled(metric, config)]
     if not enabled_indexes:
         return
-    template, escaped = _label_template(table.metrics[0].labels), _EscapeCache()
+    template, escape_cache = _label_template(table.metrics[0].labels), _EscapeCache()
     columns: list[tuple[int, str, list[str]]] = [
         (index, table.metrics[index].exported_name, []) for index in enabled_indexes
     ]
 
-    def write(rows: list[TableRow]) -> None:
-        label_texts = [_format_labels(template, labels, escaped) for labels, _ in rows]
+    def append_to_columns(rows: list[TableRow]) -> None:
+        label_texts = [_format_labels(template, labels, escape_cache) for labels, _ in rows]
         for index, name, column in columns:
             column += [
                 f"{name}{label_text} {value if type(value) is int else format_value(value)}\n"
@@ -117,10 +117,10 @@ def _render_table(table: TableSource, config: MetricsConfig, is_openmetrics: boo
         if row is not None:
             rows.append(row)
         if row is None or len(rows) * len(columns) >= LINES_PER_CHUNK:
-            write(rows)
+            append_to_columns(rows)
             rows.clear()
             yield ""
-    write(rows)
+    append_to_columns(rows)
     for index, _, column in columns:
         yield _render_header(table.metrics[index], is_openmetrics)
         for start in range(0, len(column), 10 * LINES_PER_CHUNK):
@@ -129,17 +129,17 @@ def _render_table(table: TableSource, config: MetricsConfig, is_openmetrics: boo
 
 def _render_histograms(source: HistogramSource) -> Iterator[str]:
     metric = source.metric
-    bucket_template, base_template, escaped = (
+    bucket_template, base_template, escape_cache = (
         _label_template((*metric.labels, "le")),
         _label_template(metric.labels),
         _EscapeCache(),
     )
     for labels, histogram in source.histograms():
-        label_text = _format_labels(base_template, labels, escaped)
+        label_text = _format_labels(base_template, labels, escape_cache)
         yield "".join(
             [
                 *(
-                    f"{metric.name}_bucket{_format_labels(bucket_template, (*labels, bound), escaped)} {count}\n"
+                    f"{metric.name}_bucket{_format_labels(bucket_template, (*labels, bound), escape_cache)} {count}\n"
                     for bound, count in cumulative_buckets(histogram)
                 ),
                 f"{metric.name}_count{label_text} {histogram.count}\n",
@@ -150,17 +150,17 @@ def _render_histograms(source: HistogramSource) -> Iterator[str]:
 
 def _render_summaries(source: SummarySource) -> Iterator[str]:
     metric = source.metric
-    quantile_template, base_template, escaped = (
+    quantile_template, base_template, escape_cache = (
         _label_template((*metric.labels, "quantile")),
         _label_template(metric.labels),
         _EscapeCache(),
     )
     for labels, summary in source.summaries():
-        label_text = _format_labels(base_template, labels, escaped)
+        label_text = _format_labels(base_template, labels, escape_cache)
         yield "".join(
             [
                 *(
-                    f"{metric.name}{_format_labels(quantile_template, (*labels, quantile), escaped)} "
+                    f"{metric.name}{_format_labels(quantile_template, (*labels, quantile), escape_cache)} "
                     f"{format_value(value)}\n"
                     for quantile, value in summary.quantiles
                 ),
@@ -172,7 +172,7 @@ def _render_summaries(source: SummarySource) -> Iterator[str]:
 
 def cumulative_buckets(histogram: Histogram) -> Iterator[tuple[str, int]]:
     """Yield each bucket's formatted upper bound and cumulative count."""
-    count = 0
+    cumulative_count = 0
     for bound, bucket_count in zip((*histogram.bounds, math.inf), histogram.counts, strict=True):
-        count += bucket_count
-        yield format_value(float(bound)), count
+        cumulative_count += bucket_count
+        yield format_value(float(bound)), cumulative_count

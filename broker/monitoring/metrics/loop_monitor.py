@@ -1,6 +1,7 @@
 """Measures event loop lag and utilization with a periodic timer.
 
-Ten samples per second have no measurable cost and catch any significant stall.
+Lag is how late the timer fires. Utilization (`busy_ratio`) is the CPU time of the event loop thread divided by the
+elapsed time. Ten samples per second have no measurable cost and catch any significant stall.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class EventLoopMonitor:
         now_ns, cpu_ns = self._monotonic_ns(), self._thread_time_ns()
         elapsed_ns = now_ns - self._last_sample_ns
         self.lag.observe(max(0, elapsed_ns - INTERVAL_NS) / 1e9)
-        busy = min(1.0, (cpu_ns - self._last_cpu_ns) / max(elapsed_ns, 1))
-        self.busy_ratio += (busy - self.busy_ratio) * -math.expm1(-elapsed_ns / DECAY_NS)
+        interval_busy_ratio = min(1.0, (cpu_ns - self._last_cpu_ns) / max(elapsed_ns, 1))
+        self.busy_ratio += (interval_busy_ratio - self.busy_ratio) * -math.expm1(-elapsed_ns / DECAY_NS)
         self._last_sample_ns, self._last_cpu_ns = now_ns, cpu_ns
         self._schedule_sample()

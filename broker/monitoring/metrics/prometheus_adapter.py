@@ -1,7 +1,7 @@
 """Content negotiation and process metrics, provided by prometheus_client.
 
-This module is imported on the first scrape. The library imports an HTTP server, an email parser and codecs, so a broker
-that is never scraped saves several megabytes of memory.
+prometheus_client imports an HTTP server, an email parser and codecs, which take several megabytes of memory. This
+module is therefore not imported until the first scrape.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class ExpositionFormat(NamedTuple):
         return self.content_type.startswith("application/openmetrics-text")
 
     def render_process_metrics(self) -> bytes:
-        """Render the process metrics and the format's end marker. Blocks while reading /proc."""
+        """Render the process metrics, followed by `# EOF` for OpenMetrics. Blocks while reading /proc."""
         return self.encode(_PROCESS_REGISTRY)
 
 
 def negotiate_format(accept: str) -> ExpositionFormat:
-    """Choose a format from an Accept header, using Prometheus text if the library cannot parse the version."""
+    """Choose a format from an Accept header. Use Prometheus text if the header's `version` parameter is invalid."""
     try:
         encode, content_type = choose_encoder(accept)
     except (TypeError, ValueError):

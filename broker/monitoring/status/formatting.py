@@ -16,9 +16,9 @@ def format_count(value: int | None) -> str:
     return NO_VALUE if value is None else f"{value:,}"
 
 
-def pluralize(number: int, noun: str, suffix: str = "s") -> str:
+def pluralize(number: int, noun: str, plural_suffix: str = "s") -> str:
     """Format a count and its noun, such as "1 topic" or "2 topics"."""
-    return f"{number:,} {noun}{'' if number == 1 else suffix}"
+    return f"{number:,} {noun}{'' if number == 1 else plural_suffix}"
 
 
 def format_bytes(value: float | None) -> str:
@@ -42,25 +42,25 @@ def format_rate(value: float | None, unit: str = "") -> str:
 
 
 def _format_three_significant_digits(value: float, *, is_integer: bool) -> str:
-    digits = 0 if is_integer or value >= 99.95 else 1 if value >= 9.995 else 2
-    return f"{value:,.{digits}f}"
+    decimal_places = 0 if is_integer or value >= 99.95 else 1 if value >= 9.995 else 2
+    return f"{value:,.{decimal_places}f}"
 
 
 def format_duration(seconds: float | None) -> str:
-    """Format a duration using its two largest units, rounded down to whole seconds."""
+    """Format a duration in its two largest units, such as "3 h 5 min". Fractions of a second are dropped."""
     if seconds is None:
         return NO_VALUE
-    remaining = int(seconds)
+    remaining_seconds = int(seconds)
     terms: list[str] = []
-    for length, unit in _TIME_UNITS:
-        if remaining >= length or terms or length == 1:
-            terms.append(f"{remaining // length}{_NBSP}{unit}")
-            remaining %= length
+    for unit_seconds, unit in _TIME_UNITS:
+        if remaining_seconds >= unit_seconds or terms or unit_seconds == 1:
+            terms.append(f"{remaining_seconds // unit_seconds}{_NBSP}{unit}")
+            remaining_seconds %= unit_seconds
     return " ".join(terms[:2])
 
 
-def format_elapsed(seconds: float) -> str:
-    """Format a job's run time with subsecond precision."""
+def format_run_time(seconds: float) -> str:
+    """Format a job's run time, such as "250 ms" or "1.5 s"."""
     return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
 
 

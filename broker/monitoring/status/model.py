@@ -29,7 +29,7 @@ class HealthIssue(NamedTuple):
 
 
 class BrokerInfo(NamedTuple):
-    """The broker's ids, version and uptime. `form` is the build type: "compiled" (mypyc) or "pure" Python."""
+    """The broker's ids, version and uptime. `form` is the build type: "compiled" (with mypyc) or "pure" (Python)."""
 
     node_id: int
     cluster_id: str
@@ -87,7 +87,7 @@ class TimeSeries(NamedTuple):
 
 
 class TopicRow(NamedTuple):
-    """A topic, aggregated over its partitions."""
+    """A topic, aggregated over its partitions. `records_in`, `bytes_in` and `bytes_out` are per-second rates."""
 
     name: str
     partition_count: int
@@ -100,7 +100,7 @@ class TopicRow(NamedTuple):
     bytes_in: float | None
     bytes_out: float | None
     pending_count: int | None = None
-    """Offsets that are not yet visible, or None if no partition uses scheduled delivery."""
+    """The number of pending offsets, or None if no partition uses scheduled delivery."""
 
 
 class PartitionRow(NamedTuple):
@@ -120,7 +120,7 @@ class PartitionRow(NamedTuple):
 
 
 class GroupRow(NamedTuple):
-    """A group. The lag is summed over all partitions with a committed offset."""
+    """A group. `partition_count` and `lag` are totals over the partitions for which it has committed an offset."""
 
     group_id: str
     group_type: str
@@ -207,7 +207,7 @@ class DeliverySummary(NamedTuple):
     mean_lateness_seconds: float | None
 
 
-class ResourceSummary(NamedTuple):
+class Inventory(NamedTuple):
     """All topics, groups and log directories. Sorting and pagination happen later, in an executor."""
 
     topics: tuple[TopicRow, ...]
@@ -235,7 +235,7 @@ class Overview(NamedTuple):
 
     broker: BrokerSummary
     traffic: tuple[TimeSeries, ...]
-    inventory: ResourceSummary
+    inventory: Inventory
     connection_count: int
     event_loop_utilization: float
     """CPU utilization of the event loop thread over the last minute."""

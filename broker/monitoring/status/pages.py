@@ -14,9 +14,9 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.monitoring.status.model import GroupRow, OffsetRow, Overview, PartitionRow, TopicDetail, TopicRow
 from odradek.broker.monitoring.status.pagination import (
-    GROUP_ORDERS,
-    NATURAL_ORDER,
-    TOPIC_ORDERS,
+    GROUP_SORT_KEYS,
+    KEEP_ORDER,
+    TOPIC_SORT_KEYS,
     ListQuery,
     ResultPage,
     decode_path_segment,
@@ -26,14 +26,14 @@ from odradek.broker.monitoring.status.pagination import (
 from odradek.broker.monitoring.status.readers.activity import read_jobs, read_log_dir_moves, read_traffic
 from odradek.broker.monitoring.status.readers.groups import read_group
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
-from odradek.broker.monitoring.status.readers.resources import read_resource_summary, read_topic
+from odradek.broker.monitoring.status.readers.resources import read_inventory, read_topic_partitions
 from odradek.broker.monitoring.status.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.status.serialization import encode_json, truncate_overview
 from odradek.broker.runtime.executors import RunInExecutor
 
-HTML = "text/html; charset=utf-8"
-JSON = "application/json"
-ASSETS = {
+HTML_CONTENT_TYPE = "text/html; charset=utf-8"
+JSON_CONTENT_TYPE = "application/json"
+ASSET_CONTENT_TYPES = {
     "/style.css": "text/css; charset=utf-8",
     "/live.js": "text/javascript; charset=utf-8",
     "/icon.svg": "image/svg+xml",
@@ -60,7 +60,8 @@ class StatusPages:
         self._components = components
         self._run_in_executor = run_in_executor
         self._assets = {
-            path: HttpResponse("200 OK", content_type, _read_asset(path)) for path, content_type in ASSETS.items()
+            path: HttpResponse("200 OK", content_type, _read_asset(path))
+            for path, content_type in ASSET_CONTENT_TYPES.items()
         }
 
     async def handle(self, request: HttpRequest) -> HttpResponse:
@@ -80,37 +81,40 @@ class StatusPages:
         if request.path in self._assets:
             return self._assets[request.path]
         renderers = await self._read_page(request)
-        if request.path == "/status.json" or request.accept.partition(",")[0].startswith(JSON):
+        if request.path == "/status.json" or request.accept.partition(",")[0].startswith(JSON_CONTENT_TYPE):
             return HttpResponse(
-                "200 OK", JSON, await self._run_in_executor(lambda: encode_json(renderers.json_value()))
+                "200 OK", JSON_CONTENT_TYPE, await self._run_in_executor(lambda: encode_json(renderers.json_value()))
             )
         return HttpResponse(
-            "200 OK", HTML, await self._run_in_executor(lambda: renderers.html().encode()), CONTENT_SECURITY_POLICY
+            "200 OK",
+            HTML_CONTENT_TYPE,
+            await self._run_in_executor(lambda: renderers.html().encode()),
+            CONTENT_SECURITY_POLICY,
         )
 
     async def _read_page(self, request: HttpRequest) -> PageRenderers:
         path, query = request.path, request.query
         if path == "/topics":
-            return await self._read_topics(parse_list_query(query, TOPIC_ORDERS))
+            return await self._read_topic_list_page(parse_list_query(query, TOPIC_SORT_KEYS))
         if path == "/groups":
-            return await self._read_groups(parse_list_query(query, GROUP_ORDERS))
+            return await self._read_group_list_page(parse_list_query(query, GROUP_SORT_KEYS))
         if path.startswith(TOPIC_PATH_PREFIX):
-            return await self._read_topic(
-                decode_path_segment(path.removeprefix(TOPIC_PATH_PREFIX)), parse_list_query(query, NATURAL_ORDER)
+            return await self._read_topic_page(
+                decode_path_segment(path.removeprefix(TOPIC_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
             )
         if path.startswith(GROUP_PATH_PREFIX):
-            return await self._read_group(
-                decode_path_segment(path.removeprefix(GROUP_PATH_PREFIX)), parse_list_query(query, NATURAL_ORDER)
+            return await self._read_group_page(
+                decode_path_segment(path.removeprefix(GROUP_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
             )
-        return await self._read_overview()
+        return await self._read_overview_page()
 
-    async def _read_overview(self) -> PageRenderers:
+    async def _read_overview_page(self) -> PageRenderers:
         components = self._components
-        resources = await read_resource_summary(components)
+        inventory = await read_inventory(components)
         overview = Overview(
             broker=read_broker_summary(components),
             traffic=read_traffic(components),
-            inventory=resources,
+            inventory=inventory,
             connection_count=components.socket_server.connection_count,
             event_loop_utilization=components.loop_monitor.busy_ratio,
             moves=read_log_dir_moves(components),
@@ -120,38 +124,39 @@ class StatusPages:
         )
         return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))
 
-    async def _read_topics(self, list_query: ListQuery) -> PageRenderers:
-        topics = (await read_resource_summary(self._components)).topics
-        summary = read_broker_summary(self._components)
+    async def _read_topic_list_page(self, list_query: ListQuery) -> PageRenderers:
+        topics = (await read_inventory(self._components)).topics
+        broker_summary = read_broker_summary(self._components)
 
         def result_page() -> ResultPage[TopicRow]:
-            return paginate(topics, list_query, TOPIC_ORDERS, lambda row: row.name)
+            return paginate(topics, list_query, TOPIC_SORT_KEYS, lambda row: row.name)
 
-        return PageRenderers(lambda: render("topics.html", broker=summary, page=result_page()), result_page)
+        return PageRenderers(lambda: render("topics.html", broker=broker_summary, page=result_page()), result_page)
 
-    async def _read_groups(self, list_query: ListQuery) -> PageRenderers:
-        resources = await read_resource_summary(self._components)
-        summary = read_broker_summary(self._components)
+    async def _read_group_list_page(self, list_query: ListQuery) -> PageRenderers:
+        inventory = await read_inventory(self._components)
+        broker_summary = read_broker_summary(self._components)
 
         def result_page() -> ResultPage[GroupRow]:
-            return paginate(resources.groups, list_query, GROUP_ORDERS, lambda row: row.group_id)
+            return paginate(inventory.groups, list_query, GROUP_SORT_KEYS, lambda row: row.group_id)
 
         return PageRenderers(
-            lambda: render("groups.html", broker=summary, page=result_page(), error=resources.groups_error), result_page
+            lambda: render("groups.html", broker=broker_summary, page=result_page(), error=inventory.groups_error),
+            result_page,
         )
 
-    async def _read_topic(self, name: str, list_query: ListQuery) -> PageRenderers:
-        partitions = await read_topic(self._components, name)
+    async def _read_topic_page(self, name: str, list_query: ListQuery) -> PageRenderers:
+        partitions = await read_topic_partitions(self._components, name)
         if partitions is None:
             raise HttpError("404 Not Found", "topic not found")
         detail = TopicDetail(broker=read_broker_summary(self._components), name=name, partitions=partitions)
 
         def result_page() -> ResultPage[PartitionRow]:
-            return paginate(detail.partitions, list_query, NATURAL_ORDER, lambda row: str(row.partition))
+            return paginate(detail.partitions, list_query, KEEP_ORDER, lambda row: str(row.partition))
 
         return PageRenderers(lambda: render("topic.html", page=result_page(), **detail._asdict()), lambda: detail)
 
-    async def _read_group(self, group_id: str, list_query: ListQuery) -> PageRenderers:
+    async def _read_group_page(self, group_id: str, list_query: ListQuery) -> PageRenderers:
         try:
             detail = await read_group(self._components, group_id)
         except CoordinatorError as error:
@@ -160,7 +165,7 @@ class StatusPages:
             raise HttpError("404 Not Found", "group not found")
 
         def result_page() -> ResultPage[OffsetRow]:
-            return paginate(detail.offsets, list_query, NATURAL_ORDER, lambda row: row.topic)
+            return paginate(detail.offsets, list_query, KEEP_ORDER, lambda row: row.topic)
 
         return PageRenderers(lambda: render("group.html", page=result_page(), **detail._asdict()), lambda: detail)
 

@@ -12,10 +12,10 @@ from odradek.broker.monitoring.status.pagination import ROWS_PER_PAGE, top_group
 
 def truncate_overview(overview: Overview) -> Overview:
     """Limit the overview to one page of topics and groups. `/topics` and `/groups` list the rest."""
-    resources = overview.inventory
+    inventory = overview.inventory
     return overview._replace(
-        inventory=resources._replace(
-            topics=top_topics(resources.topics, ROWS_PER_PAGE), groups=top_groups(resources.groups, ROWS_PER_PAGE)
+        inventory=inventory._replace(
+            topics=top_topics(inventory.topics, ROWS_PER_PAGE), groups=top_groups(inventory.groups, ROWS_PER_PAGE)
         )
     )
 

@@ -6,7 +6,7 @@ Errors are reported as a single line on standard error.
 
 Exit status:
     0: Success.
-    1: The command failed, or `verify` found faults. Also usage errors in tools that replace Kafka's scripts.
+    1: The command failed, or `verify` found corruption, or a tool that replaces a Kafka script had a usage error.
     2: Unknown command; usage error in `serve`, `config` or `verify`; or `verify` could not run.
     130: Interrupted by Ctrl-C.
     141: Broken pipe on standard output.

@@ -10,7 +10,7 @@ from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.client.cluster import BrokerNode
 from odradek.broker.tools.client.errors import BrokerConnectionError
-from odradek.protocol.api_keys import CONTROLLER_ONLY, VERSIONS, ApiKey
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, VERSIONS, ApiKey
 
 ApiVersionRanges = dict[int, tuple[int, int]]
 
@@ -23,7 +23,7 @@ def run(arguments: Sequence[str]) -> int:
     results = []
     status = 0
     with open_client(options) as client:
-        for _, broker in sorted(client.metadata([]).brokers.items()):
+        for _, broker in sorted(client.fetch_metadata([]).brokers.items()):
             try:
                 api_versions = client.connection(broker.id).api_versions
             except BrokerConnectionError as failure:
@@ -55,7 +55,7 @@ def _api_name(key: int) -> str:
 
 
 def _as_text(broker: BrokerNode, api_versions: ApiVersionRanges) -> Iterator[str]:
-    keys = sorted({*api_versions, *(int(key) for key in ApiKey if key not in CONTROLLER_ONLY)})
+    keys = sorted({*api_versions, *(int(key) for key in ApiKey if key not in CONTROLLER_ONLY_APIS)})
     yield f"{_format_node(broker)} -> ("
     for key in keys:
         comma = "" if key == keys[-1] else ","
@@ -68,8 +68,12 @@ def _format_version_range(key: int, api_versions: ApiVersionRanges) -> str:
         return "UNSUPPORTED"
     min_version, max_version = api_versions[key]
     versions = f"{min_version}" if min_version == max_version else f"{min_version} to {max_version}"
-    usable = _latest_usable_version(key, min_version, max_version)
-    return f"{versions} [usable: {usable}]" if usable is not None else f"{versions} [unusable: node too new]"
+    usable_version = _latest_usable_version(key, min_version, max_version)
+    return (
+        f"{versions} [usable: {usable_version}]"
+        if usable_version is not None
+        else f"{versions} [unusable: node too new]"
+    )
 
 
 def _latest_usable_version(key: int, min_version: int, max_version: int) -> int | None:

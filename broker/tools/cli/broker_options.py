@@ -13,9 +13,9 @@ from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigResolver
 
 
-def load_broker_config(name: str, description: str, arguments: Sequence[str]) -> ConfigResolver:
+def load_broker_config(command_name: str, description: str, arguments: Sequence[str]) -> ConfigResolver:
     """Parse the arguments, load the config from file, environment and overrides, and print warnings."""
-    parser = CommandParser(name, description, usage_error_status=EXIT_SERVER_USAGE)
+    parser = CommandParser(command_name, description, usage_error_status=EXIT_SERVER_USAGE)
     parser.add_argument("properties", nargs="?", metavar="server.properties", help="broker properties file")
     parser.add_argument(
         "--override",

@@ -22,7 +22,7 @@ from odradek.broker.tools.client.errors import ClientError
 from odradek.config.errors import InvalidConfig
 from odradek.config.sources import read_properties
 
-DEFAULT_BOOTSTRAP = "127.0.0.1:9092"
+DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
 
 
 def add_connection_options(
@@ -39,9 +39,9 @@ def add_connection_options(
         "--bootstrap-server",
         *bootstrap_aliases,
         dest="bootstrap_server",
-        default=DEFAULT_BOOTSTRAP,
+        default=DEFAULT_BOOTSTRAP_SERVER,
         metavar="HOST:PORT",
-        help=f"comma-separated list of brokers to connect to (default: {DEFAULT_BOOTSTRAP})",
+        help=f"comma-separated list of brokers to connect to (default: {DEFAULT_BOOTSTRAP_SERVER})",
     )
     parser.add_argument(
         "--command-config",

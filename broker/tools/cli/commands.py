@@ -24,7 +24,7 @@ class Command(NamedTuple):
         return f"odradek.broker.tools.cli.{self.name.replace('-', '_')}"
 
 
-SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
+HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
     (
         "Server commands",
         (
@@ -63,14 +63,14 @@ SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
 )
 """Commands grouped and ordered as in the help output."""
 
-COMMANDS = {command.name: command for _, commands in SECTIONS for command in commands}
+COMMANDS = {command.name: command for _, commands in HELP_SECTIONS for command in commands}
 
 
 def format_help() -> str:
     """Return the top-level help text."""
     width = max(map(len, COMMANDS))
     lines = ["usage: odradek <command> [options]", "", "A Kafka-compatible broker and its command-line tools."]
-    for title, commands in SECTIONS:
+    for title, commands in HELP_SECTIONS:
         lines += ["", f"{title}:"]
         for command in commands:
             script = f" ({command.script})" if command.script else ""

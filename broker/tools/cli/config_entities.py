@@ -14,6 +14,6 @@ class ConfigEntity(NamedTuple):
     name: str | None
 
     @property
-    def singular(self) -> str:
+    def singular_type(self) -> str:
         """The singular form of the type, as printed by kafka-configs.sh."""
         return self.type.removesuffix("s")

@@ -32,13 +32,13 @@ from odradek.protocol.messages.alter_user_scram_credentials import (
 from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
 from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
 
-SCRAM_MECHANISMS = {"SCRAM-SHA-256": 1, "SCRAM-SHA-512": 2}
+SCRAM_MECHANISM_IDS = {"SCRAM-SHA-256": 1, "SCRAM-SHA-512": 2}
 SCRAM_HASH_NAMES = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 MIN_ITERATIONS = 4096
 SALT_BYTES = 32
 CREDENTIAL_PATTERN = re.compile(r"(?:iterations=(-?[0-9]*),)?password=(.*)")
 
-ENTITY_TYPES = {USERS: "user", CLIENTS: "client-id", IPS: "ip"}
+PROTOCOL_ENTITY_TYPES = {USERS: "user", CLIENTS: "client-id", IPS: "ip"}
 ENTITY_LABELS = {"user": "user-principal", "client-id": "client-id", "ip": "ip"}
 CLIENT_QUOTA_KEYS = ("producer_byte_rate", "consumer_byte_rate", "request_percentage", "controller_mutation_rate")
 IP_QUOTA_KEYS = ("connection_creation_rate",)
@@ -50,21 +50,26 @@ def describe_credentials(client: ClusterClient, user: str | None) -> list[tuple[
     users = None if user is None else [UserName(name=user)]
     response = client.request_with_retries(DescribeUserScramCredentialsRequest(users=users))
     raise_for_error(response.error_code, response.error_message)
-    names = {number: name for name, number in SCRAM_MECHANISMS.items()}
+    mechanism_names = {mechanism_id: name for name, mechanism_id in SCRAM_MECHANISM_IDS.items()}
     credentials = []
     for row in response.results:
         if row.error_code != ErrorCode.RESOURCE_NOT_FOUND:
             raise_for_error(row.error_code, row.error_message)
-            infos = {names.get(info.mechanism, str(info.mechanism)): info.iterations for info in row.credential_infos}
-            credentials.append((row.user, infos))
+            iterations_by_mechanism = {
+                mechanism_names.get(info.mechanism, str(info.mechanism)): info.iterations
+                for info in row.credential_infos
+            }
+            credentials.append((row.user, iterations_by_mechanism))
     return sorted(credentials)
 
 
-def alter_credentials(client: ClusterClient, user: str, added: dict[str, str], deleted: list[str]) -> None:
+def alter_credentials(
+    client: ClusterClient, user: str, configs_to_set: dict[str, str], keys_to_delete: list[str]
+) -> None:
     """Upsert and delete a user's SCRAM credentials. Blocks while hashing passwords."""
     request = AlterUserScramCredentialsRequest(
-        deletions=[ScramCredentialDeletion(name=user, mechanism=SCRAM_MECHANISMS[name]) for name in deleted],
-        upsertions=[_build_upsertion(user, name, text) for name, text in added.items()],
+        deletions=[ScramCredentialDeletion(name=user, mechanism=SCRAM_MECHANISM_IDS[name]) for name in keys_to_delete],
+        upsertions=[_build_upsertion(user, name, text) for name, text in configs_to_set.items()],
     )
     response = client.request_with_retries(
         request,
@@ -85,9 +90,13 @@ def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUps
             f"Iterations {iterations} is less than the minimum {MIN_ITERATIONS} required for {mechanism}"
         )
     salt = os.urandom(SALT_BYTES)
-    salted = pbkdf2_hmac(SCRAM_HASH_NAMES[mechanism], match[2].encode(), salt, iterations)
+    salted_password = pbkdf2_hmac(SCRAM_HASH_NAMES[mechanism], match[2].encode(), salt, iterations)
     return ScramCredentialUpsertion(
-        name=user, mechanism=SCRAM_MECHANISMS[mechanism], iterations=iterations, salt=salt, salted_password=salted
+        name=user,
+        mechanism=SCRAM_MECHANISM_IDS[mechanism],
+        iterations=iterations,
+        salt=salt,
+        salted_password=salted_password,
     )
 
 
@@ -99,7 +108,14 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
         credentials = describe_credentials(client, entities[0].name)
     if options.json:
         quotas = [{"entity": names, "quotas": values} for names, values in entries]
-        print_json({"quotas": quotas, "credentials": [{"user": user, **infos} for user, infos in credentials]})
+        print_json(
+            {
+                "quotas": quotas,
+                "credentials": [
+                    {"user": user, **iterations_by_mechanism} for user, iterations_by_mechanism in credentials
+                ],
+            }
+        )
         return
     for names, values in entries:
         entity_label = ", ".join(
@@ -113,32 +129,34 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
             f"Quota configs for {entity_label} are "
             f"{', '.join(f'{key}={format_java_double(values[key])}' for key in values)}"
         )
-    for user, infos in credentials:
-        formatted = ", ".join(f"{mechanism}=iterations={count}" for mechanism, count in infos.items())
+    for user, iterations_by_mechanism in credentials:
+        formatted = ", ".join(f"{mechanism}=iterations={count}" for mechanism, count in iterations_by_mechanism.items())
         print(f"SCRAM credential configs for user-principal '{user}' are {formatted}")
 
 
-def alter(client: ClusterClient, entities: list[ConfigEntity], added: dict[str, str], deleted: list[str]) -> None:
+def alter(
+    client: ClusterClient, entities: list[ConfigEntity], configs_to_set: dict[str, str], keys_to_delete: list[str]
+) -> None:
     """Atomically set and delete either quotas or a user's SCRAM credentials."""
-    is_scram = any(key in SCRAM_MECHANISMS for key in (*added, *deleted))
-    _check_keys(entities, added, "added")
-    _check_keys(entities, deleted, "deleted")
-    if is_scram and any(key not in SCRAM_MECHANISMS for key in (*added, *deleted)):
+    is_scram = any(key in SCRAM_MECHANISM_IDS for key in (*configs_to_set, *keys_to_delete))
+    _check_keys(entities, configs_to_set, "added")
+    _check_keys(entities, keys_to_delete, "deleted")
+    if is_scram and any(key not in SCRAM_MECHANISM_IDS for key in (*configs_to_set, *keys_to_delete)):
         raise CommandError("Quotas and SCRAM credentials cannot be altered in the same command")
     if is_scram:
-        alter_credentials(client, entities[0].name or "", added, deleted)
+        alter_credentials(client, entities[0].name or "", configs_to_set, keys_to_delete)
         return
     current_quotas = _describe_quotas(client, entities)
-    unknown = [key for key in deleted if not any(key in values for _, values in current_quotas)]
-    if unknown:
-        raise CommandError(f"Invalid config(s): {','.join(unknown)}")
+    unknown_keys = [key for key in keys_to_delete if not any(key in values for _, values in current_quotas)]
+    if unknown_keys:
+        raise CommandError(f"Invalid config(s): {','.join(unknown_keys)}")
     entry = RequestEntryData(
         entity=[
-            RequestEntityData(entity_type=ENTITY_TYPES[entity.type], entity_name=entity.name or None)
+            RequestEntityData(entity_type=PROTOCOL_ENTITY_TYPES[entity.type], entity_name=entity.name or None)
             for entity in entities
         ],
-        ops=[OpData(key=key, value=_parse_quota_value(key, value)) for key, value in added.items()]
-        + [OpData(key=key, remove=True) for key in deleted],
+        ops=[OpData(key=key, value=_parse_quota_value(key, value)) for key, value in configs_to_set.items()]
+        + [OpData(key=key, remove=True) for key in keys_to_delete],
     )
     response = client.request_with_retries(
         AlterClientQuotasRequest(entries=[entry]),
@@ -153,33 +171,39 @@ def _check_keys(entities: list[ConfigEntity], keys: Any, operation: str) -> None
     """Reject config keys that are not valid for the entity types."""
     types = {entity.type for entity in entities}
     if types == {IPS}:
-        unknown = [key for key in keys if key not in IP_QUOTA_KEYS]
-        allowed, entity_type = "connection quota configs", IPS
+        unknown_keys = [key for key in keys if key not in IP_QUOTA_KEYS]
+        allowed_description, entity_type = "connection quota configs", IPS
     elif types == {USERS}:
-        unknown = [key for key in keys if key not in CLIENT_QUOTA_KEYS and key not in SCRAM_MECHANISMS]
-        allowed, entity_type = "quota and SCRAM credential configs", USERS
-        if entities[0].name == DEFAULT_ENTITY_NAME and any(key in SCRAM_MECHANISMS for key in keys):
+        unknown_keys = [key for key in keys if key not in CLIENT_QUOTA_KEYS and key not in SCRAM_MECHANISM_IDS]
+        allowed_description, entity_type = "quota and SCRAM credential configs", USERS
+        if entities[0].name == DEFAULT_ENTITY_NAME and any(key in SCRAM_MECHANISM_IDS for key in keys):
             raise CommandError("--entity-default and --user-defaults cannot be used with SCRAM credentials")
     else:
-        unknown = [key for key in keys if key not in CLIENT_QUOTA_KEYS]
-        allowed, entity_type = "quota configs", CLIENTS
-    if unknown:
+        unknown_keys = [key for key in keys if key not in CLIENT_QUOTA_KEYS]
+        allowed_description, entity_type = "quota configs", CLIENTS
+    if unknown_keys:
         raise CommandError(
-            f"Only {allowed} can be {operation} for '{entity_type}'. Unexpected config names: {','.join(unknown)}"
+            f"Only {allowed_description} can be {operation} for '{entity_type}'. Unexpected config names: "
+            f"{','.join(unknown_keys)}"
         )
 
 
 def _describe_quotas(
     client: ClusterClient, entities: list[ConfigEntity]
 ) -> list[tuple[dict[str, str | None], dict[str, float]]]:
-    """Return sorted (name by entity type, value by quota key) pairs for entities that have quotas."""
+    """Return a sorted list with a (names, quotas) pair for each matching entity that has quotas.
+
+    An example is `({"user": "alice"}, {"producer_byte_rate": 1024.0})`. The default entity has the name None.
+    """
     components = []
     for entity in entities:
-        match = (
+        match_type = (
             MATCH_ANY if entity.name is None else MATCH_DEFAULT if entity.name == DEFAULT_ENTITY_NAME else MATCH_EXACT
         )
         components.append(
-            ComponentData(entity_type=ENTITY_TYPES[entity.type], match_type=match, match=entity.name or None)
+            ComponentData(
+                entity_type=PROTOCOL_ENTITY_TYPES[entity.type], match_type=match_type, match=entity.name or None
+            )
         )
     response = client.request_with_retries(DescribeClientQuotasRequest(components=components, strict=True))
     raise_for_error(response.error_code, response.error_message)

@@ -31,7 +31,7 @@ from odradek.protocol.messages.incremental_alter_configs import (
 from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 
-SET, DELETE = 0, 1
+OP_SET, OP_DELETE = 0, 1
 CONFIG_SOURCE_NAMES = (
     "UNKNOWN",
     "DYNAMIC_TOPIC_CONFIG",
@@ -51,11 +51,11 @@ class ResourceKind(NamedTuple):
 
     Attributes:
         resource_type: The ConfigResource type id.
-        source: The ConfigSource id of values set on the entity itself, or None to list values from every source.
+        override_source: The ConfigSource id of values set on the entity itself. None matches every source.
     """
 
     resource_type: int
-    source: int | None
+    override_source: int | None
 
 
 RESOURCE_KINDS = {
@@ -65,7 +65,7 @@ RESOURCE_KINDS = {
     CLIENT_METRICS: ResourceKind(16, 7),
     GROUPS: ResourceKind(32, 8),
 }
-DEFAULT_BROKER_SOURCE = 3
+DYNAMIC_DEFAULT_BROKER_SOURCE = 3
 
 
 def describe(client: ClusterClient, entities: list[ConfigEntity], options: Namespace) -> None:
@@ -77,7 +77,7 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
     for name in names:
         if name not in existing_names and name != DEFAULT_ENTITY_NAME:
             if not options.json:
-                print(f"The {entity.singular} '{name}' doesn't exist and doesn't have dynamic config.")
+                print(f"The {entity.singular_type} '{name}' doesn't exist and doesn't have dynamic config.")
             continue
         config_entries = _describe_configs(client, ConfigEntity(entity.type, name), options.all)
         if options.json:
@@ -88,17 +88,21 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
         print_json({"entities": results})
 
 
-def alter(client: ClusterClient, entities: list[ConfigEntity], added: dict[str, str], deleted: list[str]) -> None:
+def alter(
+    client: ClusterClient, entities: list[ConfigEntity], configs_to_set: dict[str, str], keys_to_delete: list[str]
+) -> None:
     """Atomically set and delete configs of one entity."""
     [entity] = entities
     assert entity.name is not None, "validated during option parsing"
     if entity.type == LOGGERS:
         existing_names = {row.name for row in _describe_configs(client, entity, include_all=True)}
-        unknown = [name for name in (*deleted, *added) if name not in existing_names]
-        if unknown:
-            raise CommandError(f"Invalid broker logger(s): {','.join(unknown)}")
-    changes = [AlterableConfig(name=name, config_operation=SET, value=value) for name, value in added.items()]
-    changes += [AlterableConfig(name=name, config_operation=DELETE, value=None) for name in deleted]
+        unknown_loggers = [name for name in (*keys_to_delete, *configs_to_set) if name not in existing_names]
+        if unknown_loggers:
+            raise CommandError(f"Invalid broker logger(s): {','.join(unknown_loggers)}")
+    changes = [
+        AlterableConfig(name=name, config_operation=OP_SET, value=value) for name, value in configs_to_set.items()
+    ]
+    changes += [AlterableConfig(name=name, config_operation=OP_DELETE, value=None) for name in keys_to_delete]
     resource = AlterConfigsResource(
         resource_type=RESOURCE_KINDS[entity.type].resource_type, resource_name=entity.name, configs=changes
     )
@@ -134,17 +138,21 @@ def _describe_configs(client: ClusterClient, entity: ConfigEntity, include_all: 
     )
     result: DescribeConfigsResult = single_result(response.results)
     raise_for_error(result.error_code, result.error_message)
-    source = DEFAULT_BROKER_SOURCE if entity.type == BROKERS and entity.name == DEFAULT_ENTITY_NAME else kind.source
+    source = (
+        DYNAMIC_DEFAULT_BROKER_SOURCE
+        if entity.type == BROKERS and entity.name == DEFAULT_ENTITY_NAME
+        else kind.override_source
+    )
     config_entries = [row for row in result.configs if include_all or source is None or row.config_source == source]
     return sorted(config_entries, key=lambda row: row.name)
 
 
 def _list_entities(client: ClusterClient, type_: str) -> list[str]:
-    """Return the names of all entities of a type, with the broker default last."""
+    """Return the sorted names of all entities of a type. For brokers and loggers, append the default entity."""
     if type_ == TOPICS:
-        return sorted(client.metadata().topics)
+        return sorted(client.fetch_metadata().topics)
     if type_ in (BROKERS, LOGGERS):
-        return [*map(str, sorted(client.metadata([]).brokers)), DEFAULT_ENTITY_NAME]
+        return [*map(str, sorted(client.fetch_metadata([]).brokers)), DEFAULT_ENTITY_NAME]
     names = _list_config_resources(client, RESOURCE_KINDS[type_].resource_type)
     if type_ == GROUPS:
         response = client.request_with_retries(ListGroupsRequest())
@@ -167,7 +175,7 @@ def _print_configs(entity: ConfigEntity, config_entries: list[Any], include_all:
     if entity.name == DEFAULT_ENTITY_NAME:
         print(f"Default configs for {entity.type} in the cluster are:")
     else:
-        print(f"{'All' if include_all else 'Dynamic'} configs for {entity.singular} {entity.name} are:")
+        print(f"{'All' if include_all else 'Dynamic'} configs for {entity.singular_type} {entity.name} are:")
     for row in config_entries:
         synonyms = ", ".join(
             f"{_source_name(synonym.source)}:{synonym.name}={_format_value(synonym.value)}" for synonym in row.synonyms

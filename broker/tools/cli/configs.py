@@ -1,7 +1,7 @@
 """`odradek configs`: describe and alter configs and quotas, like kafka-configs.sh.
 
-A command selects a named entity, the default entity or all entities of one type. Only users and clients can be
-combined.
+A command selects a named entity, the default entity or all entities of one type. The only entity types that one command
+can select together are `users` and `clients`.
 
 Intentional differences from Kafka: errors are a single line on standard error, values may contain `=` without brackets,
 and entities are sorted by name.
@@ -29,7 +29,7 @@ from odradek.broker.tools.cli.config_entities import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
-from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_one_action, option_dest
+from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, option_dest, require_one_action
 
 VALID_ENTITY_TYPES = (TOPICS, CLIENTS, USERS, BROKERS, IPS, CLIENT_METRICS, GROUPS, LOGGERS)
 
@@ -43,42 +43,47 @@ ENTITY_FLAGS = {
     "client-metrics": CLIENT_METRICS,
     "group": GROUPS,
 }
-DEFAULT_FLAGS = {"client-defaults": CLIENTS, "user-defaults": USERS, "broker-defaults": BROKERS, "ip-defaults": IPS}
-TYPES_WITH_DEFAULT = (CLIENTS, USERS, BROKERS, IPS)
-QUOTA_TYPES = (CLIENTS, USERS, IPS)
+DEFAULT_ENTITY_FLAGS = {
+    "client-defaults": CLIENTS,
+    "user-defaults": USERS,
+    "broker-defaults": BROKERS,
+    "ip-defaults": IPS,
+}
+TYPES_WITH_DEFAULT_ENTITY = (CLIENTS, USERS, BROKERS, IPS)
+QUOTA_ENTITY_TYPES = (CLIENTS, USERS, IPS)
 
-OUTSIDE_BRACKETS = r"(?=[^\]]*(?:\[|$))"
+OUTSIDE_BRACKETS_LOOKAHEAD = r"(?=[^\]]*(?:\[|$))"
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
     parser = _build_parser()
     options = parser.parse_args(arguments)
-    action = check_one_action(parser, options, "describe", "alter")
+    action = require_one_action(parser, options, "describe", "alter")
     check_allowed_options(
         parser, options, action, dict.fromkeys(("add-config", "add-config-file", "delete-config"), ("alter",))
     )
     entities = _parse_entities(options)
-    module = (
+    module_name = (
         "odradek.broker.tools.cli.config_quotas"
-        if entities[0].type in QUOTA_TYPES
+        if entities[0].type in QUOTA_ENTITY_TYPES
         else "odradek.broker.tools.cli.config_resources"
     )
     if action == "describe":
         _check_describe(options, entities)
         with open_client(options) as client:
-            fast_import(module).describe(client, entities, options)
+            fast_import(module_name).describe(client, entities, options)
         return 0
-    added, deleted = _parse_changes(options, entities)
+    configs_to_set, keys_to_delete = _parse_changes(options, entities)
     with open_client(options) as client:
-        fast_import(module).alter(client, entities, added, deleted)
+        fast_import(module_name).alter(client, entities, configs_to_set, keys_to_delete)
     first = entities[0]
     if options.json:
         fast_import("odradek.broker.tools.cli.output").print_json(
             {"entities": [[entity.type, entity.name] for entity in entities]}
         )
     elif first.name:
-        print(f"Completed updating config for {first.singular} {first.name}.")
+        print(f"Completed updating config for {first.singular_type} {first.name}.")
     else:
         print(f"Completed updating default config for {first.type} in the cluster.")
     return 0
@@ -115,7 +120,7 @@ def _build_parser() -> CommandParser:
     )
     for flag, type_ in ENTITY_FLAGS.items():
         add(f"--{flag}", metavar="NAME", help=f"same as --entity-type {type_} --entity-name NAME")
-    for flag, type_ in DEFAULT_FLAGS.items():
+    for flag, type_ in DEFAULT_ENTITY_FLAGS.items():
         add(f"--{flag}", action="store_true", help=f"same as --entity-type {type_} --entity-default")
     add(
         "--add-config",
@@ -139,7 +144,9 @@ def _parse_entities(options: Namespace) -> list[ConfigEntity]:
     flag_entities = [(type_, getattr(options, option_dest(flag))) for flag, type_ in ENTITY_FLAGS.items()]
     flag_entities = [(type_, name) for type_, name in flag_entities if name is not None]
     flag_entities += [
-        (type_, DEFAULT_ENTITY_NAME) for flag, type_ in DEFAULT_FLAGS.items() if getattr(options, option_dest(flag))
+        (type_, DEFAULT_ENTITY_NAME)
+        for flag, type_ in DEFAULT_ENTITY_FLAGS.items()
+        if getattr(options, option_dest(flag))
     ]
     types = [*options.entity_type, *(type_ for type_, _ in flag_entities)]
     names: list[str | None] = [*options.entity_names, *(name for _, name in flag_entities)]
@@ -170,7 +177,7 @@ def _check_types(types: list[str]) -> None:
 
 def _check_describe(options: Namespace, entities: list[ConfigEntity]) -> None:
     first = entities[0]
-    if first.name == DEFAULT_ENTITY_NAME and first.type not in TYPES_WITH_DEFAULT:
+    if first.name == DEFAULT_ENTITY_NAME and first.type not in TYPES_WITH_DEFAULT_ENTITY:
         _fail(f"--entity-default must not be specified with --describe of {first.type}")
     if first.type == LOGGERS and first.name is None:
         _fail(f"An entity name must be specified with --describe of {first.type}")
@@ -182,7 +189,7 @@ def _check_describe(options: Namespace, entities: list[ConfigEntity]) -> None:
 def _parse_changes(options: Namespace, entities: list[ConfigEntity]) -> tuple[dict[str, str], list[str]]:
     """Return the configs to set and the keys to delete."""
     for entity in entities:
-        if not entity.name and entity.type not in TYPES_WITH_DEFAULT:
+        if not entity.name and entity.type not in TYPES_WITH_DEFAULT_ENTITY:
             _fail(f"An entity name must be specified with --alter of {entity.type}")
     if all(entity.name is None for entity in entities):
         _fail("An entity-name or default entity must be specified with --alter of users, clients, brokers or ips")
@@ -190,10 +197,10 @@ def _parse_changes(options: Namespace, entities: list[ConfigEntity]) -> tuple[di
         _fail("An entity name must be specified for every entity type")
     if options.add_config is not None and options.add_config_file is not None:
         _fail("Only one of --add-config or --add-config-file must be specified")
-    deleted = [key.strip() for keys in options.delete_config for key in keys.split(",") if key.strip()]
-    if options.add_config is None and options.add_config_file is None and not deleted:
+    keys_to_delete = [key.strip() for keys in options.delete_config for key in keys.split(",") if key.strip()]
+    if options.add_config is None and options.add_config_file is None and not keys_to_delete:
         _fail("At least one of --add-config, --add-config-file, or --delete-config must be specified with --alter")
-    return read_property_file(options.add_config_file) | parse_configs(options.add_config or ""), deleted
+    return read_property_file(options.add_config_file) | parse_configs(options.add_config or ""), keys_to_delete
 
 
 def parse_configs(text: str) -> dict[str, str]:
@@ -203,7 +210,7 @@ def parse_configs(text: str) -> dict[str, str]:
         CommandError: An entry is not of the form key=value.
     """
     configs = {}
-    for part in filter(None, re.split(f",{OUTSIDE_BRACKETS}", text)):
+    for part in filter(None, re.split(f",{OUTSIDE_BRACKETS_LOOKAHEAD}", text)):
         key, equals, value = part.partition("=")
         if not equals or not key.strip():
             _fail(

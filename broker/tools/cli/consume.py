@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
-from odradek.broker.tools.cli.output import write_all
+from odradek.broker.tools.cli.output import write_stdout_bytes
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.cluster import TopicPartition
 from odradek.broker.tools.client.config import ClientConfig
@@ -45,7 +45,7 @@ Deserializer = Callable[[bytes], bytes]
 
 NO_TIMESTAMP = -1
 NOT_PRESENT = b"NOT_PRESENT"
-"""Printed for an unknown leader epoch, and for the delivery count outside share groups."""
+"""Printed for an unknown leader epoch. Also printed for the delivery count, which only share groups have."""
 TIMESTAMP_TYPE_NAMES = {TimestampType.CREATE_TIME: "CreateTime", TimestampType.LOG_APPEND_TIME: "LogAppendTime"}
 PRINTABLE_FIELDS = ("timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value")
 FORMATTER_DEFAULTS = {"key.separator": "\t", "line.separator": "\n", "headers.separator": ",", "null.literal": "null"}
@@ -66,14 +66,14 @@ class DeserializationError(Exception):
 def _numeric_deserializer(struct_format: str) -> Deserializer:
     codec = struct.Struct(struct_format)
 
-    def read(data: bytes) -> bytes:
+    def deserialize(data: bytes) -> bytes:
         try:
             (number,) = codec.unpack(data)
         except struct.error:
             raise DeserializationError(f"Size of data received is not {codec.size}") from None
         return str(number).encode()
 
-    return read
+    return deserialize
 
 
 def _identity(data: bytes) -> bytes:
@@ -105,7 +105,10 @@ BUILTIN_DESERIALIZERS: Mapping[str, Deserializer] = {
     "UUIDDeserializer": _deserialize_uuid,
     "BooleanDeserializer": _deserialize_boolean,
 }
-"""Kafka's deserializers by simple class name. Unlike in Java, byte arrays print their contents."""
+"""Kafka's deserializers by simple class name.
+
+ByteArrayDeserializer prints the bytes themselves, whereas Kafka's tool prints a Java reference like `[B@1b6d3586`.
+"""
 
 
 class DefaultMessageFormatter:
@@ -122,12 +125,12 @@ class DefaultMessageFormatter:
 
         print_flags = {name: properties.get(f"print.{name}") for name in PRINTABLE_FIELDS}
         self._field_formatters = [
-            getattr(self, f"_{name}")
+            getattr(self, f"_format_{name}")
             for name in PRINTABLE_FIELDS
             if (name == "value" if print_flags[name] is None else str(print_flags[name]).strip().lower() == "true")
         ]
         literals = {name: properties.get(name, text).encode() for name, text in FORMATTER_DEFAULTS.items()}
-        self._separator, self._line_separator = literals["key.separator"], literals["line.separator"]
+        self._field_separator, self._line_separator = literals["key.separator"], literals["line.separator"]
         self._header_separator, self._null_literal = literals["headers.separator"], literals["null.literal"]
         self._deserializers = {
             name: get_deserializer(properties[name]) for name in DESERIALIZER_PROPERTIES if name in properties
@@ -136,30 +139,31 @@ class DefaultMessageFormatter:
     def __call__(self, message: ConsumerRecord) -> bytes:
         """Return the output line for a record, or raise DeserializationError."""
         return (
-            self._separator.join(column(message) for column in self._field_formatters) + self._line_separator
+            self._field_separator.join(format_field(message) for format_field in self._field_formatters)
+            + self._line_separator
             if self._field_formatters
             else b""
         )
 
-    def _timestamp(self, message: ConsumerRecord) -> bytes:
+    def _format_timestamp(self, message: ConsumerRecord) -> bytes:
         if message.record.timestamp == NO_TIMESTAMP:
             return b"NO_TIMESTAMP"
         return f"{TIMESTAMP_TYPE_NAMES[message.timestamp_type]}:{message.record.timestamp}".encode()
 
-    def _partition(self, message: ConsumerRecord) -> bytes:
+    def _format_partition(self, message: ConsumerRecord) -> bytes:
         return b"Partition:%d" % message.partition.partition
 
-    def _offset(self, message: ConsumerRecord) -> bytes:
+    def _format_offset(self, message: ConsumerRecord) -> bytes:
         return b"Offset:%d" % message.record.offset
 
-    def _delivery(self, message: ConsumerRecord) -> bytes:
+    def _format_delivery(self, message: ConsumerRecord) -> bytes:
         return b"Delivery:" + NOT_PRESENT
 
-    def _epoch(self, message: ConsumerRecord) -> bytes:
+    def _format_epoch(self, message: ConsumerRecord) -> bytes:
         epoch = message.leader_epoch
         return b"Epoch:" + (NOT_PRESENT if epoch < 0 else b"%d" % epoch)
 
-    def _headers(self, message: ConsumerRecord) -> bytes:
+    def _format_headers(self, message: ConsumerRecord) -> bytes:
         headers = message.record.headers
         if not headers:
             return b"NO_HEADERS"
@@ -167,16 +171,16 @@ class DefaultMessageFormatter:
             name.encode() + b":" + self._deserialize("headers.deserializer", value) for name, value in headers
         )
 
-    def _key(self, message: ConsumerRecord) -> bytes:
+    def _format_key(self, message: ConsumerRecord) -> bytes:
         return self._deserialize("key.deserializer", message.record.key)
 
-    def _value(self, message: ConsumerRecord) -> bytes:
+    def _format_value(self, message: ConsumerRecord) -> bytes:
         return self._deserialize("value.deserializer", message.record.value)
 
-    def _deserialize(self, deserializer: str, data: bytes | None) -> bytes:
+    def _deserialize(self, deserializer_property: str, data: bytes | None) -> bytes:
         if data is None:
             return self._null_literal
-        return self._deserializers.get(deserializer, _identity)(data)
+        return self._deserializers.get(deserializer_property, _identity)(data)
 
 
 def format_json(message: ConsumerRecord) -> bytes:
@@ -201,11 +205,13 @@ def format_no_op(message: ConsumerRecord) -> bytes:
     return b""
 
 
-def get_deserializer(name: str) -> Deserializer:
+def get_deserializer(class_name: str) -> Deserializer:
     """Look up a deserializer by Java class name, raising CommandError if it is unknown."""
-    deserializer = BUILTIN_DESERIALIZERS.get(name.rpartition(".")[2])
+    deserializer = BUILTIN_DESERIALIZERS.get(class_name.rpartition(".")[2])
     if deserializer is None:
-        raise CommandError(f"Unknown deserializer {name[:120]}: expected one of {', '.join(BUILTIN_DESERIALIZERS)}")
+        raise CommandError(
+            f"Unknown deserializer {class_name[:120]}: expected one of {', '.join(BUILTIN_DESERIALIZERS)}"
+        )
     return deserializer
 
 
@@ -221,7 +227,7 @@ def _bytes_to_json(data: bytes | None) -> Any:
 class ConsoleConsumerConfig(NamedTuple):
     """Consumer configuration resolved from options and properties."""
 
-    group: str | None
+    group_id: str | None
     start_position: StartPosition
     isolation_level: int
     auto_commit: bool
@@ -291,10 +297,10 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
         **read_property_file(options.command_config),
         **parse_key_values("--command-property", options.command_property),
     }
-    group = _resolve_group_id(parser, options, properties)
-    _validate_options(parser, options, group)
+    group_id = _resolve_group_id(parser, options, properties)
+    _validate_options(parser, options, group_id)
     config = ConsoleConsumerConfig(
-        group,
+        group_id,
         _resolve_start_position(parser, options, properties),
         _resolve_isolation_level(options, properties),
         properties.get("enable.auto.commit", "true").strip().lower() == "true",
@@ -304,7 +310,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
     return options, config
 
 
-def _validate_options(parser: CommandParser, options: Namespace, group: str | None) -> None:
+def _validate_options(parser: CommandParser, options: Namespace, group_id: str | None) -> None:
     if (options.topic is None) == (options.include is None):
         parser.error("Exactly one of the following arguments is required: --topic, --include")
     if options.partition is None and options.offset is not None:
@@ -313,15 +319,15 @@ def _validate_options(parser: CommandParser, options: Namespace, group: str | No
         parser.error("The topic is required when partition is specified")
     if options.from_beginning and options.offset is not None:
         parser.error("Options from-beginning and offset cannot be specified together")
-    if options.partition is not None and group is not None:
+    if options.partition is not None and group_id is not None:
         parser.error("Options group and partition cannot be specified together")
 
 
 def _resolve_group_id(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> str | None:
-    groups = {name for name in (options.group, properties.get("group.id")) if name is not None}
-    if len(groups) > 1:
-        parser.error(f"The group ids provided in different places do not match: {', '.join(sorted(groups))}")
-    return groups.pop() if groups else None
+    group_ids = {name for name in (options.group, properties.get("group.id")) if name is not None}
+    if len(group_ids) > 1:
+        parser.error(f"The group ids provided in different places do not match: {', '.join(sorted(group_ids))}")
+    return group_ids.pop() if group_ids else None
 
 
 def _resolve_start_position(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> StartPosition:
@@ -358,10 +364,10 @@ def _resolve_isolation_level(options: Namespace, properties: Mapping[str, str]) 
 def _create_formatter(options: Namespace) -> Callable[[ConsumerRecord], bytes]:
     if options.json:
         return format_json
-    formatter = options.formatter.rpartition(".")[2]
-    if formatter == NO_OP_FORMATTER:
+    formatter_class = options.formatter.rpartition(".")[2]
+    if formatter_class == NO_OP_FORMATTER:
         return format_no_op
-    if formatter != DEFAULT_FORMATTER:
+    if formatter_class != DEFAULT_FORMATTER:
         raise CommandError(
             f"Unknown formatter {options.formatter[:120]}: expected {DEFAULT_FORMATTER} or {NO_OP_FORMATTER};"
             " use `odradek dump-log` to inspect internal topics"
@@ -371,9 +377,9 @@ def _create_formatter(options: Namespace) -> Callable[[ConsumerRecord], bytes]:
         **parse_key_values("--formatter-property", options.formatter_property),
     }
     for name in ("key", "value"):
-        deserializer = getattr(options, f"{name}_deserializer")
-        if deserializer is not None:
-            properties[f"{name}.deserializer"] = deserializer
+        deserializer_class = getattr(options, f"{name}_deserializer")
+        if deserializer_class is not None:
+            properties[f"{name}.deserializer"] = deserializer_class
     return DefaultMessageFormatter(properties)
 
 
@@ -388,15 +394,15 @@ def run(arguments: Sequence[str]) -> int:
         try:
             _consume(_create_consumer(client, options, config), options, config, counter, shutdown)
         finally:
-            print(f"Processed a total of {counter.written} messages", file=sys.stderr)
+            print(f"Processed a total of {counter.processed_count} messages", file=sys.stderr)
         return shutdown.exit_status
 
 
 class ShutdownSignalHandler:
     """Context manager that handles SIGINT and SIGTERM.
 
-    The first signal only sets `exit_status`. The consume loop checks it between polls, so that exactly the records that
-    were printed are committed. A second signal exits immediately.
+    The first signal only sets `exit_status`, which the consume loop checks between polls. The loop therefore finishes
+    printing before it stops, and the committed offsets match the output. A second signal exits immediately.
     """
 
     def __init__(self) -> None:
@@ -420,10 +426,10 @@ class ShutdownSignalHandler:
 
 
 class MessageCounter:
-    """Mutable count of the records written."""
+    """Counts the records that were printed, or skipped because of --skip-message-on-error."""
 
     def __init__(self) -> None:
-        self.written = 0
+        self.processed_count = 0
 
 
 def _consume(
@@ -436,10 +442,12 @@ def _consume(
     idle_since_s = time.monotonic()
     timeout_s = None if options.timeout_ms is None else options.timeout_ms / 1000
     try:
-        while not shutdown.exit_status and (options.max_messages is None or counter.written < options.max_messages):
+        while not shutdown.exit_status and (
+            options.max_messages is None or counter.processed_count < options.max_messages
+        ):
             records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
             if records:
-                remaining = None if options.max_messages is None else options.max_messages - counter.written
+                remaining = None if options.max_messages is None else options.max_messages - counter.processed_count
                 _write_records(records[:remaining], config.formatter, options.skip_message_on_error, consumer, counter)
                 idle_since_s = time.monotonic()
             elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
@@ -469,10 +477,10 @@ def _write_records(
                 break
             print(f"odradek: {reason}", file=sys.stderr)
         processed.append(message)
-    write_all(lines)
+    write_stdout_bytes(lines)
     for message in processed:
         consumer.mark_processed(message)
-    counter.written += len(processed)
+    counter.processed_count += len(processed)
     if failure is not None:
         raise failure
 
@@ -483,14 +491,14 @@ def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleC
         "auto_commit": config.auto_commit,
         "on_disconnect": lambda failure: print(f"odradek: {failure.message}; retrying", file=sys.stderr),
     }
-    subscription: PartitionSource
+    partition_source: PartitionSource
     if options.partition is not None:
-        subscription = ManualAssignment(TopicPartition(options.topic, options.partition))
+        partition_source = ManualAssignment(TopicPartition(options.topic, options.partition))
     else:
-        subscription = TopicSubscription(client, options.topic, _compile_topic_filter(options.include))
-    if config.group is not None:
-        kwargs["membership"] = MembershipManager(client, config.group, topic=options.topic, regex=options.include)
-    return SimpleConsumer(client, subscription, config.start_position, **kwargs)
+        partition_source = TopicSubscription(client, options.topic, _compile_topic_filter(options.include))
+    if config.group_id is not None:
+        kwargs["membership"] = MembershipManager(client, config.group_id, topic=options.topic, regex=options.include)
+    return SimpleConsumer(client, partition_source, config.start_position, **kwargs)
 
 
 def _compile_topic_filter(expression: str | None) -> Callable[[str], bool]:

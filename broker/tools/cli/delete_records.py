@@ -53,7 +53,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> DeletionResults:
-    def build(leader_partitions: list[TopicPartition]) -> DeleteRecordsRequest:
+    def build_request(leader_partitions: list[TopicPartition]) -> DeleteRecordsRequest:
         topics: dict[str, DeleteRecordsTopic] = {}
         for partition in leader_partitions:
             topic = topics.setdefault(partition.topic, DeleteRecordsTopic(name=partition.topic))
@@ -61,7 +61,7 @@ def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> Deleti
             topic.partitions.append(row)
         return DeleteRecordsRequest(topics=list(topics.values()), timeout_ms=TIMEOUT_MS)
 
-    return client.request_from_leaders(offsets, build, _partition_results)
+    return client.request_from_leaders(offsets, build_request, _partition_results)
 
 
 def _partition_results(response: DeleteRecordsResponse) -> Iterator[PartitionResult[int]]:

@@ -30,15 +30,15 @@ DESCRIPTION = (
     "Print the contents of files in a log directory: .log, .index, .timeindex, .txnindex, .snapshot, .checkpoint, "
     "offset and leader epoch checkpoints, meta.properties, partition.metadata and quorum-state."
 )
-STRING_DECODER = "org.apache.kafka.tools.api.StringDecoder"
-_STRING_DECODERS = (STRING_DECODER, "kafka.serializer.StringDecoder")
+STRING_DECODER_CLASS = "org.apache.kafka.tools.api.StringDecoder"
+_SUPPORTED_DECODER_CLASSES = (STRING_DECODER_CLASS, "kafka.serializer.StringDecoder")
 _MAX_INT32 = (1 << 31) - 1
 _INTERNAL_TOPIC_DECODERS: tuple[tuple[str, RecordDecoder], ...] = (
     ("offsets_decoder", offsets_decoder),
     ("transaction_log_decoder", transaction_log_decoder),
     ("cluster_metadata_decoder", cluster_metadata_decoder),
 )
-_UNSUPPORTED_DECODERS = ("remote_log_metadata_decoder", "share_group_state_decoder")
+_UNSUPPORTED_DECODER_OPTIONS = ("remote_log_metadata_decoder", "share_group_state_decoder")
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -87,20 +87,20 @@ def _build_parser() -> CommandParser:
     parser.add_argument("--cluster-metadata-decoder", action="store_true", help="decode __cluster_metadata records")
     for name in ("--key-decoder-class", "--value-decoder-class"):
         parser.add_argument(
-            name, nargs="?", const=STRING_DECODER, help=f"decoder class; only {STRING_DECODER} is supported"
+            name, nargs="?", const=STRING_DECODER_CLASS, help=f"decoder class; only {STRING_DECODER_CLASS} is supported"
         )
-    for name in _UNSUPPORTED_DECODERS:
+    for name in _UNSUPPORTED_DECODER_OPTIONS:
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true", help=SUPPRESS)
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     return parser
 
 
 def _select_decoder(options: Namespace) -> RecordDecoder | None:
-    for name in _UNSUPPORTED_DECODERS:
+    for name in _UNSUPPORTED_DECODER_OPTIONS:
         if getattr(options, name):
             raise CommandError(f"--{name.replace('_', '-')} is not supported: Odradek does not write these records")
     for name in (options.key_decoder_class, options.value_decoder_class):
-        if name is not None and name not in _STRING_DECODERS:
+        if name is not None and name not in _SUPPORTED_DECODER_CLASSES:
             raise CommandError(
                 f"unsupported decoder {name}: Java classes cannot be loaded; use --json for Base64 output"
             )
@@ -122,4 +122,4 @@ def _total_size_bytes(paths: Sequence[str]) -> int:
 
 
 def _ignore_progress(count: int) -> None:
-    """Discard progress updates; output on a terminal already indicates progress."""
+    """Discard a progress update. No progress bar is needed when the dump itself is printed to a terminal."""

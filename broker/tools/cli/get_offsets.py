@@ -40,7 +40,7 @@ def run(arguments: Sequence[str]) -> int:
     timestamp = _parse_timestamp(options.time)
     partition_filter = _build_partition_filter(options)
     with open_client(options) as client:
-        cluster = client.metadata()
+        cluster = client.fetch_metadata()
         partitions = [
             partition
             for name, topic in cluster.topics.items()
@@ -50,7 +50,7 @@ def run(arguments: Sequence[str]) -> int:
         ]
         if not partitions:
             raise CommandError("Could not match any topic-partitions with the specified filters")
-        offsets = _fetch_offsets(client, partitions, timestamp)
+        offsets = _look_up_offsets(client, partitions, timestamp)
     rows = sorted(offsets.items(), key=lambda row: str(row[0]))
     if options.json:
         keys = ("topic", "partition", "offset")
@@ -102,23 +102,24 @@ def _build_partition_filter(options: Namespace) -> PartitionFilter:
             raise CommandError("--topic-partitions cannot be used with --topic or --partitions")
         rules = [_parse_rule(text) for text in options.topic_partitions.split(",")]
         return lambda partition: any(rule(partition) for rule in rules)
-    topics = TopicFilter(options.topic)
+    topic_filter = TopicFilter(options.topic)
     partition_ids = _parse_partition_ids(options.partitions)
     return lambda partition: (
-        topics.matches(partition.topic) and (not partition_ids or partition.partition in partition_ids)
+        topic_filter.matches(partition.topic) and (not partition_ids or partition.partition in partition_ids)
     )
 
 
 def _parse_rule(text: str) -> PartitionFilter:
+    """Parse one element of --topic-partitions, such as `t1`, `t1:0` or `t1:1-3` (partitions 1 and 2)."""
     match = RULE_PATTERN.fullmatch(text)
     if match is None:
         raise CommandError(f"Invalid rule specification: {text}")
-    topics = TopicFilter(match[1] or None)
+    topic_filter = TopicFilter(match[1] or None)
     if match[2]:
         partition_id = int(match[2])
-        return lambda partition: partition.partition == partition_id and topics.matches(partition.topic)
+        return lambda partition: partition.partition == partition_id and topic_filter.matches(partition.topic)
     first, end = int(match[3] or 0), int(match[4] or 1 << 31)
-    return lambda partition: first <= partition.partition < end and topics.matches(partition.topic)
+    return lambda partition: first <= partition.partition < end and topic_filter.matches(partition.topic)
 
 
 def _parse_partition_ids(text: str | None) -> set[int]:
@@ -133,7 +134,7 @@ def _parse_partition_ids(text: str | None) -> set[int]:
 # --- offset lookup
 
 
-def _fetch_offsets(
+def _look_up_offsets(
     client: ClusterClient, partitions: list[TopicPartition], timestamp: int
 ) -> dict[TopicPartition, int]:
     offsets = {}

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser, check_one_action, has_option
+from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.cluster import TopicPartition
@@ -154,15 +154,16 @@ def parse_options(arguments: Sequence[str]) -> Namespace:
     """Parse and validate the arguments, raising CommandError if they are invalid."""
     parser = build_parser()
     options = parser.parse_args(arguments)
-    options.action = check_one_action(parser, options, *ACTIONS)
+    options.action = require_one_action(parser, options, *ACTIONS)
     _check_scope(parser, options)
     _check_output_options(parser, options)
     if options.action == "reset-offsets":
-        _check_reset(parser, options)
+        _select_reset_scenario(parser, options)
     return options
 
 
 def _check_scope(parser: CommandParser, options: Namespace) -> None:
+    """Check that --group, --all-groups and --topic are valid for the action."""
     action = options.action
     has_groups = bool(options.group) or options.all_groups
     if options.group and options.all_groups:
@@ -197,7 +198,8 @@ def _check_output_options(parser: CommandParser, options: Namespace) -> None:
             parser.error(f"{_option_name(name)} requires {' or '.join(map(_option_name, actions))}")
 
 
-def _check_reset(parser: CommandParser, options: Namespace) -> None:
+def _select_reset_scenario(parser: CommandParser, options: Namespace) -> None:
+    """Validate the --reset-offsets options and store the chosen scenario in `options.scenario`."""
     if options.dry_run and options.execute:
         parser.error("--reset-offsets only accepts one of --execute and --dry-run")
     scenarios = [name for name in RESET_SCENARIOS if has_option(options, name)]
@@ -248,7 +250,7 @@ class OffsetResetPlanner:
         self._now_ms = now_ms
         self._file_plans = read_reset_plans(options.from_file, options.group) if options.from_file is not None else {}
 
-    def plan(self, group: str) -> PartitionOffsets:
+    def plan(self, group_id: str) -> PartitionOffsets:
         """Return a group's new offsets without committing them.
 
         Raises:
@@ -256,54 +258,54 @@ class OffsetResetPlanner:
             CommandError: The reset options are invalid for this group.
         """
         if self._options.scenario == "from_file":
-            if group not in self._file_plans:
-                raise CommandError(f"{self._options.from_file} has no offsets for the group {group!r}")
-            return self._clamp_to_log_range(self._file_plans[group])
-        partitions = self._partitions_to_reset(group)
-        new_offsets: PartitionOffsets = getattr(self, f"_{self._options.scenario}")(group, partitions)
+            if group_id not in self._file_plans:
+                raise CommandError(f"{self._options.from_file} has no offsets for the group {group_id!r}")
+            return self._clamp_to_log_range(self._file_plans[group_id])
+        partitions = self._partitions_to_reset(group_id)
+        new_offsets: PartitionOffsets = getattr(self, f"_{self._options.scenario}")(group_id, partitions)
         return dict(sorted(new_offsets.items()))
 
-    def _partitions_to_reset(self, group: str) -> list[TopicPartition]:
+    def _partitions_to_reset(self, group_id: str) -> list[TopicPartition]:
         if self._options.all_topics:
-            return list(fetch_committed_offsets(self._client, group))
+            return list(fetch_committed_offsets(self._client, group_id))
         return resolve_partitions(self._client, self._options.topic)
 
-    # --- reset scenarios, looked up by option name
+    # --- reset scenarios: `plan` calls the method named after the option, e.g. `_to_earliest` for --to-earliest
 
-    def _to_earliest(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+    def _to_earliest(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
         return require_offsets(start_offsets(self._client, partitions))
 
-    def _to_latest(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+    def _to_latest(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
         return require_offsets(end_offsets(self._client, partitions))
 
-    def _to_offset(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+    def _to_offset(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
         return self._clamp_to_log_range(dict.fromkeys(partitions, self._options.to_offset))
 
-    def _shift_by(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
-        current = fetch_committed_offsets(self._client, group)
+    def _shift_by(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+        committed = fetch_committed_offsets(self._client, group_id)
         for partition in partitions:
-            if partition not in current:
+            if partition not in committed:
                 raise CommandError(
                     f"Cannot shift offset for partition {partition} since there is no current committed offset"
                 )
-        return self._clamp_to_log_range({tp: current[tp].offset + self._options.shift_by for tp in partitions})
+        return self._clamp_to_log_range({tp: committed[tp].offset + self._options.shift_by for tp in partitions})
 
-    def _to_current(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
-        current = fetch_committed_offsets(self._client, group)
-        latest_offsets = require_offsets(end_offsets(self._client, [tp for tp in partitions if tp not in current]))
-        return {tp: current[tp].offset if tp in current else latest_offsets[tp] for tp in partitions}
+    def _to_current(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+        committed = fetch_committed_offsets(self._client, group_id)
+        latest_offsets = require_offsets(end_offsets(self._client, [tp for tp in partitions if tp not in committed]))
+        return {tp: committed[tp].offset if tp in committed else latest_offsets[tp] for tp in partitions}
 
-    def _to_datetime(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+    def _to_datetime(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
         return self._offsets_for_timestamp(parse_datetime_ms(self._options.to_datetime), partitions)
 
-    def _by_duration(self, group: str, partitions: list[TopicPartition]) -> PartitionOffsets:
+    def _by_duration(self, group_id: str, partitions: list[TopicPartition]) -> PartitionOffsets:
         return self._offsets_for_timestamp(self._now_ms() - parse_duration_ms(self._options.by_duration), partitions)
 
-    def _offsets_for_timestamp(self, timestamp: int, partitions: list[TopicPartition]) -> PartitionOffsets:
+    def _offsets_for_timestamp(self, timestamp_ms: int, partitions: list[TopicPartition]) -> PartitionOffsets:
         """Return the first offsets at or after a timestamp, falling back to the log end offset."""
-        if timestamp < 0:
+        if timestamp_ms < 0:
             raise CommandError("Invalid time: must not be before 1970")
-        offsets = require_offsets(list_offsets(self._client, dict.fromkeys(partitions, timestamp)))
+        offsets = require_offsets(list_offsets(self._client, dict.fromkeys(partitions, timestamp_ms)))
         unmatched = [partition for partition, offset in offsets.items() if offset == NO_OFFSET]
         if not self._options.json:
             for topic, index in unmatched:
@@ -346,11 +348,13 @@ def resolve_partitions(client: ClusterClient, arguments: Iterable[str]) -> list[
 
 def fetch_topic_partitions(client: ClusterClient, topic: str) -> list[TopicPartition]:
     """Return a topic's partitions, raising UnknownPartitionError if the topic does not exist."""
-    cluster = client.metadata([topic])
+    cluster = client.fetch_metadata([topic])
     partitions = cluster.partitions_for_topic(topic)
     if not partitions:
-        row = cluster.topics.get(topic)
-        raise UnknownPartitionError(row.error_code if row is not None else 3, f"Topic {topic} does not exist.")
+        topic_metadata = cluster.topics.get(topic)
+        raise UnknownPartitionError(
+            topic_metadata.error_code if topic_metadata is not None else 3, f"Topic {topic} does not exist."
+        )
     return partitions
 
 
@@ -372,16 +376,19 @@ def require_offsets(results: OffsetResults) -> PartitionOffsets:
     return offsets
 
 
-def read_reset_plans(path: str, groups: list[str]) -> ResetPlans:
-    """Parse a CSV file of `[group,]topic,partition,offset` lines. The group may be omitted with a single --group."""
+def read_reset_plans(path: str, group_ids: list[str]) -> ResetPlans:
+    """Parse a CSV file of `[group,]topic,partition,offset` lines.
+
+    A line may omit the group if `group_ids`, the values of --group, has exactly one element.
+    """
     plans: ResetPlans = {}
     try:
         with open(path, newline="", encoding="utf-8") as file:
             for row in filter(None, csv.reader(file, skipinitialspace=True)):
-                if len(row) == 3 and len(groups) == 1:
-                    row = [groups[0], *row]
-                group, topic, partition, offset = row
-                plans.setdefault(group, {})[TopicPartition(topic, int(partition))] = int(offset)
+                if len(row) == 3 and len(group_ids) == 1:
+                    row = [group_ids[0], *row]
+                group_id, topic, partition, offset = row
+                plans.setdefault(group_id, {})[TopicPartition(topic, int(partition))] = int(offset)
     except (OSError, ValueError) as error:
         reason = (
             error.strerror if isinstance(error, OSError) else "expected [group,]topic,partition,offset on each line"
@@ -395,28 +402,32 @@ class PartitionAssignmentState(NamedTuple):
 
     partition: TopicPartition
     leader_epoch: int | None
-    offset: int | None
-    end_offset: int | None
+    committed_offset: int | None
+    log_end_offset: int | None
     member: MemberDescription | None
 
     @property
     def lag(self) -> int | None:
         """Log end offset minus committed offset, or None if either is unknown."""
-        return None if self.offset is None or self.end_offset is None else self.end_offset - self.offset
+        return (
+            None
+            if self.committed_offset is None or self.log_end_offset is None
+            else self.log_end_offset - self.committed_offset
+        )
 
 
 class Column(NamedTuple):
-    """A column header and minimum width. The last column uses width 0 to disable padding."""
+    """A column's header and minimum width. If `min_width` is 0, the cells are not padded."""
 
     header: str
-    width: int = 0
+    min_width: int = 0
 
 
 def format_table(columns: Sequence[Column], rows: Iterable[Sequence[object]]) -> list[str]:
     """Return the lines of a table, with each column as wide as its longest cell."""
     cells = [[MISSING_COLUMN_VALUE if cell is None else str(cell) for cell in row] for row in rows]
     widths = [
-        max(column.width, *(len(row[index]) for row in cells), 0) if column.width else 0
+        max(column.min_width, *(len(row[index]) for row in cells), 0) if column.min_width else 0
         for index, column in enumerate(columns)
     ]
     headers = [column.header for column in columns]
@@ -432,7 +443,7 @@ def format_list_table(groups: Iterable[ConsumerGroupListing], *, with_type: bool
     return format_table(columns, ([row.group_id] + [row.type] * with_type + [row.state] * with_state for row in rows))
 
 
-def format_offsets_table(group: str, rows: Iterable[PartitionAssignmentState], *, verbose: bool) -> list[str]:
+def format_offsets_table(group_id: str, rows: Iterable[PartitionAssignmentState], *, verbose: bool) -> list[str]:
     """Format the `--describe --offsets` table."""
     columns = [Column("GROUP", 15), Column("TOPIC", 15), Column("PARTITION", 10)]
     columns += [Column("LEADER-EPOCH", 15)] * verbose
@@ -443,26 +454,28 @@ def format_offsets_table(group: str, rows: Iterable[PartitionAssignmentState], *
         topic, index = row.partition
         member = row.member
         owner_cells = (None, None, None) if member is None else (member.member_id, member.host, member.client_id)
-        epoch = [row.leader_epoch] * verbose
-        cells.append([group, topic, index, *epoch, row.offset, row.end_offset, row.lag, *owner_cells])
+        epoch_cells = [row.leader_epoch] * verbose
+        cells.append(
+            [group_id, topic, index, *epoch_cells, row.committed_offset, row.log_end_offset, row.lag, *owner_cells]
+        )
     return ["", *format_table(columns, cells)]
 
 
 def format_members_table(group: ConsumerGroupDescription, *, verbose: bool) -> list[str]:
     """Format the `--describe --members` table."""
     members = group.members
-    with_instance = any(member.instance_id for member in members)
-    is_migrating = {False, True} <= {member.is_upgraded for member in members}
+    has_static_members = any(member.instance_id for member in members)
+    has_mixed_protocols = {False, True} <= {member.is_upgraded for member in members}
     columns = [Column("GROUP", 15), Column("CONSUMER-ID", 15)]
-    columns += [Column("GROUP-INSTANCE-ID", 17)] * with_instance
+    columns += [Column("GROUP-INSTANCE-ID", 17)] * has_static_members
     columns += [Column("HOST", 15), Column("CLIENT-ID", 15), Column("#PARTITIONS", 15)]
     if verbose:
         columns += [Column("CURRENT-EPOCH", 15), Column("CURRENT-ASSIGNMENT", 20)]
         columns += [Column("TARGET-EPOCH", 15), Column("TARGET-ASSIGNMENT", 20)]
-        columns += [Column("UPGRADED")] * is_migrating
+        columns += [Column("UPGRADED")] * has_mixed_protocols
     cells = []
     for member in members:
-        row: list[Any] = [group.group_id, member.member_id, *[member.instance_id] * with_instance]
+        row: list[Any] = [group.group_id, member.member_id, *[member.instance_id] * has_static_members]
         row += [member.host, member.client_id, len(member.partitions)]
         if verbose:
             row += [
@@ -471,7 +484,7 @@ def format_members_table(group: ConsumerGroupDescription, *, verbose: bool) -> l
                 member.target_epoch,
                 format_assignment(member.target_assignment),
             ]
-            row += [str(member.is_upgraded).lower()] * is_migrating
+            row += [str(member.is_upgraded).lower()] * has_mixed_protocols
         cells.append(row)
     # Without --verbose, Kafka's tool prints a trailing space on each line.
     return ["", *(line if verbose else f"{line} " for line in format_table(columns, cells))]
@@ -508,12 +521,12 @@ def format_assignment(partitions: Iterable[TopicPartition]) -> str | None:
     return ";".join(f"{topic}:{','.join(indexes)}" for topic, indexes in by_topic.items()) or None
 
 
-def state_warning(group: str, state: str) -> str | None:
+def state_warning(group_id: str, state: str) -> str | None:
     """Return the warning for an empty or rebalancing group, otherwise None."""
     if state == EMPTY_STATE:
-        return f"Consumer group '{group}' has no active members."
+        return f"Consumer group '{group_id}' has no active members."
     if state in REBALANCING_STATES:
-        return f"Warning: Consumer group '{group}' is rebalancing."
+        return f"Warning: Consumer group '{group_id}' is rebalancing."
     return None
 
 
@@ -541,8 +554,8 @@ def _list(client: ClusterClient, options: Namespace) -> int:
     elif options.state is None and options.type is None:
         print_lines(group.group_id for group in groups)
     else:
-        has_type, has_state = options.type is not None, options.state is not None
-        print_lines(format_list_table(groups, with_type=has_type, with_state=has_state))
+        show_type, show_state = options.type is not None, options.state is not None
+        print_lines(format_list_table(groups, with_type=show_type, with_state=show_state))
     return 0
 
 
@@ -562,9 +575,9 @@ def _parse_choices(label: str, text: str | None, valid_names: Sequence[str]) -> 
 def _describe(client: ClusterClient, options: Namespace) -> int:
     show = _show_members if options.members else _show_state if options.state is not None else _show_offsets
     status = 0
-    for name in _selected_group_ids(client, options):
+    for group_id in _selected_group_ids(client, options):
         try:
-            group = describe_group(client, name)
+            group = describe_group(client, group_id)
         except ResponseError as error:
             print(f"odradek: {error.message}", file=sys.stderr)
             status = 1
@@ -646,8 +659,8 @@ def _offset_to_json(row: PartitionAssignmentState) -> dict[str, Any]:
     return {
         "topic": topic,
         "partition": index,
-        "currentOffset": row.offset,
-        "logEndOffset": row.end_offset,
+        "currentOffset": row.committed_offset,
+        "logEndOffset": row.log_end_offset,
         "lag": row.lag,
         "leaderEpoch": row.leader_epoch,
         "consumerId": row.member.member_id if row.member is not None else None,
@@ -673,32 +686,33 @@ def _member_to_json(member: MemberDescription) -> dict[str, Any]:
 # --- reset
 
 
-def _reset(client: ClusterClient, options: Namespace) -> int:
+def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     if not options.dry_run and not options.execute:
         print(MISSING_EXECUTE_WARNING, file=sys.stderr)
     planner = OffsetResetPlanner(client, options)
     plans: dict[str, PartitionOffsets] = {}
     status = 0
-    for name in _selected_group_ids(client, options):
-        state = _fetch_group_state(client, name)
+    for group_id in _selected_group_ids(client, options):
+        state = _fetch_group_state(client, group_id)
         if state not in INACTIVE_STATES:
             reason = (
-                f"Assignments can only be reset if the group '{name}' is inactive, but the current state is {state}."
+                f"Assignments can only be reset if the group '{group_id}' is inactive, but the current state is "
+                f"{state}."
             )
             print(f"\nError: {reason}", file=sys.stderr if options.json or options.export else sys.stdout)
             status = 1
             continue
-        plans[name] = planner.plan(name)
-        if options.execute and plans[name]:
-            commit_offsets(client, name, plans[name])
+        plans[group_id] = planner.plan(group_id)
+        if options.execute and plans[group_id]:
+            commit_offsets(client, group_id, plans[group_id])
     _show_resets(plans, options)
     return status
 
 
-def _fetch_group_state(client: ClusterClient, name: str) -> str:
+def _fetch_group_state(client: ClusterClient, group_id: str) -> str:
     """Return a group's state. An unknown group counts as Dead, so its offsets can be set."""
     try:
-        return describe_group(client, name).state
+        return describe_group(client, group_id).state
     except ResponseError as error:
         if error.code != ErrorCode.GROUP_ID_NOT_FOUND:
             raise
@@ -711,9 +725,10 @@ def _show_resets(plans: dict[str, PartitionOffsets], options: Namespace) -> None
         for group, (topic, index), offset in rows:
             print_json({"group": group, "topic": topic, "partition": index, "newOffset": offset})
     elif options.export:
-        has_group = len(options.group) != 1
+        include_group_column = len(options.group) != 1
         print_lines(
-            f"{group + ',' if has_group else ''}{topic},{index},{offset}" for group, (topic, index), offset in rows
+            f"{group + ',' if include_group_column else ''}{topic},{index},{offset}"
+            for group, (topic, index), offset in rows
         )
         print_lines([""])
     else:
@@ -723,26 +738,29 @@ def _show_resets(plans: dict[str, PartitionOffsets], options: Namespace) -> None
 # --- delete
 
 
-def _delete(client: ClusterClient, options: Namespace) -> int:
-    failed: dict[str, str] = {}
-    names = _selected_group_ids(client, options)
-    for name in names:
+def _delete_groups(client: ClusterClient, options: Namespace) -> int:
+    errors_by_group: dict[str, str] = {}
+    group_ids = _selected_group_ids(client, options)
+    for group_id in group_ids:
         try:
-            delete_group(client, name)
+            delete_group(client, group_id)
         except ResponseError as error:
-            failed[name] = error.message
-    deleted = [name for name in names if name not in failed]
+            errors_by_group[group_id] = error.message
+    deleted = [group_id for group_id in group_ids if group_id not in errors_by_group]
     if options.json:
-        for name in names:
-            print_json({"group": name, "error": failed.get(name)})
-    elif not failed:
+        for group_id in group_ids:
+            print_json({"group": group_id, "error": errors_by_group.get(group_id)})
+    elif not errors_by_group:
         print_lines([f"Deletion of requested consumer groups ({_join_quoted(deleted)}) was successful."])
     else:
         print_lines(["", "Error: Deletion of some consumer groups failed:"])
-        print_lines(f"* Group '{name}' could not be deleted due to: {reason}" for name, reason in failed.items())
+        print_lines(
+            f"* Group '{group_id}' could not be deleted due to: {reason}"
+            for group_id, reason in errors_by_group.items()
+        )
         if deleted:
             print_lines(["", f"These consumer groups were deleted successfully: {_join_quoted(deleted)}"])
-    return 1 if failed else 0
+    return 1 if errors_by_group else 0
 
 
 def _join_quoted(names: Sequence[str]) -> str:
@@ -750,24 +768,24 @@ def _join_quoted(names: Sequence[str]) -> str:
 
 
 def _delete_offsets(client: ClusterClient, options: Namespace) -> int:
-    (group,) = options.group
+    (group_id,) = options.group
     partitions = resolve_partitions(client, options.topic)
-    results = delete_offsets(client, group, partitions)
-    failed = any(results.values())
+    error_codes = delete_offsets(client, group_id, partitions)
+    has_errors = any(error_codes.values())
     if options.json:
-        for (topic, index), code in sorted(results.items()):
+        for (topic, index), code in sorted(error_codes.items()):
             print_json({"topic": topic, "partition": index, "error": format_error_code(code) if code else None})
-        return 1 if failed else 0
-    if failed:
+        return 1 if has_errors else 0
+    if has_errors:
         print_lines(["", "Error: Encountered some partition-level error, see the follow-up details."])
     else:
-        print_lines([f"Request succeeded for deleting offsets from group {group}."])
+        print_lines([f"Request succeeded for deleting offsets from group {group_id}."])
     rows = [
         (topic, index, f"Error: {format_error_code(code)}" if code else "Successful")
-        for (topic, index), code in sorted(results.items())
+        for (topic, index), code in sorted(error_codes.items())
     ]
     print_lines(format_deleted_offsets_table(rows))
-    return 1 if failed else 0
+    return 1 if has_errors else 0
 
 
 # --- regex validation
@@ -786,7 +804,7 @@ def _validate_regex(expression: str) -> int:
 _ACTION_HANDLERS = {
     "list": _list,
     "describe": _describe,
-    "delete": _delete,
-    "reset-offsets": _reset,
+    "delete": _delete_groups,
+    "reset-offsets": _reset_offsets,
     "delete-offsets": _delete_offsets,
 }

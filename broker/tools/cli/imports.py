@@ -1,6 +1,7 @@
 """Speeds up the import of command modules, because imports dominate the run time of short commands.
 
-This changes process-wide state, so it must not be used in applications that embed the broker.
+`fast_import` modifies `sys.modules` and the garbage collection thresholds. Both affect the whole process, so it must
+not be used in applications that embed the broker.
 """
 
 from __future__ import annotations
@@ -14,14 +15,15 @@ from typing import Any
 from odradek.broker.runtime.gc_tuning import IMPORT_GC_THRESHOLDS
 
 CONSTRUCT_DEBUG_MODULE = "construct.debug"
-"""A module of the `construct` library that is replaced with an empty stub.
+"""A module of the `construct` library that `fast_import` replaces with an empty stub.
 
-The library always imports it, and it loads pdb, which would take 10% of the run time of `odradek topics --list`.
+`construct` always imports this module, which imports pdb. That would take 10% of the run time of `odradek topics
+--list`.
 """
 
 
 def fast_import(name: str) -> Any:
-    """Import a module with temporarily raised garbage collection thresholds."""
+    """Import a module, with `construct.debug` stubbed out and less frequent garbage collection."""
     if "construct" not in sys.modules:
         sys.modules[CONSTRUCT_DEBUG_MODULE] = ModuleType(CONSTRUCT_DEBUG_MODULE)
     previous_thresholds = gc.get_threshold()

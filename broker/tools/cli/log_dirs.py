@@ -8,7 +8,7 @@ from typing import Any
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required
-from odradek.broker.tools.cli.output import format_ids, print_json
+from odradek.broker.tools.cli.output import format_broker_ids, print_json
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.errors import raise_for_error
 from odradek.protocol.errors import ErrorCode
@@ -32,35 +32,37 @@ def run(arguments: Sequence[str]) -> int:
     check_required(parser, options, "describe")
     topics = set(filter(None, options.topic_list.split(",")))
     with open_client(options) as client:
-        brokers = _select_brokers(client, options.broker_list)
+        broker_ids = _select_brokers(client, options.broker_list)
         # --json suppresses the status lines.
         if not options.json:
             print("Querying brokers for log directories information")
-        rows = [{"broker": broker, "logDirs": _describe_log_dirs(client, broker, topics)} for broker in brokers]
+        rows = [
+            {"broker": broker_id, "logDirs": _describe_log_dirs(client, broker_id, topics)} for broker_id in broker_ids
+        ]
     if not options.json:
-        print(f"Received log directory information from brokers {format_ids(brokers)}")
+        print(f"Received log directory information from brokers {format_broker_ids(broker_ids)}")
     print_json({"brokers": rows, "version": 1})
     return 0
 
 
 def _select_brokers(client: ClusterClient, text: str) -> list[int]:
     """Parse `--broker-list`, rejecting unknown brokers. An empty list selects all brokers."""
-    existing = sorted(client.metadata([]).brokers)
+    existing = sorted(client.fetch_metadata([]).brokers)
     try:
         requested = sorted({int(broker_id) for broker_id in text.split(",") if broker_id})
     except ValueError as error:
         raise CommandError(f"--broker-list expects broker ids, but received: {text}") from error
-    missing = [broker for broker in requested if broker not in existing]
+    missing = [broker_id for broker_id in requested if broker_id not in existing]
     if missing:
         raise CommandError(
-            f"The given brokers do not exist from --broker-list: {format_ids(missing)}. "
-            f"Current existent brokers: {format_ids(existing)}"
+            f"The given brokers do not exist from --broker-list: {format_broker_ids(missing)}. "
+            f"Current existent brokers: {format_broker_ids(existing)}"
         )
     return requested or existing
 
 
-def _describe_log_dirs(client: ClusterClient, broker: int, topics: set[str]) -> list[dict[str, Any]]:
-    response = client.request_with_retries(DescribeLogDirsRequest(topics=None), broker=broker)
+def _describe_log_dirs(client: ClusterClient, broker_id: int, topics: set[str]) -> list[dict[str, Any]]:
+    response = client.request_with_retries(DescribeLogDirsRequest(topics=None), broker=broker_id)
     raise_for_error(response.error_code)
     return [_log_dir_to_json(result, topics) for result in sorted(response.results, key=lambda result: result.log_dir)]
 

@@ -1,6 +1,6 @@
 """Argument parsing and validation with one-line usage errors.
 
-Option names match Kafka's tools and likewise cannot be abbreviated: `--delay` does not mean `--delay-ms`.
+Option names match those of Kafka's tools. They cannot be abbreviated: `--delay` does not mean `--delay-ms`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ EXIT_SERVER_USAGE = 2
 """Exit status of `serve` and `config` for a usage error. It differs from 1, which means that startup failed."""
 
 MAX_DIGITS = 100
-"""Longer numbers are truncated because int() rejects very long input. They remain larger than any valid value."""
+"""Number of leading digits that `parse_non_negative_int` parses, because int() rejects very long input.
+
+A number with this many significant digits is still larger than any valid value.
+"""
 
 
 class _FixedWidthHelpFormatter(argparse.HelpFormatter):
@@ -73,7 +76,7 @@ def parse_key_values(option: str, entries: Sequence[str]) -> dict[str, str]:
     return pairs
 
 
-def check_one_action(parser: CommandParser, options: argparse.Namespace, *actions: str) -> str:
+def require_one_action(parser: CommandParser, options: argparse.Namespace, *actions: str) -> str:
     """Require exactly one of the actions and return it."""
     selected = [action for action in actions if has_option(options, action)]
     if len(selected) != 1:
@@ -85,7 +88,10 @@ def check_one_action(parser: CommandParser, options: argparse.Namespace, *action
 def check_allowed_options(
     parser: CommandParser, options: argparse.Namespace, action: str, allowed_actions: dict[str, tuple[str, ...]]
 ) -> None:
-    """Reject options that are invalid for the action. `allowed_actions` is keyed by option name."""
+    """Report a usage error if an option was given that `action` does not accept.
+
+    `allowed_actions` maps an option name to the actions that accept it, e.g. `{"add-config": ("alter",)}`.
+    """
     for name, actions in allowed_actions.items():
         if has_option(options, name) and action not in actions:
             parser.error(f'Option "[{name}]" can\'t be used with option "[{action}]"')

@@ -20,14 +20,14 @@ def print_json(value: Any) -> None:
     sys.stdout.write(json.dumps(value, ensure_ascii=False, separators=(",", ":")) + "\n")
 
 
-def write_all(data: bytes | bytearray) -> None:
-    """Write all bytes to stdout, retrying the short writes that are possible with PYTHONUNBUFFERED."""
+def write_stdout_bytes(data: bytes | bytearray) -> None:
+    """Write all bytes to stdout and flush. With PYTHONUNBUFFERED, this can take several writes."""
     rest = memoryview(data)
     while rest:
         rest = rest[sys.stdout.buffer.write(rest) :]
     sys.stdout.buffer.flush()
 
 
-def format_ids(brokers: Iterable[int]) -> str:
+def format_broker_ids(broker_ids: Iterable[int]) -> str:
     """Join broker ids with commas."""
-    return ",".join(map(str, brokers))
+    return ",".join(map(str, broker_ids))

@@ -5,7 +5,7 @@ Intentional differences from Kafka:
 - Records are sent as soon as no more input is available, so `--timeout` has no effect.
 - Batches are larger by default.
 - The exit status is 1 if any record could not be delivered.
-- The command waits 10 s for a missing topic that is not auto-created.
+- If the topic does not exist and is not auto-created, the command fails after 10 s instead of 60 s.
 - `--delay-ms` sets future timestamps. With `delivery.mode=scheduled`, records become visible at that time.
 """
 
@@ -32,7 +32,7 @@ from odradek.protocol.records.compression import CompressionType
 MAX_TIMESTAMP_MS = (1 << 63) - 1
 DELIVERY_MODE_CONFIG = "delivery.mode"
 TIMESTAMP_AFTER_MAX_CONFIG = "message.timestamp.after.max.ms"
-TOPIC_RESOURCE = 2
+TOPIC_RESOURCE_TYPE = 2
 
 MAX_LINE_BYTES = 64 << 20
 """Bounds memory use for input without line breaks. Valid records are much smaller."""
@@ -60,15 +60,16 @@ def create_shifted_clock(now_ms: Callable[[], int], delay_text: str) -> Callable
 def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
     """Warn if --delay-ms was used on a topic without `delivery.mode=scheduled`.
 
-    The broker normally accepts such records and delivers them immediately, so the user would see no error.
+    Such a topic normally accepts records with future timestamps and delivers them immediately. Without the warning, the
+    user would not notice that the delay had no effect.
     """
     resource = DescribeConfigsResource(
-        resource_type=TOPIC_RESOURCE, resource_name=topic, configuration_keys=[DELIVERY_MODE_CONFIG]
+        resource_type=TOPIC_RESOURCE_TYPE, resource_name=topic, configuration_keys=[DELIVERY_MODE_CONFIG]
     )
     try:
         response = client.request(DescribeConfigsRequest(resources=[resource]))
     except ClientError:
-        return  # best effort: the produce result must still be reported
+        return  # the warning is optional, so a failed lookup must not fail the command
     modes = [row.value for result in response.results if not result.error_code for row in result.configs]
     if modes != ["scheduled"]:
         print(
@@ -92,8 +93,8 @@ class LineMessageReader:
     """
 
     def __init__(self, properties: Mapping[str, str]) -> None:
-        self._parse_key = _is_true(properties, "parse.key")
-        self._parse_headers = _is_true(properties, "parse.headers")
+        self._has_key = _is_true(properties, "parse.key")
+        self._has_headers = _is_true(properties, "parse.headers")
         self._ignore_errors = _is_true(properties, "ignore.error")
         self._key_separator = properties.get("key.separator", "\t").encode()
         self._headers_delimiter = properties.get("headers.delimiter", "\t").encode()
@@ -103,7 +104,7 @@ class LineMessageReader:
         self._null_marker = None if marker is None else marker.encode()
         self._line_number = 0
         self._validate_separators()
-        self.is_value_only = not (self._parse_key or self._parse_headers or self._null_marker is not None)
+        self.is_value_only = not (self._has_key or self._has_headers or self._null_marker is not None)
         """Whether each line is used as the record value without parsing."""
 
     def read_records(self, lines: list[bytes]) -> Iterator[ProducerRecord]:
@@ -118,23 +119,29 @@ class LineMessageReader:
             yield self._parse_line(line)
 
     def _parse_line(self, line: bytes) -> ProducerRecord:
-        headers = key = None
+        header_bytes = key = None
         rest = line
-        if self._parse_headers:
-            headers, rest = self._split_field(line, rest, self._headers_delimiter, "headers delimiter")
-        if self._parse_key:
+        if self._has_headers:
+            header_bytes, rest = self._split_field(line, rest, self._headers_delimiter, "headers delimiter")
+        if self._has_key:
             key, rest = self._split_field(line, rest, self._key_separator, "key separator")
         value = None if rest == self._null_marker else rest
-        parsed = None if headers is None or headers == self._null_marker else list(self._split_headers(headers))
-        return None if key == self._null_marker else key, value, parsed
+        parsed_headers = (
+            None
+            if header_bytes is None or header_bytes == self._null_marker
+            else list(self._split_headers(header_bytes))
+        )
+        return None if key == self._null_marker else key, value, parsed_headers
 
-    def _split_field(self, line: bytes, rest: bytes, separator: bytes, name: str) -> tuple[bytes | None, bytes]:
+    def _split_field(
+        self, line: bytes, rest: bytes, separator: bytes, separator_name: str
+    ) -> tuple[bytes | None, bytes]:
         part, found, after = rest.partition(separator)
         if found:
             return part, after
         if self._ignore_errors:
             return None, rest
-        raise CommandError(f"No {name} found on line number {self._line_number}: '{_excerpt(line)}'")
+        raise CommandError(f"No {separator_name} found on line number {self._line_number}: '{_excerpt(line)}'")
 
     def _split_headers(self, text: bytes) -> Iterator[tuple[str, bytes | None]]:
         pairs = text.split(self._headers_separator)
@@ -168,23 +175,26 @@ class LineMessageReader:
                     raise CommandError(f"{name} and {other} may not be equal")
 
 
-def read_lines(read: Callable[[], bytes]) -> Iterator[list[bytes]]:
-    """Yield the lines of each chunk without terminators (LF, CRLF or CR, as in Java)."""
-    rest = b""
-    while chunk := read():
-        if b"\r" in chunk or rest.endswith(b"\r"):
+def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
+    """Read until end of input, and yield a list of the complete lines after each chunk.
+
+    As in Java, a line ends with LF, CRLF or CR. The terminator is removed.
+    """
+    partial_line = b""
+    while chunk := read_chunk():
+        if b"\r" in chunk or partial_line.endswith(b"\r"):
             ends_with_cr = chunk.endswith(b"\r")  # a CRLF may be split across chunks
-            text = rest + (chunk[:-1] if ends_with_cr else chunk)
+            text = partial_line + (chunk[:-1] if ends_with_cr else chunk)
             lines = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
-            rest = lines.pop() + (b"\r" if ends_with_cr else b"")
+            partial_line = lines.pop() + (b"\r" if ends_with_cr else b"")
         else:
-            lines = (rest + chunk).split(b"\n")
-            rest = lines.pop()
-        if len(rest) > MAX_LINE_BYTES:
+            lines = (partial_line + chunk).split(b"\n")
+            partial_line = lines.pop()
+        if len(partial_line) > MAX_LINE_BYTES:
             raise CommandError(f"input line is longer than {MAX_LINE_BYTES} bytes")
         yield lines
-    if rest:
-        yield [rest.removesuffix(b"\r")]
+    if partial_line:
+        yield [partial_line.removesuffix(b"\r")]
 
 
 def _is_true(properties: Mapping[str, str], name: str) -> bool:
@@ -292,7 +302,10 @@ def _reader_properties(options: Namespace) -> dict[str, str]:
 
 
 def _producer_properties(options: Namespace) -> dict[str, str]:
-    """Merge the config file, --command-property values and options, in increasing precedence."""
+    """Return the producer properties.
+
+    Options such as --batch-size override --command-property, which overrides the --command-config file.
+    """
     overrides = {
         "compression.type": options.compression_codec,
         "acks": options.request_required_acks,

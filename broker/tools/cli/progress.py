@@ -1,4 +1,4 @@
-"""A progress bar on standard error, shown only if that is a terminal.
+"""A progress bar that is drawn on standard error if standard error is a terminal.
 
 Example:
     with ProgressBar("checking", total=size_bytes) as progress:
@@ -14,7 +14,7 @@ from typing import TextIO
 INITIAL_DELAY_S = 0.5
 """Operations that finish sooner show no progress bar."""
 REDRAW_INTERVAL_S = 0.1
-SCALES = (("T", 1e12), ("G", 1e9), ("M", 1e6), ("k", 1e3))
+SI_PREFIXES = (("T", 1e12), ("G", 1e9), ("M", 1e6), ("k", 1e3))
 
 
 class ProgressBar:
@@ -61,7 +61,7 @@ class ProgressBar:
 
 def format_si(count: float) -> str:
     """Format a number with three significant digits and an SI prefix, e.g. 1.23M."""
-    for suffix, scale in SCALES:
+    for si_prefix, scale in SI_PREFIXES:
         if count >= scale:
-            return f"{count / scale:.3g}{suffix}"
+            return f"{count / scale:.3g}{si_prefix}"
     return f"{count:.0f}"

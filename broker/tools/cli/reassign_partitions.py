@@ -1,11 +1,12 @@
 """`odradek reassign-partitions`: move replicas between log directories.
 
 Options match kafka-reassign-partitions.sh, except that the multi-broker options `--generate` and `--throttle` are not
-supported. A plan that names other existing brokers is submitted unchanged. The plan file has this format:
+supported. Against a Kafka cluster, the command can also submit a plan that moves replicas between brokers. The plan
+file has this format:
 
     {"version": 1, "partitions": [{"topic": "t", "partition": 0, "replicas": [1], "log_dirs": ["/disk2"]}]}
 
-The broker chooses the log directory if it is "any" or if `log_dirs` is omitted.
+If a `log_dirs` entry is "any", or `log_dirs` is omitted, no log directory move is requested for the replica.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from odradek.broker.tools.cli.client_options import add_connection_options, open
 from odradek.broker.tools.cli.config_entities import BROKERS, TOPICS, ConfigEntity
 from odradek.broker.tools.cli.config_resources import alter
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_one_action, check_required
-from odradek.broker.tools.cli.output import format_ids, print_json
+from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_required, require_one_action
+from odradek.broker.tools.cli.output import format_broker_ids, print_json
 from odradek.broker.tools.cli.partition_json import FORMAT_VERSION, read_partition_entries
 from odradek.broker.tools.client.client import ClusterClient
 from odradek.broker.tools.client.cluster import TopicPartition
@@ -37,10 +38,14 @@ from odradek.protocol.errors import ErrorCode
 ANY_LOG_DIR = "any"
 
 ACTIONS = ("execute", "verify", "cancel", "list", "generate")
-LOG_DIR_THROTTLE = "replica.alter.log.dirs.io.max.bytes.per.second"
-BROKER_THROTTLES = ["leader.replication.throttled.rate", "follower.replication.throttled.rate", LOG_DIR_THROTTLE]
-TOPIC_THROTTLES = ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"]
-ALLOWED_ACTIONS = {
+LOG_DIR_THROTTLE_KEY = "replica.alter.log.dirs.io.max.bytes.per.second"
+BROKER_THROTTLE_KEYS = [
+    "leader.replication.throttled.rate",
+    "follower.replication.throttled.rate",
+    LOG_DIR_THROTTLE_KEY,
+]
+TOPIC_THROTTLE_KEYS = ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"]
+ALLOWED_ACTIONS_BY_OPTION = {
     "reassignment-json-file": ("execute", "verify", "cancel"),
     "replica-alter-log-dirs-throttle": ("execute",),
     "additional": ("execute",),
@@ -53,11 +58,11 @@ DEFAULT_TIMEOUT_MS = 10_000
 class TopicPartitionReplica(NamedTuple):
     """A replica of a partition on a broker. Sorts in the output order of Kafka's tool."""
 
-    broker: int
+    broker_id: int
     partition: TopicPartition
 
     def __str__(self) -> str:
-        return f"{self.partition}-{self.broker}"
+        return f"{self.partition}-{self.broker_id}"
 
 
 class ReassignmentPlan(NamedTuple):
@@ -87,7 +92,7 @@ def read_plan(path: str) -> ReassignmentPlan:
 
 def _add_plan_entry(plan: ReassignmentPlan, row: Any) -> None:
     partition = TopicPartition(str(row["topic"]), int(row["partition"]))
-    replicas = [int(broker) for broker in row["replicas"]]
+    replicas = [int(broker_id) for broker_id in row["replicas"]]
     log_dirs = [str(path) for path in row.get("log_dirs", [ANY_LOG_DIR] * len(replicas))]
     if not replicas:
         raise CommandError("Partition replica list cannot be empty")
@@ -101,9 +106,9 @@ def _add_plan_entry(plan: ReassignmentPlan, row: Any) -> None:
     if partition in plan.replicas:
         raise CommandError(f"Partition reassignment contains duplicate topic partitions: {partition}")
     plan.replicas[partition] = replicas
-    for broker, path in zip(replicas, log_dirs, strict=True):
+    for broker_id, path in zip(replicas, log_dirs, strict=True):
         if path != ANY_LOG_DIR:
-            plan.log_dirs[TopicPartitionReplica(broker, partition)] = path
+            plan.log_dirs[TopicPartitionReplica(broker_id, partition)] = path
 
 
 def format_plan(
@@ -114,10 +119,12 @@ def format_plan(
         {
             "topic": partition.topic,
             "partition": partition.partition,
-            "replicas": brokers,
-            "log_dirs": [log_dirs.get(TopicPartitionReplica(broker, partition)) or ANY_LOG_DIR for broker in brokers],
+            "replicas": broker_ids,
+            "log_dirs": [
+                log_dirs.get(TopicPartitionReplica(broker_id, partition)) or ANY_LOG_DIR for broker_id in broker_ids
+            ],
         }
-        for partition, brokers in sorted(replicas.items())
+        for partition, broker_ids in sorted(replicas.items())
     ]
     return json.dumps({"version": FORMAT_VERSION, "partitions": rows}, separators=(",", ":"))
 
@@ -126,10 +133,10 @@ def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
     parser = _build_parser()
     options = parser.parse_args(arguments)
-    action = check_one_action(parser, options, *ACTIONS)
+    action = require_one_action(parser, options, *ACTIONS)
     if action == "generate":
         parser.error("--generate is not supported: it requires multiple brokers")
-    check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
+    check_allowed_options(parser, options, action, ALLOWED_ACTIONS_BY_OPTION)
     if options.throttle is not None:
         parser.error("--throttle is not supported: there is no inter-broker replication")
     if action == "list":
@@ -193,19 +200,24 @@ def _execute(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) 
             "Use --additional to override this and create a new partition assignment in addition to the existing one."
         )
     report = _discard_output if options.json else print
-    current = _fetch_current_assignment(client, plan)
+    current_replicas = _fetch_current_assignment(client, plan)
     dir_infos = _fetch_log_dir_infos(
-        client, [TopicPartitionReplica(broker, partition) for partition, ids in current.items() for broker in ids]
+        client,
+        [
+            TopicPartitionReplica(broker_id, partition)
+            for partition, ids in current_replicas.items()
+            for broker_id in ids
+        ],
     )
     log_dirs = {replica: dir_info.current for replica, dir_info in dir_infos.items()}
-    report(f"Current partition replica assignment\n\n{format_plan(current, log_dirs)}\n")
+    report(f"Current partition replica assignment\n\n{format_plan(current_replicas, log_dirs)}\n")
     report("Save this to use as the --reassignment-json-file option during rollback")
     throttle = options.replica_alter_log_dirs_throttle
     if throttle is not None and throttle >= 0:
         report("Warning: You must run --verify periodically, until the reassignment completes,", end=" ")
         report("to ensure the throttle is removed.")
-        for broker in sorted({replica.broker for replica in plan.log_dirs}):
-            alter(client, [ConfigEntity(BROKERS, str(broker))], {LOG_DIR_THROTTLE: str(throttle)}, [])
+        for broker_id in sorted({replica.broker_id for replica in plan.log_dirs}):
+            alter(client, [ConfigEntity(BROKERS, str(broker_id))], {LOG_DIR_THROTTLE_KEY: str(throttle)}, [])
         report(f"The replica-alter-dir throttle limit was set to {throttle} B/s")
     _reassign(client, plan.replicas, allow_replication_factor_change=not options.disallow_replication_factor_change)
     started = ",".join(map(str, sorted(plan.replicas)))
@@ -218,29 +230,29 @@ def _execute(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) 
 def _verify(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -> None:
     report = _discard_output if options.json else print
     ongoing = list_partition_reassignments(client)
-    current = client.metadata(plan.topics)
+    cluster = client.fetch_metadata(plan.topics)
     report("Status of partition reassignment:")
-    rows = []
+    partition_states = []
     for partition, target_replicas in sorted(plan.replicas.items()):
-        row = current.partition(partition)
+        partition_metadata = cluster.partition(partition)
         state, message = _assignment_state(
-            partition, target_replicas, [] if row is None else row.replica_nodes, ongoing
+            partition, target_replicas, [] if partition_metadata is None else partition_metadata.replica_nodes, ongoing
         )
         report(message)
-        rows.append({"topic": partition.topic, "partition": partition.partition, "state": state})
-    moves = []
+        partition_states.append({"topic": partition.topic, "partition": partition.partition, "state": state})
+    move_states = []
     dir_infos = _fetch_log_dir_infos(client, plan.log_dirs)
     messages = []
-    for replica, target in sorted(plan.log_dirs.items()):
-        state, message = _log_dir_move_state(replica, target, dir_infos[replica])
+    for replica, target_log_dir in sorted(plan.log_dirs.items()):
+        state, message = _log_dir_move_state(replica, target_log_dir, dir_infos[replica])
         messages.append(message)
-        moves.append({"replica": str(replica), "state": state})
+        move_states.append({"replica": str(replica), "state": state})
     report("\n".join(messages))
     is_done = not ongoing and not any(dir_info.future for dir_info in dir_infos.values())
     if is_done and not options.preserve_throttles:
         _clear_throttles(client, plan, report)
     if options.json:
-        print_json({"partitions": rows, "moves": moves, "done": is_done})
+        print_json({"partitions": partition_states, "moves": move_states, "done": is_done})
 
 
 def _cancel(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -> None:
@@ -254,17 +266,17 @@ def _cancel(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -
         report("None of the specified partition reassignments are active.")
     dir_infos = _fetch_log_dir_infos(client, plan.log_dirs)
     # Moving a replica to its current log directory cancels the move in progress.
-    moving = {
+    source_log_dirs = {
         replica: dir_info.current for replica, dir_info in dir_infos.items() if dir_info.current and dir_info.future
     }
-    if moving:
-        _start_log_dir_moves(client, moving, options, report)
+    if source_log_dirs:
+        _start_log_dir_moves(client, source_log_dirs, options, report)
     else:
         report("None of the specified partition moves are active.", end="")
     if not options.preserve_throttles:
         _clear_throttles(client, plan, report)
     if options.json:
-        print_json({"partitions": _partition_names(active), "moves": list(map(str, sorted(moving)))})
+        print_json({"partitions": _partition_names(active), "moves": list(map(str, sorted(source_log_dirs)))})
 
 
 def _list(client: ClusterClient, options: Namespace) -> None:
@@ -284,9 +296,9 @@ def _list(client: ClusterClient, options: Namespace) -> None:
         return
     print("Current partition reassignments:" if ongoing else "No partition reassignments found.")
     for partition, row in sorted(ongoing.items()):
-        adding = f" adding: {format_ids(row.adding_replicas)}." if row.adding_replicas else ""
-        removing = f" removing: {format_ids(row.removing_replicas)}." if row.removing_replicas else ""
-        print(f"{partition}: replicas: {format_ids(row.replicas)}.{adding}{removing}")
+        adding = f" adding: {format_broker_ids(row.adding_replicas)}." if row.adding_replicas else ""
+        removing = f" removing: {format_broker_ids(row.removing_replicas)}." if row.removing_replicas else ""
+        print(f"{partition}: replicas: {format_broker_ids(row.replicas)}.{adding}{removing}")
 
 
 _ACTION_HANDLERS = {"execute": _execute, "verify": _verify, "cancel": _cancel}
@@ -296,40 +308,48 @@ _ACTION_HANDLERS = {"execute": _execute, "verify": _verify, "cancel": _cancel}
 
 
 def _assignment_state(
-    partition: TopicPartition, target_replicas: list[int], current: list[int], ongoing: Container[TopicPartition]
+    partition: TopicPartition,
+    target_replicas: list[int],
+    current_replicas: list[int],
+    ongoing: Container[TopicPartition],
 ) -> tuple[str, str]:
+    """Return the status of a partition's reassignment as (state for --json, message for text output)."""
     if partition in ongoing:
         return "active", f"Reassignment of partition {partition} is still in progress."
-    if current == target_replicas:
+    if current_replicas == target_replicas:
         return "done", f"Reassignment of partition {partition} is completed."
     return (
         "different",
         f"There is no active reassignment of partition {partition}, "
-        f"but replica set is {format_ids(current)} rather than {format_ids(target_replicas)}.",
+        f"but replica set is {format_broker_ids(current_replicas)} rather than {format_broker_ids(target_replicas)}.",
     )
 
 
-def _log_dir_move_state(replica: TopicPartitionReplica, target: str, dir_info: ReplicaLogDirInfo) -> tuple[str, str]:
-    broker, partition = replica
+def _log_dir_move_state(
+    replica: TopicPartitionReplica, target_log_dir: str, dir_info: ReplicaLogDirInfo
+) -> tuple[str, str]:
+    """Return the status of a log directory move as (state for --json, message for text output)."""
+    broker_id, partition = replica
     if dir_info.current is None:
         return (
             "missing",
-            f"Partition {partition} is not found in any live log dir on broker {broker}. "
+            f"Partition {partition} is not found in any live log dir on broker {broker_id}. "
             "There is likely an offline log directory on the broker.",
         )
-    if dir_info.future == target:
+    if dir_info.future == target_log_dir:
         return "active", f"Reassignment of replica {replica} is still in progress."
     if dir_info.future is not None:
         return (
             "elsewhere",
-            f"Partition {partition} on broker {broker} is being moved to log dir {dir_info.future} instead of "
-            f"{target}.",
+            f"Partition {partition} on broker {broker_id} is being moved to log dir {dir_info.future} instead of "
+            f"{target_log_dir}.",
         )
-    if dir_info.current == target:
+    if dir_info.current == target_log_dir:
         return "done", f"Reassignment of replica {replica} completed successfully."
     return (
         "none",
-        f"Partition {partition} on broker {broker} is not being moved from log dir {dir_info.current} to {target}.",
+        f"Partition {partition} on broker {broker_id} is not being moved from log dir {dir_info.current} to "
+        f"{target_log_dir}.",
     )
 
 
@@ -338,21 +358,21 @@ def _log_dir_move_state(replica: TopicPartitionReplica, target: str, dir_info: R
 
 def _fetch_current_assignment(client: ClusterClient, plan: ReassignmentPlan) -> dict[TopicPartition, list[int]]:
     """Return the current replicas of the plan's partitions, rejecting unknown partitions and brokers."""
-    cluster = client.metadata(plan.topics)
-    unknown = {broker for brokers in plan.replicas.values() for broker in brokers} - set(cluster.brokers)
+    cluster = client.fetch_metadata(plan.topics)
+    unknown = {broker_id for broker_ids in plan.replicas.values() for broker_id in broker_ids} - set(cluster.brokers)
     if unknown:
         raise CommandError(f"Unknown broker id {min(unknown)}")
-    current = {}
+    current_replicas = {}
     missing = []
     for partition in plan.replicas:
         row = cluster.partition(partition)
         if row is None:
             missing.append(partition)
         else:
-            current[partition] = list(row.replica_nodes)
+            current_replicas[partition] = list(row.replica_nodes)
     if missing:
         raise CommandError(f"Unable to find partition: {', '.join(map(str, sorted(missing)))}")
-    return current
+    return current_replicas
 
 
 def _reassign(
@@ -380,16 +400,17 @@ def _start_log_dir_moves(
     timeout_ms = DEFAULT_TIMEOUT_MS if options.timeout is None else options.timeout
     backoff = client.new_backoff(timeout_ms / 1000)
     while True:
-        for broker, partitions in _group_by_broker(pending).items():
-            for partition, code in alter_replica_log_dirs(client, broker, partitions).items():
-                replica = TopicPartitionReplica(broker, partition)
+        for broker_id, partitions in _group_by_broker(pending).items():
+            for partition, code in alter_replica_log_dirs(client, broker_id, partitions).items():
+                replica = TopicPartitionReplica(broker_id, partition)
                 if code == ErrorCode.REPLICA_NOT_AVAILABLE:
                     continue
                 if code:
                     raise CommandError(f"Failed to alter dir for {replica}: {format_error_code(code)}")
                 path = pending.pop(replica)
                 report(
-                    f"Successfully started moving log directory to {path} for replica {partition} with broker {broker} "
+                    f"Successfully started moving log directory to {path} for replica {partition} with broker "
+                    f"{broker_id} "
                 )
         if not pending:
             return
@@ -405,32 +426,37 @@ def _fetch_log_dir_infos(
     client: ClusterClient, replicas: Iterable[TopicPartitionReplica]
 ) -> dict[TopicPartitionReplica, ReplicaLogDirInfo]:
     dir_infos = {}
-    for broker, partitions in _group_by_broker(dict.fromkeys(replicas, "")).items():
-        for partition, dir_info in describe_replica_log_dirs(client, broker, partitions).items():
-            dir_infos[TopicPartitionReplica(broker, partition)] = dir_info
+    for broker_id, partitions in _group_by_broker(dict.fromkeys(replicas, "")).items():
+        for partition, dir_info in describe_replica_log_dirs(client, broker_id, partitions).items():
+            dir_infos[TopicPartitionReplica(broker_id, partition)] = dir_info
     return dir_infos
 
 
 def _group_by_broker(log_dirs: Mapping[TopicPartitionReplica, str]) -> dict[int, dict[TopicPartition, str]]:
     grouped: dict[int, dict[TopicPartition, str]] = {}
-    for (broker, partition), path in sorted(log_dirs.items()):
-        grouped.setdefault(broker, {})[partition] = path
+    for (broker_id, partition), path in sorted(log_dirs.items()):
+        grouped.setdefault(broker_id, {})[partition] = path
     return grouped
 
 
 def _clear_throttles(client: ClusterClient, plan: ReassignmentPlan, report: Callable[..., None]) -> None:
-    """Remove all throttles, since there is no record of which ones this plan set."""
-    brokers = sorted({*client.metadata([]).brokers, *(broker for ids in plan.replicas.values() for broker in ids)})
-    report(f"Clearing broker-level throttles on broker{_plural_suffix(brokers)} {format_ids(brokers)}")
-    for broker in brokers:
-        alter(client, [ConfigEntity(BROKERS, str(broker))], {}, BROKER_THROTTLES)
+    """Remove the throttle configs from all brokers and from the plan's topics.
+
+    This includes throttles that the plan did not set, because brokers do not track who set a throttle.
+    """
+    broker_ids = sorted(
+        {*client.fetch_metadata([]).brokers, *(broker_id for ids in plan.replicas.values() for broker_id in ids)}
+    )
+    report(f"Clearing broker-level throttles on broker{_plural_suffix(broker_ids)} {format_broker_ids(broker_ids)}")
+    for broker_id in broker_ids:
+        alter(client, [ConfigEntity(BROKERS, str(broker_id))], {}, BROKER_THROTTLE_KEYS)
     report(f"Clearing topic-level throttles on topic{_plural_suffix(plan.topics)} {','.join(plan.topics)}")
     for topic in plan.topics:
-        alter(client, [ConfigEntity(TOPICS, topic)], {}, TOPIC_THROTTLES)
+        alter(client, [ConfigEntity(TOPICS, topic)], {}, TOPIC_THROTTLE_KEYS)
 
 
 def _discard_output(*_: object, **__: object) -> None:
-    """Replace print() under --json, which prints only the final result."""
+    """Do nothing. Used instead of print() with --json, so that only the JSON result is printed."""
 
 
 def _partition_names(partitions: Iterable[TopicPartition]) -> list[str]:

@@ -1,7 +1,7 @@
 """Generates kafka-*.sh wrapper scripts that call the equivalent `odradek` commands.
 
-Run this module with `python -m` and the target directory as its argument. Each script is installed with the `.sh`
-suffix, as Apache Kafka ships it, and without, as in vendor packages.
+Run this module with `python -m` and the target directory as its argument. Each script gets two names, for example
+`kafka-topics.sh` as in Apache Kafka and `kafka-topics` as in vendor packages.
 """
 
 from __future__ import annotations

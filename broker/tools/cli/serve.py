@@ -20,6 +20,6 @@ def run(arguments: Sequence[str]) -> int:
     # As PID 1 in a container, the process would ignore SIGTERM unless it has a handler. This handler covers the time
     # until the broker installs its own.
     signal.signal(signal.SIGTERM, lambda signum, _: os._exit(128 + signum))
-    (broker,) = load_modules("odradek.broker.server.main")  # imported after parsing so that usage errors are fast
-    status: int = broker.run(resolver)
+    (server_main,) = load_modules("odradek.broker.server.main")  # imported after parsing so that usage errors are fast
+    status: int = server_main.run(resolver)
     return status

@@ -34,7 +34,7 @@ def run(arguments: Sequence[str]) -> int:
         if has_option(options, name.removeprefix("--")):
             print(f"odradek: warning: {name} is ignored", file=sys.stderr)
     if options.action == "random-uuid":
-        print_lines([_random_id()])
+        print_lines([_random_cluster_id()])
         return 0
     if options.config is None:
         raise CommandError(f"{options.action} requires --config")
@@ -42,7 +42,7 @@ def run(arguments: Sequence[str]) -> int:
         raise CommandError("format requires --cluster-id")
     try:
         config = build_broker_config(load_config(options.config, {}, []).resolver)
-        return _format(config, options) if options.action == "format" else _print_info(config)
+        return _format_log_dirs(config, options) if options.action == "format" else _print_info(config)
     except (StorageError, InvalidConfig, OSError) as error:
         raise CommandError(str(error)) from error
 
@@ -62,11 +62,11 @@ def _build_parser() -> CommandParser:
     for name in ("--standalone", "--no-initial-controllers"):
         parser.add_argument(name, action="store_true", help="ignored; this node is always the only controller")
     for name in IGNORED_OPTIONS:
-        parser.add_argument(name, action="append", metavar="VALUE", help="ignored; accepted for compatibility")
+        parser.add_argument(name, action="append", metavar="VALUE", help="not supported; ignored with a warning")
     return parser
 
 
-def _random_id() -> str:
+def _random_cluster_id() -> str:
     """Generate an id without a leading dash, which would be parsed as an option."""
     rng = SystemRng()
     while (cluster_id := format_uuid(random_uuid(rng.random_bytes))).startswith("-"):
@@ -74,10 +74,10 @@ def _random_id() -> str:
     return cluster_id
 
 
-def _format(config: BrokerConfig, options: Namespace) -> int:
+def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
     fs = PosixFileSystem()
-    formatted = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
-    for path, meta_properties in formatted.items():
+    meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
+    for path, meta_properties in meta_properties_by_dir.items():
         if meta_properties is not None and not options.ignore_formatted:
             raise CommandError(
                 f"Log directory {path} is already formatted. "
@@ -88,7 +88,7 @@ def _format(config: BrokerConfig, options: Namespace) -> int:
     for log_dir in manager.online_dirs():
         log_dir.persist_meta_properties()
     manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
-    newly_formatted = [path for path in config.log_dirs if formatted.get(path) is None]
+    newly_formatted = [path for path in config.log_dirs if meta_properties_by_dir.get(path) is None]
     print_lines(f"Formatting log directory {path} with cluster.id {cluster_id}." for path in newly_formatted)
     if not newly_formatted:
         print_lines(["All of the log directories are already formatted."])
@@ -97,14 +97,14 @@ def _format(config: BrokerConfig, options: Namespace) -> int:
 
 def _print_info(config: BrokerConfig) -> int:
     fs = PosixFileSystem()
-    unformatted = 0
+    unformatted_count = 0
     for path in config.log_dirs:
         meta_properties = read_meta_properties(fs, path) if fs.exists(path) else None
-        unformatted += meta_properties is None
+        unformatted_count += meta_properties is None
         description = (
             "not formatted"
             if meta_properties is None
             else f"cluster.id={meta_properties.cluster_id} node.id={meta_properties.node_id}"
         )
         print_lines([f"{path}: {description}"])
-    return int(bool(unformatted))
+    return int(bool(unformatted_count))

@@ -43,9 +43,9 @@ TIMEOUT_MS = 30_000
 MAX_REPLICATION_FACTOR = 32767
 USE_BROKER_DEFAULT = -1
 
-TOPIC_RESOURCE = 2
+TOPIC_RESOURCE_TYPE = 2
 DEFAULT_CONFIG_SOURCE = 5
-MIN_ISR = "min.insync.replicas"
+MIN_ISR_CONFIG = "min.insync.replicas"
 MAX_TOPICS_PER_REQUEST = 200
 """Limits the size of a DescribeConfigs response, which contains every config of each topic."""
 
@@ -61,8 +61,8 @@ def create(client: ClusterClient, options: Namespace) -> None:
         num_partitions=options.partitions or USE_BROKER_DEFAULT,
         replication_factor=options.replication_factor or USE_BROKER_DEFAULT,
         assignments=[
-            CreatableReplicaAssignment(partition_index=index, broker_ids=brokers)
-            for index, brokers in enumerate(_parse_replica_assignment(options.replica_assignment))
+            CreatableReplicaAssignment(partition_index=index, broker_ids=broker_ids)
+            for index, broker_ids in enumerate(_parse_replica_assignment(options.replica_assignment))
         ],
         configs=[CreatableTopicConfig(name=name, value=value) for name, value in map(_parse_config, options.config)],
     )
@@ -84,15 +84,15 @@ def alter(client: ClusterClient, options: Namespace) -> None:
     names = resolve_topics(client, options.topic, allow_empty=options.if_exists)
     assignment = _parse_replica_assignment(options.replica_assignment)
     if names:
-        cluster = client.metadata(names)
+        cluster = client.fetch_metadata(names)
         topics = [
             CreatePartitionsTopic(
                 name=name,
                 count=options.partitions,
-                # The option lists all partitions, but the request takes only the new ones.
+                # --replica-assignment lists all partitions, but the request takes only the new ones.
                 assignments=[
-                    CreatePartitionsAssignment(broker_ids=brokers)
-                    for brokers in assignment[len(cluster.partitions_for_topic(name)) :]
+                    CreatePartitionsAssignment(broker_ids=broker_ids)
+                    for broker_ids in assignment[len(cluster.partitions_for_topic(name)) :]
                 ]
                 if assignment
                 else None,
@@ -142,14 +142,14 @@ def _parse_replica_assignment(text: str | None) -> list[list[int]]:
     assignment: list[list[int]] = []
     for index, part in enumerate((text or "").split(",")) if text else ():
         try:
-            brokers = [int(broker) for broker in part.split(":")]
+            broker_ids = [int(broker) for broker in part.split(":")]
         except ValueError as error:
             raise CommandError(f"Invalid replica assignment {text}: expected broker ids, as in 1:2,2:1") from error
-        if len(set(brokers)) != len(brokers):
+        if len(set(broker_ids)) != len(broker_ids):
             raise CommandError(f"Partition replica lists may not contain duplicate entries: {part}")
-        if assignment and len(brokers) != len(assignment[0]):
-            raise CommandError(f"Partition {index} has different replication factor: {brokers}")
-        assignment.append(brokers)
+        if assignment and len(broker_ids) != len(assignment[0]):
+            raise CommandError(f"Partition {index} has different replication factor: {broker_ids}")
+        assignment.append(broker_ids)
     return assignment
 
 
@@ -177,7 +177,7 @@ class TopicDescription(NamedTuple):
 def describe(client: ClusterClient, options: Namespace) -> None:
     """Describe the matching topics."""
     names = _select_by_id(client, options) if options.topic_id else _select_by_name(client, options)
-    live_brokers = set(client.metadata([]).brokers)
+    live_brokers = set(client.fetch_metadata([]).brokers)
     results = []
     with ProgressBar("describing topics", len(names)) as progress:
         remaining = iter(names)
@@ -205,7 +205,7 @@ def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:
         topic_id = parse_uuid(options.topic_id)
     except ValueError as error:
         raise CommandError(str(error)) from error
-    topics = client.metadata().topics.values()
+    topics = client.fetch_metadata().topics.values()
     names = [row.name for row in topics if row.topic_id == topic_id and row.name and topic_id != ZERO_UUID]
     if not names and not options.if_exists:
         raise CommandError(f"TopicId '{options.topic_id}' does not exist as expected")
@@ -215,10 +215,10 @@ def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:
 # --- requests
 
 
-def _fetch_topics(client: ClusterClient, names: list[str], limit: int) -> Iterator[TopicDescription]:
-    partitions = _fetch_partitions(client, names, limit)
+def _fetch_topics(client: ClusterClient, names: list[str], max_partitions_per_page: int) -> Iterator[TopicDescription]:
+    partitions = _fetch_partitions(client, names, max_partitions_per_page)
     resources = [
-        DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=name, configuration_keys=None)
+        DescribeConfigsResource(resource_type=TOPIC_RESOURCE_TYPE, resource_name=name, configuration_keys=None)
         for name in names
     ]
     response = client.request(DescribeConfigsRequest(resources=resources))
@@ -236,18 +236,21 @@ def _fetch_topics(client: ClusterClient, names: list[str], limit: int) -> Iterat
             topic_id,
             topic_partitions,
             dict(sorted(overrides.items())),
-            int(values.get(MIN_ISR) or 1),
+            int(values.get(MIN_ISR_CONFIG) or 1),
         )
 
 
 def _fetch_partitions(
-    client: ClusterClient, names: list[str], limit: int
+    client: ClusterClient, names: list[str], max_partitions_per_page: int
 ) -> dict[str, tuple[bytes, list[PartitionDescription]]]:
-    """Fetch partitions with DescribeTopicPartitions, falling back to Metadata on older brokers."""
+    """Return (topic id, partitions) by topic name.
+
+    Uses DescribeTopicPartitions, or Metadata if the broker does not support that API.
+    """
     try:
-        rows = _fetch_all_pages(client, names, limit)
+        rows = _fetch_all_pages(client, names, max_partitions_per_page)
     except UnsupportedApiError:
-        rows = list(client.metadata(names).topics.values())
+        rows = list(client.fetch_metadata(names).topics.values())
     by_topic: dict[str, tuple[bytes, list[PartitionDescription]]] = {}
     for row in rows:
         raise_for_error(row.error_code)
@@ -268,12 +271,14 @@ def _fetch_partitions(
     return by_topic
 
 
-def _fetch_all_pages(client: ClusterClient, names: list[str], limit: int) -> list[Any]:
+def _fetch_all_pages(client: ClusterClient, names: list[str], max_partitions_per_page: int) -> list[Any]:
     rows: list[Any] = []
     cursor = None
     while True:
         topics = [TopicRequest(name=name) for name in names if cursor is None or name >= cursor.topic_name]
-        request = DescribeTopicPartitionsRequest(topics=topics, response_partition_limit=limit, cursor=cursor)
+        request = DescribeTopicPartitionsRequest(
+            topics=topics, response_partition_limit=max_partitions_per_page, cursor=cursor
+        )
         response = client.request(request)
         rows += response.topics
         if response.next_cursor is None:
@@ -361,21 +366,23 @@ def _as_text(
     for partition in partitions:
         reassignment = reassignments.get(TopicPartition(topic.name, partition.partition_id))
         reassignment_text = (
-            f"\tAdding Replicas: {_format_ids(reassignment.adding_replicas)}\tRemoving Replicas: "
-            f"{_format_ids(reassignment.removing_replicas)}"
+            f"\tAdding Replicas: {_format_optional_broker_ids(reassignment.adding_replicas)}\tRemoving Replicas: "
+            f"{_format_optional_broker_ids(reassignment.removing_replicas)}"
             if reassignment
             else ""
         )
         yield (
             f"\tTopic: {topic.name}\tPartition: {partition.partition_id}\tLeader: "
             f"{partition.leader if partition.leader >= 0 else 'none'}"
-            f"\tReplicas: {_format_ids(partition.replicas)}\tIsr: {_format_ids(partition.isr)}{reassignment_text}"
-            f"\tElr: {_format_ids(partition.elr)}\tLastKnownElr: {_format_ids(partition.last_known_elr)}"
+            f"\tReplicas: {_format_optional_broker_ids(partition.replicas)}\tIsr: "
+            f"{_format_optional_broker_ids(partition.isr)}{reassignment_text}"
+            f"\tElr: {_format_optional_broker_ids(partition.elr)}\tLastKnownElr: "
+            f"{_format_optional_broker_ids(partition.last_known_elr)}"
         )
 
 
-def _format_ids(brokers: list[int] | None) -> str:
-    return "N/A" if brokers is None else ",".join(map(str, brokers))
+def _format_optional_broker_ids(broker_ids: list[int] | None) -> str:
+    return "N/A" if broker_ids is None else ",".join(map(str, broker_ids))
 
 
 def _as_json(

@@ -44,7 +44,7 @@ def resolve_topics(
     client: ClusterClient, pattern: str | None, *, include_internal: bool = True, allow_empty: bool = False
 ) -> list[str]:
     """Fetch the matching topic names. Raise CommandError if none match, unless `allow_empty` is set."""
-    names = filter_topics(client.metadata(), pattern, include_internal=include_internal)
+    names = filter_topics(client.fetch_metadata(), pattern, include_internal=include_internal)
     if pattern and not names and not allow_empty:
         raise CommandError(f"Topic '{pattern}' does not exist as expected")
     return names

@@ -15,8 +15,8 @@ from odradek.broker.tools.cli.options import (
     CommandParser,
     check_allowed_options,
     check_mutually_exclusive,
-    check_one_action,
     check_required,
+    require_one_action,
 )
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.topic_filter import filter_topics
@@ -28,7 +28,7 @@ PARTITION_FILTERS = {
     "under-min-isr-partitions": "partitions whose ISR size is below min.insync.replicas",
     "at-min-isr-partitions": "partitions whose ISR size equals min.insync.replicas",
 }
-ALLOWED_ACTIONS = {
+ALLOWED_ACTIONS_BY_OPTION = {
     "partitions": ("create", "alter"),
     "replication-factor": ("create",),
     "replica-assignment": ("create", "alter"),
@@ -45,20 +45,20 @@ def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
     parser = _build_parser()
     options = parser.parse_args(arguments)
-    action = check_one_action(parser, options, *ACTIONS)
+    action = require_one_action(parser, options, *ACTIONS)
     if action not in ("list", "describe"):
         check_required(parser, options, "topic")
     if options.config and action != "create":
         parser.error(f'Option "[config]" can\'t be used with option "[{action}]"; use `odradek configs` instead')
     if action == "alter":
         check_required(parser, options, "partitions")
-    check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
+    check_allowed_options(parser, options, action, ALLOWED_ACTIONS_BY_OPTION)
     if action == "create":
         check_mutually_exclusive(parser, options, "replica-assignment", "partitions", "replication-factor")
     check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
     with open_client(options) as client:
         if action == "list":
-            names = filter_topics(client.metadata(), options.topic, include_internal=not options.exclude_internal)
+            names = filter_topics(client.fetch_metadata(), options.topic, include_internal=not options.exclude_internal)
             print_json({"topics": names}) if options.json else print_lines(names or [""])
         elif action == "describe":
             fast_import("odradek.broker.tools.cli.topic_admin").describe(client, options)

@@ -1,8 +1,8 @@
 """`odradek verify`: check the log directories of a stopped broker, or a copy, for corruption.
 
-Prints one line per finding, labeled as a fault or a note. A fault is real corruption. A note is an expected result of
-an unclean shutdown that the next startup repairs. The command exits with 1 if there are faults and with 2 if
-verification could not run; notes do not affect the exit status.
+Prints one line per finding, with one of two severities. A "fault" is corrupt or inconsistent data. A "note" is
+harmless, for example a partial write that the next startup repairs. The command exits with 1 if there are faults and
+with 2 if verification could not run; notes do not affect the exit status.
 """
 
 from __future__ import annotations
@@ -22,15 +22,17 @@ from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, Verific
 DESCRIPTION = (
     "Check the log directories of a stopped broker, or a copy of them, for corrupt or inconsistent batches, records, "
     "indexes, snapshots and checkpoints. No files are modified. Pass all of a broker's log directories to enable "
-    "cross-directory checks, or a partition directory to check only that partition. Exit status: 0 if no faults were "
-    "found, 1 if faults were found, 2 on a usage error or if a directory is missing or in use."
+    "cross-directory checks, or a partition directory to check only that partition. Each finding has the severity "
+    "'fault' (corrupt or inconsistent data) or 'note' (harmless, e.g. a partial write that the next startup "
+    "repairs). Exit status: 0 if there are no faults, 1 if there are faults, 2 on a usage error or if a directory is "
+    "missing or in use."
 )
 EXIT_FAULTS_FOUND = 1
 EXIT_CANNOT_VERIFY = 2
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Verify the directories and return the exit status. Raise CommandError if that is impossible."""
+    """Verify the directories and return the exit status. Raise CommandError if they cannot be checked."""
     parser = CommandParser("verify", DESCRIPTION, usage_error_status=EXIT_CANNOT_VERIFY)
     parser.add_argument(
         "directories", nargs="+", metavar="DIRECTORY", help="log directory or partition directory to check"
@@ -67,9 +69,9 @@ def _print_report(report: VerificationReport, duration_s: float, *, as_json: boo
     note_count = len(report.findings) - report.fault_count
     stats = {
         "logs": len(report.results),
-        "segments": sum(result.segments for result in report.results),
-        "batches": sum(result.batches for result in report.results),
-        "records": sum(result.records for result in report.results),
+        "segments": sum(result.segment_count for result in report.results),
+        "batches": sum(result.batch_count for result in report.results),
+        "records": sum(result.record_count for result in report.results),
         "bytes": sum(result.size_bytes for result in report.results),
     }
     if as_json:

@@ -6,7 +6,7 @@ bootstrap servers is not retried.
 
 Example:
     with ClusterClient("127.0.0.1:9092") as client:
-        topics = client.metadata().topics
+        topics = client.fetch_metadata().topics
         response = client.request(DescribeClusterRequest())
         offsets = client.request_from_leaders(partitions, build_request, parse_response)
 """
@@ -18,7 +18,12 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from odradek.broker.tools.client.cluster import NO_LEADER, BrokerNode, ClusterMetadata, TopicPartition
-from odradek.broker.tools.client.config import RETRY_BACKOFF_MAX_S, RETRY_BACKOFF_S, ClientConfig, parse_bootstrap
+from odradek.broker.tools.client.config import (
+    RETRY_BACKOFF_MAX_S,
+    RETRY_BACKOFF_S,
+    ClientConfig,
+    parse_bootstrap_servers,
+)
 from odradek.broker.tools.client.connection import BrokerConnection
 from odradek.broker.tools.client.errors import (
     BrokerConnectionError,
@@ -75,17 +80,17 @@ class ClusterClient:
     """A client for one cluster. Connects lazily and is not thread-safe.
 
     Args:
-        bootstrap: Comma-separated `host:port` addresses.
+        bootstrap_servers: Comma-separated `host:port` addresses.
         config: Client configuration. None uses the defaults.
 
     Raises:
         ClientError: The bootstrap addresses are malformed.
     """
 
-    def __init__(self, bootstrap: str, config: ClientConfig | None = None) -> None:
+    def __init__(self, bootstrap_servers: str, config: ClientConfig | None = None) -> None:
 
         self.config = config or ClientConfig()
-        self._bootstrap_addresses = parse_bootstrap(bootstrap)
+        self._bootstrap_addresses = parse_bootstrap_servers(bootstrap_servers)
         self._bootstrap_connection: BrokerConnection | None = None
         self._connections: dict[int, BrokerConnection] = {}  # by broker id
         self._brokers: dict[int, BrokerNode] = {}  # from the latest metadata
@@ -111,7 +116,7 @@ class ClusterClient:
     def request(
         self, message: Any, *, broker: int | None = None, max_version: int | None = None, timeout_s: float | None = None
     ) -> Any:
-        """Send a request and wait for the response, reconnecting once if a reused connection was closed.
+        """Send a request and wait for the response. Resend it once if the broker had closed the connection.
 
         Args:
             message: The request.
@@ -146,7 +151,7 @@ class ClusterClient:
     ) -> Any:
         """Like `request`, but retry while every error code in the response is retriable.
 
-        UNKNOWN_TOPIC_OR_PARTITION is not retried, because the target broker knows all topics.
+        UNKNOWN_TOPIC_OR_PARTITION is not retried, so that a command for a nonexistent topic fails immediately.
 
         Args:
             message: The request.
@@ -175,7 +180,11 @@ class ClusterClient:
             BrokerConnectionError: The broker is unreachable.
         """
         if broker is None:
-            return self._bootstrap_connection or next(iter(self._connections.values()), None) or self._bootstrap()
+            return (
+                self._bootstrap_connection
+                or next(iter(self._connections.values()), None)
+                or self._connect_to_bootstrap_server()
+            )
         connection = self._connections.get(broker)
         if connection is None:
             connection = self._connections[broker] = self._connect(broker)
@@ -197,7 +206,9 @@ class ClusterClient:
 
     # --- metadata
 
-    def metadata(self, topics: Iterable[str] | None = None, *, allow_auto_create: bool = False) -> ClusterMetadata:
+    def fetch_metadata(
+        self, topics: Iterable[str] | None = None, *, allow_auto_create: bool = False
+    ) -> ClusterMetadata:
         """Fetch broker and topic metadata.
 
         Args:
@@ -215,7 +226,7 @@ class ClusterClient:
 
     def find_controller(self) -> int | None:
         """Return the controller's broker id, or None if admin requests can go to any broker."""
-        controller = self.metadata([]).controller_id
+        controller = self.fetch_metadata([]).controller_id
         return None if controller < 0 else controller
 
     # --- leaders
@@ -271,7 +282,7 @@ class ClusterClient:
         self, partitions: list[TopicPartition], outcomes: dict[TopicPartition, tuple[ResponseError | None, Any]]
     ) -> dict[int, list[TopicPartition]]:
         """Group partitions by leader, recording an error in `outcomes` for those without one."""
-        cluster = self.metadata(sorted({partition.topic for partition in partitions}))
+        cluster = self.fetch_metadata(sorted({partition.topic for partition in partitions}))
         by_leader: dict[int, list[TopicPartition]] = {}
         for partition in partitions:
             leader = cluster.leader(partition)
@@ -345,7 +356,7 @@ class ClusterClient:
 
     # --- connections
 
-    def _bootstrap(self) -> BrokerConnection:
+    def _connect_to_bootstrap_server(self) -> BrokerConnection:
         """Connect to the first reachable bootstrap server, or raise the last connection error."""
         failure: BrokerConnectionError | None = None
         for host, port in self._bootstrap_addresses:
@@ -357,18 +368,18 @@ class ClusterClient:
         assert failure is not None, "there is at least one bootstrap address"
         raise failure
 
-    def _connect(self, broker: int) -> BrokerConnection:
+    def _connect(self, broker_id: int) -> BrokerConnection:
         """Connect to a broker's advertised address, or reuse the bootstrap connection to that broker.
 
         In a single-broker cluster the bootstrap connection is always reused, so the tools work even if the advertised
         address is unreachable from this host.
         """
-        if broker not in self._brokers:
-            self.metadata([])
-        node = self._brokers.get(broker)
+        if broker_id not in self._brokers:
+            self.fetch_metadata([])
+        node = self._brokers.get(broker_id)
         if node is None:
             known_ids = ", ".join(map(str, sorted(self._brokers)))
-            raise ClientError(f"unknown broker {broker}; available brokers: {known_ids}")
+            raise ClientError(f"unknown broker {broker_id}; available brokers: {known_ids}")
         bootstrap_connection = self._bootstrap_connection
         is_single_broker = len(self._brokers) == 1
         if bootstrap_connection is not None and (
@@ -380,12 +391,14 @@ class ClusterClient:
         except BrokerConnectionError as failure:
             if (node.host, node.port) in self._bootstrap_addresses:
                 raise
-            raise BrokerConnectionError(f"{failure.message} (advertised address of broker {broker})") from failure
+            raise BrokerConnectionError(f"{failure.message} (advertised address of broker {broker_id})") from failure
 
     def _discard_connection(self, connection: BrokerConnection) -> None:
-        """Close a failed connection and remove it from the cache."""
+        """Close a connection and remove it from the cache."""
         connection.close()
-        self._connections = {node: other for node, other in self._connections.items() if other is not connection}
+        self._connections = {
+            broker_id: other for broker_id, other in self._connections.items() if other is not connection
+        }
         if self._bootstrap_connection is connection:
             self._bootstrap_connection = None
 

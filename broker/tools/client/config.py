@@ -14,8 +14,8 @@ RETRY_BACKOFF_S = 0.1
 RETRY_BACKOFF_MAX_S = 1.0
 DEFAULT_PORT = 9092
 MAX_TIMEOUT_MS = (1 << 31) - 1
-MAX_DIGITS = 20
-"""Longer numbers are rejected without being parsed."""
+MAX_TIMEOUT_DIGITS = 20
+"""A timeout with more digits is rejected without being parsed, because int() raises on very long input."""
 
 
 class ClientConfig(NamedTuple):
@@ -56,7 +56,7 @@ def parse_client_config(properties: Mapping[str, str], defaults: ClientConfig | 
     )
 
 
-def parse_bootstrap(text: str) -> list[tuple[str, int]]:
+def parse_bootstrap_servers(text: str) -> list[tuple[str, int]]:
     """Parse `host:port,host:port`. IPv6 addresses need brackets, and the port defaults to 9092."""
     addresses = []
     for part in filter(None, (part.strip() for part in text.split(","))):
@@ -76,7 +76,7 @@ def _parse_timeout_s(properties: Mapping[str, str], name: str, default_s: float)
     text = properties.get(name)
     if text is None:
         return default_s
-    if not text.isdecimal() or len(text) > MAX_DIGITS or int(text) > MAX_TIMEOUT_MS:
+    if not text.isdecimal() or len(text) > MAX_TIMEOUT_DIGITS or int(text) > MAX_TIMEOUT_MS:
         raise ClientError(
             f"Invalid value {text[:80]} for configuration {name}: expected milliseconds, {MAX_TIMEOUT_MS} at most"
         )

@@ -55,10 +55,10 @@ class BrokerConnection:
 
         self.host = host
         self.port = port
-        self.name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._config = config
-        self._socket = _connect(host, port, self.name, config.connect_timeout_s)
-        self._correlation_id = 0  # last id used
+        self._socket = _connect(host, port, self.address, config.connect_timeout_s)
+        self._last_correlation_id = 0
         self._in_flight: deque[InFlightRequest] = deque()  # oldest first
         self.request_count = 0  # excludes version negotiation
         self.api_versions: dict[int, tuple[int, int]] = {}
@@ -83,7 +83,7 @@ class BrokerConnection:
             client_versions.max_version if max_version is None else min(client_versions.max_version, max_version),
         )
         if version < max(broker_min, client_versions.min_version):
-            raise UnsupportedApiError(f"{self.name} supports no compatible version of {api_key.name}")
+            raise UnsupportedApiError(f"{self.address} supports no compatible version of {api_key.name}")
         return version
 
     def request(self, message: Any, *, max_version: int | None = None, timeout_s: float | None = None) -> Any:
@@ -130,8 +130,8 @@ class BrokerConnection:
     # --- frames
 
     def _send(self, message: Any, version: int, expect_response: bool) -> None:
-        self._correlation_id = self._correlation_id % MAX_CORRELATION_ID + 1
-        header = encode_request_header(message.API_KEY, version, self._correlation_id, self._config.client_id)
+        self._last_correlation_id = self._last_correlation_id % MAX_CORRELATION_ID + 1
+        header = encode_request_header(message.API_KEY, version, self._last_correlation_id, self._config.client_id)
         # Reserve the size prefix and fill it in after encoding.
         try:
             chunks: list[Any] = encode(message, version, bytes(SIZE_PREFIX_BYTES) + header)
@@ -144,17 +144,17 @@ class BrokerConnection:
             for chunk in chunks:
                 self._socket.sendall(chunk)
         except OSError as error:
-            raise BrokerConnectionError(f"lost connection to {self.name}: {_format_os_error(error)}") from error
+            raise BrokerConnectionError(f"lost connection to {self.address}: {_format_os_error(error)}") from error
         self.request_count += 1
         if expect_response:
-            self._in_flight.append(InFlightRequest(message.API_KEY, version, self._correlation_id))
+            self._in_flight.append(InFlightRequest(message.API_KEY, version, self._last_correlation_id))
 
     def _receive_frame(self, timeout_s: float) -> bytearray:
         """Read a complete response frame under a single deadline."""
         deadline_s = self._config.now_s() + timeout_s
         (size,) = unpack_size(self._receive_exactly(SIZE_PREFIX_BYTES, deadline_s, timeout_s))
         if not CORRELATION_ID_BYTES <= size <= self._config.max_response_bytes:
-            raise BrokerConnectionError(f"{self.name} is not a Kafka broker: invalid response size {size}")
+            raise BrokerConnectionError(f"{self.address} is not a Kafka broker: invalid response size {size}")
         return self._receive_exactly(size, deadline_s, timeout_s)
 
     def _receive_exactly(self, size: int, deadline_s: float, timeout_s: float) -> bytearray:
@@ -167,18 +167,18 @@ class BrokerConnection:
                 self._socket.settimeout(max(remaining_s, 0.001))
                 count = self._socket.recv_into(view[received:])
             except TimeoutError as error:
-                raise BrokerConnectionError(f"{self.name} did not respond within {timeout_s:g} s") from error
+                raise BrokerConnectionError(f"{self.address} did not respond within {timeout_s:g} s") from error
             except OSError as error:
-                raise BrokerConnectionError(f"lost connection to {self.name}: {_format_os_error(error)}") from error
+                raise BrokerConnectionError(f"lost connection to {self.address}: {_format_os_error(error)}") from error
             if not count:
-                raise BrokerConnectionError(f"{self.name} closed the connection")
+                raise BrokerConnectionError(f"{self.address} closed the connection")
             received += count
         return data
 
     def _decode(self, frame: bytearray, in_flight: InFlightRequest) -> Any:
         correlation_id = int.from_bytes(frame[:CORRELATION_ID_BYTES], "big", signed=True)
         if correlation_id != in_flight.correlation_id:
-            raise BrokerConnectionError(f"{self.name} sent a response with an unexpected correlation id")
+            raise BrokerConnectionError(f"{self.address} sent a response with an unexpected correlation id")
         position = CORRELATION_ID_BYTES
         version = in_flight.version
         try:
@@ -190,19 +190,20 @@ class BrokerConnection:
                 position = read_tags(frame, position, len(frame))[1]
             return decode(RESPONSES[in_flight.api_key], version, frame, position)
         except (ProtocolError, IndexError) as error:
-            raise BrokerConnectionError(f"{self.name} sent a malformed response: {error}") from error
+            raise BrokerConnectionError(f"{self.address} sent a malformed response: {error}") from error
 
 
-def _connect(host: str, port: int, name: str, timeout_s: float) -> socket.socket:
+def _connect(host: str, port: int, address: str, timeout_s: float) -> socket.socket:
     try:
         sock = socket.create_connection((host, port), timeout=timeout_s)
     except TimeoutError as error:
-        raise BrokerConnectionError(f"cannot connect to {name}: timed out after {timeout_s:g} s") from error
+        raise BrokerConnectionError(f"cannot connect to {address}: timed out after {timeout_s:g} s") from error
     except OSError as error:
-        raise BrokerConnectionError(f"cannot connect to {name}: {_format_os_error(error)}") from error
+        raise BrokerConnectionError(f"cannot connect to {address}: {_format_os_error(error)}") from error
     except UnicodeError as error:
-        raise ClientError(f"cannot connect to {name}: invalid host name") from error
-    with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
+        raise ClientError(f"cannot connect to {address}: invalid host name") from error
+    # on macOS this fails if the peer has already reset the connection; later I/O reports the reset
+    with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return sock
 

@@ -1,7 +1,8 @@
 """A minimal consumer for the tools: fetching, group membership (KIP-848) and offset commits.
 
-Without a group, the consumer reads all partitions of its topics, including ones created later. With a group, it reads
-its assigned partitions. It commits the processed offsets periodically, when a partition is revoked, and on close.
+Without a group, the consumer reads either one given partition or all partitions of its topics, including partitions
+created later. With a group, it reads its assigned partitions and commits the processed offsets before each heartbeat
+and on close.
 
 Fetch sessions are not used. Control batches are never returned, nor are aborted records under read_committed.
 """
@@ -39,11 +40,14 @@ MAX_FETCH_VERSION = 12
 """The last Fetch version that identifies topics by name."""
 FETCH_MIN_BYTES = 1
 FETCH_MAX_BYTES = 50 << 20
-MAX_PARTITION_BYTES = 1 << 20
+MAX_PARTITION_FETCH_BYTES = 1 << 20
 """Kafka's default for `max.partition.fetch.bytes`. The broker still returns a first batch that is larger."""
 
 UNASSIGNED_HEARTBEAT_INTERVAL_S = 0.5
-"""Shorter interval while nothing is assigned, since the coordinator may have deferred assignment."""
+"""Maximum heartbeat interval while the member has no partitions.
+
+The coordinator may compute the assignment some time after the join, and only a heartbeat response can deliver it.
+"""
 JOIN_GROUP_MEMBER_EPOCH = 0
 LEAVE_GROUP_MEMBER_EPOCH = -1
 REBALANCE_TIMEOUT_MS = 45_000
@@ -51,7 +55,7 @@ REBALANCE_TIMEOUT_MS = 45_000
 FENCED_ERRORS = (ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH)
 
 PartitionsByTopicId = dict[bytes, list[int]]
-"""Partitions by topic id."""
+
 
 FETCH_MAX_WAIT_S = 0.5
 """Kept short so that fetches do not delay heartbeats."""
@@ -118,7 +122,7 @@ def fetch(
             for row in topic.partitions:
                 partition = TopicPartition(topic.topic, row.partition_index)
                 if partition not in positions:
-                    raise ClientError(f"{connection.name} returned unrequested partition {partition}")
+                    raise ClientError(f"{connection.address} returned unrequested partition {partition}")
                 results.append(_parse_partition_data(partition, row, positions[partition], isolation_level))
     return results
 
@@ -126,7 +130,7 @@ def fetch(
 def _group_by_leader(
     client: ClusterClient, positions: Mapping[TopicPartition, int]
 ) -> tuple[dict[int, list[TopicPartition]], list[CompletedFetch]]:
-    cluster = client.metadata(sorted({partition.topic for partition in positions}))
+    cluster = client.fetch_metadata(sorted({partition.topic for partition in positions}))
     by_leader: dict[int, list[TopicPartition]] = {}
     leaderless = []
     for partition, offset in positions.items():
@@ -146,7 +150,7 @@ def _build_fetch_request(
     topics: dict[str, FetchTopic] = {}
     for (name, index), offset in positions.items():
         topic = topics.setdefault(name, FetchTopic(topic=name, partitions=[]))
-        row = FetchPartition(partition=index, fetch_offset=offset, partition_max_bytes=MAX_PARTITION_BYTES)
+        row = FetchPartition(partition=index, fetch_offset=offset, partition_max_bytes=MAX_PARTITION_FETCH_BYTES)
         topic.partitions.append(row)
     return FetchRequest(
         max_wait_ms=max_wait_ms,
@@ -157,23 +161,27 @@ def _build_fetch_request(
     )
 
 
-def _parse_partition_data(partition: TopicPartition, row: Any, position: int, isolation_level: int) -> CompletedFetch:
-    if row.error_code or not row.records:
-        return CompletedFetch(partition, [], position, row.error_code)
-    aborted = _AbortedBatchFilter(row.aborted_transactions if isolation_level == READ_COMMITTED else None)
+def _parse_partition_data(
+    partition: TopicPartition, partition_data: Any, fetch_offset: int, isolation_level: int
+) -> CompletedFetch:
+    if partition_data.error_code or not partition_data.records:
+        return CompletedFetch(partition, [], fetch_offset, partition_data.error_code)
+    batch_filter = _AbortedBatchFilter(
+        partition_data.aborted_transactions if isolation_level == READ_COMMITTED else None
+    )
     records: list[ConsumerRecord] = []
-    next_offset = position
+    next_offset = fetch_offset
     try:
-        for start, header in iter_batches(row.records):
-            if not has_valid_crc(row.records, start, header):
+        for batch_position, header in iter_batches(partition_data.records):
+            if not has_valid_crc(partition_data.records, batch_position, header):
                 raise RecordsError(f"CRC mismatch in batch at offset {header.base_offset}")
             next_offset = max(next_offset, header.next_offset)
-            if not aborted.should_skip(header, row.records, start):
+            if not batch_filter.should_skip(header, partition_data.records, batch_position):
                 timestamp_type, epoch = header.timestamp_type, header.partition_leader_epoch
                 records += (
                     ConsumerRecord(partition, record, timestamp_type, epoch)
-                    for record in iter_records(row.records, start, header)
-                    if record.offset >= position
+                    for record in iter_records(partition_data.records, batch_position, header)
+                    if record.offset >= fetch_offset
                 )
     except RecordsError as error:
         raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}") from error
@@ -183,17 +191,17 @@ def _parse_partition_data(partition: TopicPartition, row: Any, position: int, is
 class _AbortedBatchFilter:
     """Identifies control batches and aborted batches in a fetch. Mirrors Kafka's CompletedFetch."""
 
-    def __init__(self, transactions: list[Any] | None) -> None:
-        self._aborted_transactions = sorted(transactions or (), key=lambda row: row.first_offset)
+    def __init__(self, aborted_transactions: list[Any] | None) -> None:
+        self._aborted_transactions = sorted(aborted_transactions or (), key=lambda row: row.first_offset)
         self._aborted_producer_ids: set[int] = set()
-        self._is_read_committed = transactions is not None
+        self._is_read_committed = aborted_transactions is not None
 
-    def should_skip(self, header: BatchHeader, data: Any, start: int) -> bool:
+    def should_skip(self, header: BatchHeader, data: Any, batch_position: int) -> bool:
         """Return whether to hide a batch from the consumer. Must be called in offset order."""
         while self._aborted_transactions and self._aborted_transactions[0].first_offset <= header.last_offset:
             self._aborted_producer_ids.add(self._aborted_transactions.pop(0).producer_id)
         if header.is_control:
-            if self._is_read_committed and _contains_abort_marker(iter_records(data, start, header)):
+            if self._is_read_committed and _contains_abort_marker(iter_records(data, batch_position, header)):
                 self._aborted_producer_ids.discard(header.producer_id)
             return True
         return self._is_read_committed and header.is_transactional and header.producer_id in self._aborted_producer_ids
@@ -206,26 +214,27 @@ def _contains_abort_marker(records: Iterator[Record]) -> bool:
 class MembershipManager:
     """Maintains membership in a consumer group through heartbeats (KIP-848).
 
-    The member owns revoked partitions until its next heartbeat, so the caller must commit before that.
+    If a heartbeat response revokes partitions, the next heartbeat gives them up. The caller must commit their offsets
+    before sending that next heartbeat.
 
     Args:
         client: Cluster client.
-        group: Group id.
+        group_id: The group to join.
         topic: Topic to subscribe to, or None.
         regex: Topic pattern to subscribe to, or None.
     """
 
-    def __init__(self, client: ClusterClient, group: str, *, topic: str | None, regex: str | None) -> None:
+    def __init__(self, client: ClusterClient, group_id: str, *, topic: str | None, regex: str | None) -> None:
 
-        self.group = group
+        self.group_id = group_id
         self.member_id = base64.urlsafe_b64encode(os.urandom(16)).decode().rstrip("=")
         self._client = client
         self._topic = topic
         self._regex = regex
         # Updated by heartbeat().
-        self.epoch = JOIN_GROUP_MEMBER_EPOCH
-        self.partitions: list[TopicPartition] = []  # current assignment
-        self._assignment: PartitionsByTopicId = {}  # current assignment by topic id
+        self.member_epoch = JOIN_GROUP_MEMBER_EPOCH
+        self.assigned_partitions: list[TopicPartition] = []
+        self._assignment: PartitionsByTopicId = {}  # the same partitions, by topic id
         self._needs_ack = True  # the coordinator is waiting for an assignment change to be acknowledged
         self._next_heartbeat_s = 0.0
 
@@ -244,15 +253,15 @@ class MembershipManager:
             BrokerConnectionError: The coordinator is unreachable.
         """
         previous_assignment = self._assignment
-        response = self._send_heartbeat(self.epoch)
+        response = self._send_heartbeat(self.member_epoch)
         if response.error_code in FENCED_ERRORS:
-            self._assignment, self.partitions = {}, []  # fenced: drop the assignment and rejoin
+            self._assignment, self.assigned_partitions = {}, []  # fenced: drop the assignment and rejoin
             response = self._send_heartbeat(JOIN_GROUP_MEMBER_EPOCH)
         raise_for_error(response.error_code, response.error_message)
-        self.epoch = response.member_epoch
+        self.member_epoch = response.member_epoch
         if response.assignment is not None:
             self._assignment = {row.topic_id: list(row.partitions) for row in response.assignment.topic_partitions}
-            self.partitions = self._resolve_topic_names(self._assignment)
+            self.assigned_partitions = self._resolve_topic_names(self._assignment)
         interval_s = response.heartbeat_interval_ms / 1000
         self._next_heartbeat_s = self._client.config.now_s() + (
             interval_s if self._assignment else min(interval_s, UNASSIGNED_HEARTBEAT_INTERVAL_S)
@@ -262,17 +271,18 @@ class MembershipManager:
 
     def leave(self) -> None:
         """Leave the group. If the coordinator is unreachable, the session expires instead."""
-        if self.epoch > JOIN_GROUP_MEMBER_EPOCH:
+        if self.member_epoch > JOIN_GROUP_MEMBER_EPOCH:
             with suppress(BrokerConnectionError):
                 self._send_heartbeat(LEAVE_GROUP_MEMBER_EPOCH)
 
     def _send_heartbeat(self, epoch: int) -> Any:
         is_joining, is_leaving = epoch == JOIN_GROUP_MEMBER_EPOCH, epoch == LEAVE_GROUP_MEMBER_EPOCH
         owned_partitions = [
-            RequestTopicPartitions(topic_id=topic, partitions=indexes) for topic, indexes in self._assignment.items()
+            RequestTopicPartitions(topic_id=topic_id, partitions=indexes)
+            for topic_id, indexes in self._assignment.items()
         ]
         request = ConsumerGroupHeartbeatRequest(
-            group_id=self.group,
+            group_id=self.group_id,
             member_id=self.member_id,
             member_epoch=epoch,
             rebalance_timeout_ms=REBALANCE_TIMEOUT_MS if is_joining else -1,
@@ -280,17 +290,17 @@ class MembershipManager:
             subscribed_topic_regex=self._regex if is_joining else None,
             topic_partitions=None if is_leaving else owned_partitions,
         )
-        return self._client.request_from_coordinator(GROUP_KEY_TYPE, self.group, request)
+        return self._client.request_from_coordinator(GROUP_KEY_TYPE, self.group_id, request)
 
     def _resolve_topic_names(self, partitions: PartitionsByTopicId) -> list[TopicPartition]:
         """Resolve topic ids to names, omitting deleted topics."""
         if not partitions:
             return []
-        names = {row.topic_id: name for name, row in self._client.metadata().topics.items()}
+        names = {row.topic_id: name for name, row in self._client.fetch_metadata().topics.items()}
         return sorted(
-            TopicPartition(names[topic], index)
-            for topic, indexes in partitions.items()
-            if topic in names
+            TopicPartition(names[topic_id], index)
+            for topic_id, indexes in partitions.items()
+            if topic_id in names
             for index in indexes
         )
 
@@ -298,7 +308,7 @@ class MembershipManager:
 class PartitionSource(Protocol):
     """Supplies the partitions to consume when there is no group."""
 
-    def partitions(self) -> list[TopicPartition] | None:
+    def poll_assignment(self) -> list[TopicPartition] | None:
         """Return the partitions to consume, or None to keep the current assignment."""
         ...
 
@@ -309,7 +319,7 @@ class ManualAssignment:
     def __init__(self, partition: TopicPartition) -> None:
         self._partition: TopicPartition | None = partition
 
-    def partitions(self) -> list[TopicPartition] | None:
+    def poll_assignment(self) -> list[TopicPartition] | None:
         """Return the partition on the first call and None afterwards."""
         partition, self._partition = self._partition, None
         return None if partition is None else [partition]
@@ -330,13 +340,13 @@ class TopicSubscription:
         self._topic_filter = topic_filter
         self._next_refresh_s = 0.0
 
-    def partitions(self) -> list[TopicPartition] | None:
+    def poll_assignment(self) -> list[TopicPartition] | None:
         """Return the matching partitions, or None if no metadata refresh is due yet. May auto-create the topic."""
         now_s = self._client.config.now_s()
         if now_s < self._next_refresh_s:
             return None
         self._next_refresh_s = now_s + METADATA_REFRESH_INTERVAL_S
-        cluster = self._client.metadata(None if self._topic is None else [self._topic], allow_auto_create=True)
+        cluster = self._client.fetch_metadata(None if self._topic is None else [self._topic], allow_auto_create=True)
         matched = [
             partition
             for name, row in cluster.topics.items()
@@ -349,7 +359,12 @@ class TopicSubscription:
 
 
 class StartPosition(NamedTuple):
-    """Where to start in a partition that has no committed offset: at `offset` if set, otherwise at `timestamp`."""
+    """Where to start in a partition that has no committed offset.
+
+    Attributes:
+        timestamp: EARLIEST or LATEST. Used if `offset` is None, and whenever the fetch offset is out of range.
+        offset: An explicit offset to start at, or None.
+    """
 
     timestamp: int = LATEST
     offset: int | None = None
@@ -360,8 +375,8 @@ class SimpleConsumer:
 
     Args:
         client: Cluster client.
-        subscription: Partitions to consume if `membership` is None.
-        start: Position for partitions without a committed offset.
+        partition_source: Partitions to consume if `membership` is None.
+        start_position: Position for partitions without a committed offset.
         isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
         membership: Group membership, or None to consume without a group.
         auto_commit: Whether to commit processed offsets. Ignored without a group.
@@ -371,8 +386,8 @@ class SimpleConsumer:
     def __init__(
         self,
         client: ClusterClient,
-        subscription: PartitionSource,
-        start: StartPosition,
+        partition_source: PartitionSource,
+        start_position: StartPosition,
         *,
         isolation_level: int = READ_UNCOMMITTED,
         membership: MembershipManager | None = None,
@@ -382,15 +397,16 @@ class SimpleConsumer:
 
         self._client = client
         self._on_disconnect = on_disconnect
-        self._subscription = subscription
-        self._start = start
+        self._partition_source = partition_source
+        self._start_position = start_position
         self._isolation_level = isolation_level
         self._membership = membership
         self._auto_commit = auto_commit and membership is not None
         self._positions: dict[TopicPartition, int] = {}  # next offset to fetch
         self._was_connected = False
         self._pending_commits: dict[TopicPartition, int] = {}
-        self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}  # (last record offset, next offset)
+        # (last record's offset, next fetch offset)
+        self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}
 
     def poll(self, timeout_s: float) -> list[ConsumerRecord]:
         """Fetch the next records.
@@ -441,7 +457,7 @@ class SimpleConsumer:
         results = fetch(self._client, self._positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
         out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
         if out_of_range:
-            self._seek(self._look_up_offsets(out_of_range, self._start.timestamp))
+            self._seek(self._look_up_offsets(out_of_range, self._start_position.timestamp))
         return results
 
     def mark_processed(self, message: ConsumerRecord) -> None:
@@ -452,21 +468,23 @@ class SimpleConsumer:
         """
         last_offset, next_offset = self._last_fetch_offsets[message.partition]
         offset = message.record.offset
-        # After the last fetched record, also skip trailing transaction markers and compacted offsets.
+        # If this is the last fetched record, commit past any transaction markers and compaction gaps that follow it.
         self._pending_commits[message.partition] = next_offset if offset == last_offset else offset + 1
 
     def commit(self) -> None:
         """Commit the processed offsets.
 
         Raises:
-            ClientError: The commit failed with an error other than STALE_COMMIT_ERRORS.
+            ClientError: The commit failed with an error that is not in STALE_COMMIT_ERRORS.
         """
         offsets, self._pending_commits = self._pending_commits, {}
         member = self._membership
         if member is None or not self._auto_commit or not offsets:
             return
         try:
-            commit_offsets(self._client, member.group, offsets, member_id=member.member_id, member_epoch=member.epoch)
+            commit_offsets(
+                self._client, member.group_id, offsets, member_id=member.member_id, member_epoch=member.member_epoch
+            )
         except ResponseError as error:
             if error.code not in STALE_COMMIT_ERRORS:
                 raise
@@ -488,14 +506,14 @@ class SimpleConsumer:
     def _update_assignment(self) -> None:
         member = self._membership
         if member is None:
-            partitions = self._subscription.partitions()
+            partitions = self._partition_source.poll_assignment()
             if partitions is not None:
                 self._assign(partitions)
         elif member.is_heartbeat_due():
             self.commit()
             if member.heartbeat():
                 self.commit()  # commit now, because the next heartbeat gives up the revoked partitions
-                self._assign(member.partitions)
+                self._assign(member.assigned_partitions)
 
     def _assign(self, partitions: Iterable[TopicPartition]) -> None:
         """Replace the assignment. New partitions start at the committed offset or the start position."""
@@ -505,19 +523,19 @@ class SimpleConsumer:
         if not added:
             return
         if self._membership is not None:
-            committed = fetch_committed_offsets(self._client, self._membership.group)
+            committed = fetch_committed_offsets(self._client, self._membership.group_id)
             self._positions.update((tp, committed[tp].offset) for tp in added if tp in committed)
         uncommitted = [tp for tp in added if tp not in self._positions]
-        if self._start.offset is not None:
-            self._seek(dict.fromkeys(uncommitted, self._start.offset))
+        if self._start_position.offset is not None:
+            self._seek(dict.fromkeys(uncommitted, self._start_position.offset))
         else:
-            self._seek(self._look_up_offsets(uncommitted, self._start.timestamp))
+            self._seek(self._look_up_offsets(uncommitted, self._start_position.timestamp))
 
     def _seek(self, positions: dict[TopicPartition, int]) -> None:
         """Set the fetch positions and queue them for commit.
 
-        Without a committed offset, the next member to be assigned the partition could reset to a later log end offset
-        and skip the records in between.
+        The positions are committed even if no record is consumed. Otherwise the partition's next owner would find no
+        committed offset, could start at the log end, and would skip the records produced in the meantime.
         """
         self._positions.update(positions)
         self._pending_commits.update(positions)

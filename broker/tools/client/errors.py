@@ -9,7 +9,7 @@ from odradek.protocol.errors import ErrorCode
 
 Row = TypeVar("Row")
 
-_ERRORS: dict[int, ErrorCode] = {int(error): error for error in ErrorCode}
+_ERRORS_BY_CODE: dict[int, ErrorCode] = {int(error): error for error in ErrorCode}
 
 
 class ClientError(Exception):
@@ -47,7 +47,7 @@ class UnknownPartitionError(ResponseError):
 
 def format_error_code(code: int) -> str:
     """Return the default message and the name of a Kafka error code."""
-    error = _ERRORS.get(code)
+    error = _ERRORS_BY_CODE.get(code)
     if error is None:
         return f"The broker returned unknown error code {code}."
     return f"{error.text} ({error.name})"
@@ -55,7 +55,7 @@ def format_error_code(code: int) -> str:
 
 def is_retriable(code: int) -> bool:
     """Return whether a Kafka error code is retriable."""
-    error = _ERRORS.get(code)
+    error = _ERRORS_BY_CODE.get(code)
     return error is not None and error.retriable
 
 

@@ -33,10 +33,10 @@ from odradek.protocol.messages.offset_fetch import OffsetFetchRequest, OffsetFet
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment
 from odradek.protocol.stored.framing import decode_versioned
 
-CONSUMER_PROTOCOL = "consumer"
-NO_PROTOCOL = ""
+CONSUMER_PROTOCOL_TYPE = "consumer"
+SIMPLE_GROUP_PROTOCOL_TYPE = ""
 """Protocol type of a simple consumer group, which only commits offsets."""
-CLASSIC = "Classic"
+CLASSIC_GROUP_TYPE = "Classic"
 CONSUMER_MEMBER_TYPE = 1
 """Member type for the consumer protocol. Classic members have type 0."""
 MAX_OFFSET_FETCH_VERSION = 9
@@ -54,7 +54,11 @@ class ConsumerGroupListing(NamedTuple):
 
 
 class MemberDescription(NamedTuple):
-    """A group member and its assignment. The epochs and the target assignment exist only with KIP-848."""
+    """A group member and its assignment.
+
+    The epochs and the target assignment exist only in KIP-848 groups. Such a group can also have classic members, for
+    which `is_upgraded` is False. It is None if the broker does not report the member type.
+    """
 
     member_id: str
     instance_id: str
@@ -80,7 +84,7 @@ class ConsumerGroupDescription(NamedTuple):
     assignment_epoch: int | None = None
 
 
-class FetchedOffset(NamedTuple):
+class OffsetAndMetadata(NamedTuple):
     """A committed offset. The leader epoch is -1 if none was committed."""
 
     offset: int
@@ -106,13 +110,16 @@ def list_groups(
     """
     request = ListGroupsRequest(states_filter=list(states), types_filter=list(types))
     listings = {}
-    for broker in client.metadata([]).brokers:
+    for broker in client.fetch_metadata([]).brokers:
         response = client.request_with_retries(request, broker=broker)
         raise_for_error(response.error_code)
         for row in response.groups:
-            if row.protocol_type in (CONSUMER_PROTOCOL, NO_PROTOCOL):
+            if row.protocol_type in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
                 listings[row.group_id] = ConsumerGroupListing(
-                    row.group_id, row.protocol_type, row.group_state or "Unknown", row.group_type.title() or CLASSIC
+                    row.group_id,
+                    row.protocol_type,
+                    row.group_state or "Unknown",
+                    row.group_type.title() or CLASSIC_GROUP_TYPE,
                 )
     return [listings[name] for name in sorted(listings)]
 
@@ -148,22 +155,22 @@ def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescrip
     return _parse_classic_group(row, _find_coordinator_node(client, group_id))
 
 
-def fetch_committed_offsets(client: ClusterClient, group: str) -> dict[TopicPartition, FetchedOffset]:
+def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, OffsetAndMetadata]:
     """Return a group's committed offsets, sorted by partition.
 
     Args:
         client: Cluster client.
-        group: Group id.
+        group_id: Group id.
 
     Raises:
         ResponseError: The coordinator returned a group-level error.
     """
     request = OffsetFetchRequest(
-        group_id=group, topics=None, groups=[OffsetFetchRequestGroup(group_id=group, topics=None)]
+        group_id=group_id, topics=None, groups=[OffsetFetchRequestGroup(group_id=group_id, topics=None)]
     )
     response = client.request_from_coordinator(
         GROUP_KEY_TYPE,
-        group,
+        group_id,
         request,
         get_error_codes=lambda response: [_extract_group_offsets(response).error_code],
         max_version=MAX_OFFSET_FETCH_VERSION,
@@ -171,7 +178,7 @@ def fetch_committed_offsets(client: ClusterClient, group: str) -> dict[TopicPart
     group_offsets = _extract_group_offsets(response)
     raise_for_error(group_offsets.error_code)
     committed = {
-        TopicPartition(topic.name, row.partition_index): FetchedOffset(
+        TopicPartition(topic.name, row.partition_index): OffsetAndMetadata(
             row.committed_offset, row.committed_leader_epoch, row.metadata or ""
         )
         for topic in group_offsets.topics
@@ -183,7 +190,7 @@ def fetch_committed_offsets(client: ClusterClient, group: str) -> dict[TopicPart
 
 def commit_offsets(
     client: ClusterClient,
-    group: str,
+    group_id: str,
     offsets: Mapping[TopicPartition, int],
     *,
     member_id: str = "",
@@ -193,7 +200,7 @@ def commit_offsets(
 
     Args:
         client: Cluster client.
-        group: Group id.
+        group_id: Group id.
         offsets: Next offset to consume, by partition.
         member_id: Id of the committing member. Empty for a group without members.
         member_epoch: Epoch of the committing member. -1 for a group without members.
@@ -207,26 +214,26 @@ def commit_offsets(
         row = OffsetCommitRequestPartition(partition_index=index, committed_offset=offset, committed_metadata="")
         topic.partitions.append(row)
     request = OffsetCommitRequest(
-        group_id=group,
+        group_id=group_id,
         member_id=member_id,
         generation_id_or_member_epoch=member_epoch,
         topics=list(topics.values()),
     )
     response = client.request_from_coordinator(
-        GROUP_KEY_TYPE, group, request, get_error_codes=_partition_error_codes, max_version=MAX_OFFSET_COMMIT_VERSION
+        GROUP_KEY_TYPE, group_id, request, get_error_codes=_partition_error_codes, max_version=MAX_OFFSET_COMMIT_VERSION
     )
     for code in _partition_error_codes(response):
         raise_for_error(code)
 
 
 def delete_offsets(
-    client: ClusterClient, group: str, partitions: Iterable[TopicPartition]
+    client: ClusterClient, group_id: str, partitions: Iterable[TopicPartition]
 ) -> dict[TopicPartition, int]:
     """Delete committed offsets.
 
     Args:
         client: Cluster client.
-        group: Group id.
+        group_id: Group id.
         partitions: Partitions whose offsets to delete.
 
     Returns:
@@ -240,7 +247,7 @@ def delete_offsets(
         topic = topics.setdefault(name, OffsetDeleteRequestTopic(name=name, partitions=[]))
         topic.partitions.append(OffsetDeleteRequestPartition(partition_index=index))
     response = client.request_from_coordinator(
-        GROUP_KEY_TYPE, group, OffsetDeleteRequest(group_id=group, topics=list(topics.values()))
+        GROUP_KEY_TYPE, group_id, OffsetDeleteRequest(group_id=group_id, topics=list(topics.values()))
     )
     raise_for_error(response.error_code)
     return {
@@ -250,28 +257,28 @@ def delete_offsets(
     }
 
 
-def delete_group(client: ClusterClient, group: str) -> None:
+def delete_group(client: ClusterClient, group_id: str) -> None:
     """Delete an empty group.
 
     Args:
         client: Cluster client.
-        group: Group id.
+        group_id: Group id.
 
     Raises:
         ResponseError: The coordinator rejected the deletion.
     """
-    request = DeleteGroupsRequest(groups_names=[group])
+    request = DeleteGroupsRequest(groups_names=[group_id])
     response = client.request_from_coordinator(
-        GROUP_KEY_TYPE, group, request, get_error_codes=lambda response: [row.error_code for row in response.results]
+        GROUP_KEY_TYPE, group_id, request, get_error_codes=lambda response: [row.error_code for row in response.results]
     )
     raise_for_error(single_result(response.results).error_code)
 
 
-def _find_coordinator_node(client: ClusterClient, name: str) -> BrokerNode:
-    node_id = client.find_coordinator(GROUP_KEY_TYPE, name)
-    broker = client.metadata([]).brokers.get(node_id)
+def _find_coordinator_node(client: ClusterClient, group_id: str) -> BrokerNode:
+    node_id = client.find_coordinator(GROUP_KEY_TYPE, group_id)
+    broker = client.fetch_metadata([]).brokers.get(node_id)
     if broker is None:
-        raise ClientError(f"Broker {node_id}, which coordinates group '{name}', is not in the cluster.")
+        raise ClientError(f"Broker {node_id}, which coordinates group '{group_id}', is not in the cluster.")
     return broker
 
 
@@ -303,7 +310,7 @@ def _parse_consumer_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDes
 
 
 def _parse_classic_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
-    if row.protocol_type not in (CONSUMER_PROTOCOL, NO_PROTOCOL):
+    if row.protocol_type not in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
         raise ResponseError(
             ErrorCode.INCONSISTENT_GROUP_PROTOCOL,
             f"GroupId {row.group_id} is not a consumer group ({row.protocol_type}).",
@@ -318,7 +325,9 @@ def _parse_classic_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDesc
         )
         for member in row.members
     ]
-    return ConsumerGroupDescription(row.group_id, coordinator, CLASSIC, row.group_state, row.protocol_data, members)
+    return ConsumerGroupDescription(
+        row.group_id, coordinator, CLASSIC_GROUP_TYPE, row.group_state, row.protocol_data, members
+    )
 
 
 def _decode_classic_assignment(data: bytes) -> list[TopicPartition]:

@@ -41,7 +41,7 @@ def list_offsets(
         BrokerConnectionError: A leader is unreachable.
     """
 
-    def build(leader_partitions: list[TopicPartition]) -> ListOffsetsRequest:
+    def build_request(leader_partitions: list[TopicPartition]) -> ListOffsetsRequest:
         topics: dict[str, ListOffsetsTopic] = {}
         for partition in leader_partitions:
             topic = topics.setdefault(partition.topic, ListOffsetsTopic(name=partition.topic, partitions=[]))
@@ -54,7 +54,7 @@ def list_offsets(
             timeout_ms=int(client.config.request_timeout_s * 1000),
         )
 
-    return client.request_from_leaders(timestamps, build, _partition_results)
+    return client.request_from_leaders(timestamps, build_request, _partition_results)
 
 
 def end_offsets(client: ClusterClient, partitions: Iterable[TopicPartition]) -> OffsetResults:

@@ -1,9 +1,12 @@
 """A single-topic producer with batching, pipelining and idempotent retries.
 
-Batches are numbered as they are closed and sent in that order, with up to `MAX_IN_FLIGHT` requests in flight. Before a
-retry, all outstanding responses are drained; failed batches are then resent in their original order. With acks=all, the
-broker detects duplicates by producer id and sequence number (KIP-98). A permanently failed batch leaves a sequence gap,
-so the remaining batches are sent under a new producer id.
+A batch is closed when it is full or on `flush`. Batches are sent in the order in which they were closed, with up to
+`MAX_IN_FLIGHT` requests in flight per broker. Before a retry, the producer waits for all outstanding responses, and
+then resends the failed batches in their original order.
+
+With acks=all, the broker detects duplicates by producer id and sequence number (KIP-98). A batch that fails permanently
+leaves a gap in the sequence numbers. The broker would reject later batches because of the gap, so they are sent under a
+new producer id.
 
 Example:
     with TopicProducer(client, "topic", TopicProducerConfig()) as producer:
@@ -57,7 +60,7 @@ MAX_IN_FLIGHT = 5
 """Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
 RECORD_OVERHEAD_BYTES = 16
 MAX_SEQUENCE = (1 << 31) - 1
-NO_PRODUCER = (-1, -1)
+NO_PRODUCER_ID_AND_EPOCH = (-1, -1)
 SEQUENCE_ERRORS = frozenset(
     {ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID, ErrorCode.INVALID_PRODUCER_EPOCH}
 )
@@ -103,15 +106,15 @@ class ProducerBatch:
     """Records for one partition that are sent together."""
 
     __slots__ = (
-        "attempts",
+        "base_sequence",
         "deadline_s",
         "error_code",
         "error_message",
+        "estimated_size_bytes",
+        "failed_attempts",
         "partition",
         "records",
         "send_order",
-        "sequence",
-        "size",
         "timestamp_ms",
     )
 
@@ -120,10 +123,10 @@ class ProducerBatch:
         self.timestamp_ms = timestamp_ms
         self.deadline_s = deadline_s
         self.records: list[ProducerRecord] = []
-        self.size = 0
-        self.send_order = (0, 0)  # (batch number, index of the first record in the unsplit batch)
-        self.sequence = -1
-        self.attempts = 0
+        self.estimated_size_bytes = 0
+        self.send_order = (0, 0)  # (batch number, index of this part's first record if the batch was split)
+        self.base_sequence = -1
+        self.failed_attempts = 0
         self.error_code = 0
         self.error_message = ""
 
@@ -135,7 +138,9 @@ class ProducerBatch:
             part = ProducerBatch(self.partition, self.timestamp_ms, self.deadline_s)
             part.records = records
             part.send_order = (self.send_order[0], self.send_order[1] + start)
-            part.sequence = self.sequence if self.sequence < 0 else _increment_sequence(self.sequence, start)
+            part.base_sequence = (
+                self.base_sequence if self.base_sequence < 0 else _increment_sequence(self.base_sequence, start)
+            )
             parts.append(part)
         return parts
 
@@ -148,7 +153,7 @@ class ProducerBatch:
                 timestamp=self.timestamp_ms,
                 producer_id=producer_id,
                 producer_epoch=epoch,
-                base_sequence=self.sequence,
+                base_sequence=self.base_sequence,
             )
         return build_batch(
             self.records,
@@ -156,7 +161,7 @@ class ProducerBatch:
             codec=codec,
             producer_id=producer_id,
             producer_epoch=epoch,
-            base_sequence=self.sequence,
+            base_sequence=self.base_sequence,
         )
 
 
@@ -200,13 +205,13 @@ class TopicProducer:
         self._partition_count = len(self._leaders)
         self._sticky_partition = int.from_bytes(os.urandom(4), "big") % self._partition_count
         self._open_batches: dict[int, ProducerBatch] = {}  # by partition
-        self._ready: deque[ProducerBatch] = deque()  # in send order
+        self._ready_batches: deque[ProducerBatch] = deque()  # closed but not yet sent, in send order
         self._in_flight: dict[int, deque[list[ProducerBatch]]] = {}  # by leader, oldest request first
         self._retry_batches: list[ProducerBatch] = []
-        self._batch_count = 0
+        self._closed_batch_count = 0
         self._next_sequence: dict[int, int] = {}  # by partition
         self._has_sequence_gap = False  # set when a batch fails permanently
-        self._producer_id_and_epoch = self._init_producer_id() if self._is_idempotent else NO_PRODUCER
+        self._producer_id_and_epoch = self._init_producer_id() if self._is_idempotent else NO_PRODUCER_ID_AND_EPOCH
 
     def __enter__(self) -> TopicProducer:
         return self
@@ -219,7 +224,7 @@ class TopicProducer:
         """Buffer a record until its batch is full or `flush` is called. May block on the network.
 
         Args:
-            key: Record key. None selects the sticky partition.
+            key: Record key. Records without a key go to the same partition until its batch is closed.
             value: Record value. None is a tombstone.
             headers: (name, value) pairs, or None.
         """
@@ -227,11 +232,11 @@ class TopicProducer:
         if headers:
             size += sum(len(name) + len(content or b"") + 4 for name, content in headers)
         if size > self._config.max_request_size_bytes:
-            self._record_failure(1, f"a record of {size} bytes is larger than max.request.size")
+            self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size")
             return
         partition = self._sticky_partition if key is None else partition_for_key(key, self._partition_count)
         batch = self._open_batches.get(partition)
-        if batch is not None and batch.size + size > self._config.batch_size_bytes:
+        if batch is not None and batch.estimated_size_bytes + size > self._config.batch_size_bytes:
             self._close_batch(batch)
             self._send_ready_batches()
             if key is None:
@@ -241,14 +246,14 @@ class TopicProducer:
             deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
             batch = self._open_batches[partition] = ProducerBatch(partition, self._config.now_ms(), deadline_s)
         batch.records.append((key, value, headers))
-        batch.size += size
+        batch.estimated_size_bytes += size
 
     def flush(self) -> None:
         """Send all buffered records and block until each is delivered or has failed permanently."""
         for batch in list(self._open_batches.values()):
             self._close_batch(batch)
         self._send_ready_batches()
-        while any(self._in_flight.values()) or self._retry_batches or self._ready:
+        while any(self._in_flight.values()) or self._retry_batches or self._ready_batches:
             self._receive_all()
             self._requeue_retries()
             self._send_ready_batches()
@@ -257,24 +262,24 @@ class TopicProducer:
 
     def _close_batch(self, batch: ProducerBatch) -> None:
         del self._open_batches[batch.partition]
-        self._batch_count += 1
-        batch.send_order = (self._batch_count, 0)
+        self._closed_batch_count += 1
+        batch.send_order = (self._closed_batch_count, 0)
         if self._is_idempotent:
             self._assign_sequence(batch)
-        self._ready.append(batch)
+        self._ready_batches.append(batch)
         if batch.partition == self._sticky_partition:
             self._sticky_partition = (self._sticky_partition + 1) % self._partition_count
 
     def _assign_sequence(self, batch: ProducerBatch) -> None:
-        batch.sequence = self._next_sequence.get(batch.partition, 0)
-        self._next_sequence[batch.partition] = _increment_sequence(batch.sequence, len(batch.records))
+        batch.base_sequence = self._next_sequence.get(batch.partition, 0)
+        self._next_sequence[batch.partition] = _increment_sequence(batch.base_sequence, len(batch.records))
 
     def _send_ready_batches(self) -> None:
         """Send all ready batches, waiting for responses when the in-flight limit is reached."""
-        while self._ready:
+        while self._ready_batches:
             by_leader: dict[int, dict[int, ProducerBatch]] = {}
             deferred: deque[ProducerBatch] = deque()
-            for batch in self._ready:
+            for batch in self._ready_batches:
                 leader = self._leaders.get(batch.partition, NO_LEADER)
                 if leader == NO_LEADER:
                     batch.error_code = ErrorCode.LEADER_NOT_AVAILABLE
@@ -283,7 +288,7 @@ class TopicProducer:
                     deferred.append(batch)  # at most one batch per partition in a request
                 else:
                     by_leader[leader][batch.partition] = batch
-            self._ready = deferred
+            self._ready_batches = deferred
             for leader, batches in by_leader.items():
                 self._send_to(leader, list(batches.values()))
             self._requeue_retries()
@@ -362,12 +367,12 @@ class TopicProducer:
 
     def _handle_batch_error(self, batch: ProducerBatch) -> None:
         """Split, retry or fail a batch, depending on its error."""
-        batch.attempts += 1
+        batch.failed_attempts += 1
         is_too_large = batch.error_code in (ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LARGE)
         can_retry = is_retriable(batch.error_code) or (self._is_idempotent and batch.error_code in SEQUENCE_ERRORS)
         if is_too_large and len(batch.records) > 1:
             self._retry_batches += batch.split()
-        elif can_retry and batch.attempts <= self._config.retries:
+        elif can_retry and batch.failed_attempts <= self._config.retries:
             self._retry_batches.append(batch)
         else:
             self._fail_batch(batch)
@@ -377,16 +382,20 @@ class TopicProducer:
 
     def _fail_batch(self, batch: ProducerBatch) -> None:
         self._has_sequence_gap = self._is_idempotent
-        self._record_failure(len(batch.records), batch.error_message or format_error_code(batch.error_code))
+        self._count_failed_records(len(batch.records), batch.error_message or format_error_code(batch.error_code))
 
-    def _record_failure(self, count: int, reason: str) -> None:
+    def _count_failed_records(self, count: int, reason: str) -> None:
         self.failed_count += count
         self.first_error = self.first_error or reason
 
     # --- retries
 
     def _requeue_retries(self) -> None:
-        """Back off and requeue failed batches in order, reassigning sequence numbers after a gap."""
+        """Move the batches that await a retry back to the ready queue, in their original order.
+
+        Waits for all outstanding responses first, and fails the batches whose delivery timeout has expired. If the
+        sequence numbers have a gap, switches to a new producer id.
+        """
         if not self._retry_batches and not self._has_sequence_gap:
             return
         self._receive_all()
@@ -401,7 +410,7 @@ class TopicProducer:
         first_by_partition: dict[int, ProducerBatch] = {}
         for batch in retries:
             first_by_partition.setdefault(batch.partition, batch)
-        self._ready = deque(sorted([*retries, *self._ready], key=lambda batch: batch.send_order))
+        self._ready_batches = deque(sorted([*retries, *self._ready_batches], key=lambda batch: batch.send_order))
         if retries and not is_split_only:
             self._client.config.sleep(RETRY_BACKOFF_S)
             # Tolerate a broker restart until the delivery timeout expires.
@@ -415,7 +424,7 @@ class TopicProducer:
         self._has_sequence_gap = False
         self._producer_id_and_epoch = self._init_producer_id()
         self._next_sequence = {}
-        for batch in self._ready:
+        for batch in self._ready_batches:
             self._assign_sequence(batch)
 
     def _init_producer_id(self) -> tuple[int, int]:
@@ -429,15 +438,15 @@ class TopicProducer:
         """Fetch the partition leaders, waiting up to `max_block_s` for the topic to exist."""
         backoff = self._client.new_backoff(self._config.max_block_s)
         while True:
-            cluster = self._client.metadata([self._topic], allow_auto_create=True)
-            row = cluster.topics.get(self._topic)
-            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if row is None else row.error_code
-            if row is not None and not code and row.partitions:
+            cluster = self._client.fetch_metadata([self._topic], allow_auto_create=True)
+            topic_metadata = cluster.topics.get(self._topic)
+            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if topic_metadata is None else topic_metadata.error_code
+            if topic_metadata is not None and not code and topic_metadata.partitions:
                 break
             if not is_retriable(code) or not backoff.can_retry():
                 raise ResponseError(code, f"Topic {self._topic}: {format_error_code(code)}")
             backoff.sleep()
-        self._topic_id = row.topic_id
+        self._topic_id = topic_metadata.topic_id
         self._leaders = {
             partition.partition: cluster.leader(partition) for partition in cluster.partitions_for_topic(self._topic)
         }

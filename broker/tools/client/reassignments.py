@@ -138,7 +138,7 @@ def alter_replica_log_dirs(
     Args:
         client: Cluster client.
         broker: Broker id.
-        destinations: Target directory by partition. The current directory cancels a move.
+        destinations: Target directory by partition. Passing a partition's current log directory cancels its move.
 
     Returns:
         The error code for each partition, 0 on success.

@@ -1,8 +1,9 @@
 """Memory-bounded reading of untrusted log segments, snapshots and other files.
 
-Batches, valid or corrupt, are located by their length fields. A file is read in 1 MiB chunks into a reused buffer. A
-batch that does not fit gets its own buffer of up to `MAX_BUFFERED_BYTES`. For an even larger batch, the CRC is computed
-incrementally and the data is not returned, so a corrupt length field cannot exhaust memory.
+Each batch's length field locates the next batch, so reading continues past a CRC mismatch. A file is read in 1 MiB
+chunks into a reused buffer. A batch that does not fit gets its own buffer of up to `MAX_BUFFERED_BYTES`. For an even
+larger batch, the CRC is computed incrementally and the data is not returned, so a corrupt length field cannot exhaust
+memory.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import (
-    CRC_START,
+    CRC_DATA_START,
     HEADER_SIZE,
     LOG_OVERHEAD,
     MAGIC_V2,
@@ -37,7 +38,7 @@ from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.log_file import MIN_LEGACY_SIZE, has_valid_crc, parse_header_any_magic
 
-SNAPSHOT_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
+METADATA_SNAPSHOT_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 TXN_MARKER_TYPES = (ControlRecordType.ABORT, ControlRecordType.COMMIT)
 KRAFT_CONTROL_TYPES: dict[int, tuple[str, str, type]] = {
     ControlRecordType.LEADER_CHANGE: ("LeaderChange: ", "leaderChange", LeaderChangeMessage),
@@ -52,7 +53,7 @@ MAX_READ_FILE_BYTES = (1 << 31) - 1
 """Limit for files that are read whole. No valid index, snapshot or checkpoint is larger."""
 
 _INT32 = Struct(">i")
-_LENGTH_OFFSET = 8
+_LENGTH_FIELD_POSITION = 8
 
 READ_BUFFER_BYTES = 1 << 20
 LOOKUP_BUFFER_BYTES = 1 << 13
@@ -84,8 +85,7 @@ class FileBatch(NamedTuple):
     header: BatchHeader
     data: memoryview | None
     """The batch bytes, valid until the next batch is read. None if the batch is too large to buffer."""
-    is_valid: bool
-    """Whether the CRC matches."""
+    is_crc_valid: bool
 
 
 class BatchFileReader:
@@ -115,14 +115,14 @@ class BatchFileReader:
         self._file: File = fs.open(path, writable=False)
         self._buffer_bytes = buffer_bytes
         self.path = path
-        self.size = self._file.size()
-        self._limit = self.size if end is None else min(end, self.size)
+        self.file_size = self._file.size()
+        self._limit = self.file_size if end is None else min(end, self.file_size)
         # End position of the last complete batch.
         self.end_position = start
-        # Why iteration stopped before the limit; empty if it did not.
+        # The corruption that stopped the iteration early, or an empty string if there was none.
         self.corruption_reason = ""
-        # Whether the cause is a partially written batch rather than other corruption.
-        self.is_truncated = False
+        # Whether the iteration stopped because the last batch is incomplete, as after an interrupted write.
+        self.has_incomplete_batch = False
 
     def __iter__(self) -> Iterator[FileBatch]:
         """Yield the batches and close the file. Read failures raise OSError."""
@@ -140,38 +140,38 @@ class BatchFileReader:
     def _scan_chunk(self, chunk: memoryview) -> Iterator[FileBatch]:
         """Yield the batches in one chunk of the file.
 
-        A batch that extends past the chunk is left for the next chunk. If it already starts the chunk, it is larger
-        than the buffer and is read separately.
+        A batch that extends past the end of the chunk is left for the next chunk. If such a batch begins at the start
+        of the chunk, it is larger than the buffer and is read separately.
         """
-        start, position, size = self.end_position, 0, len(chunk)
-        reaches_limit = start + size >= self._limit
-        while position < size:
-            if size - position < HEADER_SIZE and not reaches_limit and position:
+        chunk_start, position, chunk_size = self.end_position, 0, len(chunk)
+        is_last_chunk = chunk_start + chunk_size >= self._limit
+        while position < chunk_size:
+            if chunk_size - position < HEADER_SIZE and not is_last_chunk and position:
                 return
             try:
                 header = parse_header_any_magic(chunk, position)
             except CorruptBatch as error:
                 self.corruption_reason = str(error)
-                self.is_truncated = _is_truncated_header(chunk[position:])
+                self.has_incomplete_batch = _is_truncated_header(chunk[position:])
                 return
             length = header.batch_length + LOG_OVERHEAD
             batch_end = position + length
-            if start + batch_end > self._limit:
+            if chunk_start + batch_end > self._limit:
                 self.corruption_reason = (
-                    f"batch of {length} bytes is truncated after {self._limit - start - position} bytes"
+                    f"batch of {length} bytes is truncated after {self._limit - chunk_start - position} bytes"
                 )
-                self.is_truncated = True
+                self.has_incomplete_batch = True
                 return
-            if batch_end > size:
+            if batch_end > chunk_size:
                 if position:
                     return
                 yield self._read_large_batch(header, chunk)
-                self.end_position = start + length
+                self.end_position = chunk_start + length
                 return
             batch = chunk[position:batch_end]
-            yield FileBatch(start + position, header, batch, has_valid_crc(header, batch))
+            yield FileBatch(chunk_start + position, header, batch, has_valid_crc(header, batch))
             position = batch_end
-            self.end_position = start + position
+            self.end_position = chunk_start + position
 
     def _read_large_batch(self, header: BatchHeader, chunk: memoryview) -> FileBatch:
         length = header.batch_length + LOG_OVERHEAD
@@ -181,7 +181,7 @@ class BatchFileReader:
             return FileBatch(
                 self.end_position, header, data if is_complete else None, is_complete and has_valid_crc(header, data)
             )
-        crc, bytes_read = crc32c(chunk[CRC_START:]), len(chunk)
+        crc, bytes_read = crc32c(chunk[CRC_DATA_START:]), len(chunk)
         buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         while bytes_read < length:
             count = self._file.read_into(buffer[: length - bytes_read], self.end_position + bytes_read)
@@ -208,7 +208,7 @@ def _is_truncated_header(trailing_bytes: memoryview) -> bool:
     """Return whether unparsable bytes could be the prefix of a valid batch header."""
     if len(trailing_bytes) < MIN_LEGACY_SIZE:
         return True
-    (length,) = _INT32.unpack_from(trailing_bytes, _LENGTH_OFFSET)
+    (length,) = _INT32.unpack_from(trailing_bytes, _LENGTH_FIELD_POSITION)
     return (
         len(trailing_bytes) < HEADER_SIZE
         and length >= MIN_LEGACY_LENGTH

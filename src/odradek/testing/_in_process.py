@@ -43,7 +43,7 @@ class _BrokerThread:
         self._config = config
         # Completed by the broker thread.
         self.shutdown_handle: Future[_ShutdownHandle] = Future()
-        self.ready: Future[StartupInfo] = Future()
+        self.startup_info: Future[StartupInfo] = Future()
         self.exit_status: Future[int] = Future()
         self.thread = threading.Thread(target=self._run, name="odradek", daemon=True)
 
@@ -52,7 +52,7 @@ class _BrokerThread:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                 self.exit_status.set_result(runner.run(self._serve()))
         except BaseException as failure:  # propagate every exception to the waiting thread
-            for future in (self.shutdown_handle, self.ready, self.exit_status):
+            for future in (self.shutdown_handle, self.startup_info, self.exit_status):
                 if not future.done():
                     future.set_exception(failure)
 
@@ -61,7 +61,7 @@ class _BrokerThread:
         self.shutdown_handle.set_result(_ShutdownHandle(asyncio.get_running_loop(), broker))
         await broker.start()
         broker.log_started()
-        self.ready.set_result(build_startup_info(broker, self._config.warnings))
+        self.startup_info.set_result(build_startup_info(broker, self._config.warnings))
         await broker.wait_for_shutdown_request()
         return await broker.stop()
 
@@ -90,7 +90,7 @@ class ThreadRunner:
             raise BrokerFailed(error.message) from error
         broker_thread.thread.start()
         try:
-            return broker_thread.ready.result(timeout_s)
+            return broker_thread.startup_info.result(timeout_s)
         except TimeoutError:
             broker_thread.shutdown_handle.result().request_shutdown()
             raise BrokerFailed(f"it was not ready within {timeout_s:g} s") from None

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 MAX_LINE_BYTES = 1 << 20
 STOP_TIMEOUT_S = 40.0
-"""Twice the broker's shutdown timeout. A broker still running after this is stuck in disk I/O."""
+"""Twice the broker's default shutdown timeout. A broker still running after this is considered stuck."""
 
 
 class BrokerFailed(Exception):
@@ -18,7 +18,7 @@ class StartRequest(NamedTuple):
     """The broker config, and the directory to delete if the parent exits."""
 
     properties: dict[str, str]
-    directory: str
+    temp_dir: str
 
 
 class StartupInfo(NamedTuple):

@@ -33,8 +33,8 @@ COMMAND = (sys.executable, "-P", "-m", "odradek.testing._child")
 class ReservedPort:
     """Reserves a free loopback port across broker restarts.
 
-    The kernel never assigns the port of a bound socket as an ephemeral port. Since this socket does not listen and both
-    sides set SO_REUSEADDR, the broker can still bind the port and listen on it. This works only on Linux.
+    The kernel never assigns the port of a bound socket as an ephemeral port. The broker can still bind the port and
+    listen on it, because this socket does not listen and both sockets set SO_REUSEADDR. This works only on Linux.
     """
 
     def __init__(self) -> None:
@@ -51,8 +51,8 @@ class ReservedPort:
 class ProcessRunner:
     """Runs a broker in a child process. Can be started again after it stops."""
 
-    def __init__(self, directory: Path, log_path: Path) -> None:
-        self._directory = directory
+    def __init__(self, temp_dir: Path, log_path: Path) -> None:
+        self._temp_dir = temp_dir
         self._log_path = log_path
         self._process: subprocess.Popen[bytes] | None = None  # set from start to stop, even if the process has died
         self._channel: socket.socket | None = None  # the child detects our exit when this socket closes
@@ -77,13 +77,13 @@ class ProcessRunner:
                 COMMAND, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment, start_new_session=True
             )
         try:
-            response = self._handshake(StartRequest(dict(properties), str(self._directory)), timeout_s)
+            response = self._handshake(StartRequest(dict(properties), str(self._temp_dir)), timeout_s)
         except BaseException:  # includes KeyboardInterrupt; the child would otherwise leak
             self.kill()
             raise
         if isinstance(response, StartupInfo):
             return response
-        status = self._wait(STOP_TIMEOUT_S)
+        status = self._wait_for_exit(STOP_TIMEOUT_S)
         raise BrokerFailed(response.reason if response is not None else f"its process {describe_exit_status(status)}")
 
     def _handshake(self, request: StartRequest, timeout_s: float) -> StartupInfo | StartupFailure | None:
@@ -106,7 +106,7 @@ class ProcessRunner:
             return
         self._process.terminate()
         try:
-            status = self._wait(STOP_TIMEOUT_S)
+            status = self._wait_for_exit(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self.kill()
             raise BrokerFailed(f"it did not stop within {STOP_TIMEOUT_S:g} s and was killed") from None
@@ -117,9 +117,9 @@ class ProcessRunner:
         """Kill the child with SIGKILL."""
         if self._process is not None:
             self._process.kill()
-            self._wait(None)
+            self._wait_for_exit(None)
 
-    def _wait(self, timeout_s: float | None) -> int:
+    def _wait_for_exit(self, timeout_s: float | None) -> int:
         assert self._process is not None
         status = self._process.wait(timeout_s)
         self._process = None
@@ -129,5 +129,5 @@ class ProcessRunner:
 
 
 def describe_exit_status(status: int) -> str:
-    """Describe an exit status."""
+    """Describe a process's return code, e.g. "was killed by signal 9" for -9."""
     return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"

@@ -38,7 +38,7 @@ def build_startup_info(broker: Broker, warnings: tuple[str, ...]) -> StartupInfo
 
 
 class ParentChannel:
-    """A startup listener that reports to the parent process and detects its exit."""
+    """A StartupListener that reports the startup result to the parent process and detects the parent's exit."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
@@ -81,5 +81,5 @@ def run(request: StartRequest, channel: socket.socket) -> int:
         return 1
     status = serve(resolver, parent)
     if parent.is_disconnected:
-        shutil.rmtree(request.directory, ignore_errors=True)
+        shutil.rmtree(request.temp_dir, ignore_errors=True)
     return status

@@ -86,10 +86,10 @@ class EmbeddedBroker:
         # Set by the first start and cleared by close.
         self._temp_dir: Path | None = None
         self._temp_dir_finalizer: weakref.finalize[Any, Any] | None = None
-        self._ports: list[ReservedPort] = []
+        self._reserved_ports: list[ReservedPort] = []
         self._properties: dict[str, str] = {}
         self._runner: _Runner
-        self._ready: StartupInfo | None = None  # None before start and after stop
+        self._startup_info_or_none: StartupInfo | None = None  # None before start and after stop
 
     # --- properties ---
 
@@ -107,7 +107,7 @@ class EmbeddedBroker:
     @property
     def data_dir(self) -> Path:
         """The first log directory."""
-        self._ensure_allocated()
+        self._ensure_initialized()
         name = next(name for name in LOG_DIR_KEYS if name in self._properties)
         return Path(self._properties[name].split(",")[0])
 
@@ -119,12 +119,13 @@ class EmbeddedBroker:
     @property
     def is_running(self) -> bool:
         """Whether the broker is running. False also after it has exited unexpectedly."""
-        return self._ready is not None and self._runner.is_running
+        return self._startup_info_or_none is not None and self._runner.is_running
 
     @property
     def log_text(self) -> str:
-        """The log output since the first start. Empty with `in_process=True`, which logs to the
-        application's handlers.
+        """The broker's log messages since the first start.
+
+        Empty with `in_process=True`, where the messages go to the application's logging handlers.
         """
         if self._temp_dir is None:
             return ""
@@ -142,14 +143,14 @@ class EmbeddedBroker:
         Raises:
             BrokerFailed: Startup failed or timed out, or the broker is already started.
         """
-        if self._ready is not None:
+        if self._startup_info_or_none is not None:
             raise BrokerFailed("the broker is already started")
-        self._ensure_allocated()
+        self._ensure_initialized()
         try:
-            self._ready = self._runner.start(self._properties, self._start_timeout_s)
+            self._startup_info_or_none = self._runner.start(self._properties, self._start_timeout_s)
         except BrokerFailed as failure:
             raise self._with_log_tail("did not start", failure) from failure.__cause__
-        for warning in self._ready.warnings:
+        for warning in self._startup_info_or_none.warnings:
             warnings.warn(warning, stacklevel=2)
         return self
 
@@ -159,9 +160,9 @@ class EmbeddedBroker:
         Raises:
             BrokerFailed: The broker did not shut down cleanly.
         """
-        if self._ready is None:
+        if self._startup_info_or_none is None:
             return
-        self._ready = None
+        self._startup_info_or_none = None
         try:
             self._runner.stop()
         except BrokerFailed as failure:
@@ -173,9 +174,9 @@ class EmbeddedBroker:
         Raises:
             BrokerFailed: The broker runs in-process.
         """
-        if self._ready is not None:
+        if self._startup_info_or_none is not None:
             self._runner.kill()
-            self._ready = None
+            self._startup_info_or_none = None
 
     def restart(self) -> None:
         """Stop the broker if it is running, then start it with the same data and port.
@@ -195,9 +196,9 @@ class EmbeddedBroker:
         try:
             self.stop()
         finally:
-            for port in self._ports:
+            for port in self._reserved_ports:
                 port.close()
-            self._ports.clear()
+            self._reserved_ports.clear()
             if self._temp_dir_finalizer is not None:
                 self._temp_dir_finalizer()
             self._temp_dir = self._temp_dir_finalizer = None
@@ -229,28 +230,33 @@ class EmbeddedBroker:
         await _run_in_thread(partial(self.__exit__, exc_type, exc, traceback))
 
     def __repr__(self) -> str:
-        state = self._ready.bootstrap_servers if self._ready is not None else "not running"
+        state = (
+            self._startup_info_or_none.bootstrap_servers if self._startup_info_or_none is not None else "not running"
+        )
         return f"<EmbeddedBroker {state}>"
 
     # --- internals ---
 
     @property
     def _startup_info(self) -> StartupInfo:
-        if self._ready is None:
+        if self._startup_info_or_none is None:
             raise BrokerFailed("the broker has not been started")
-        return self._ready
+        return self._startup_info_or_none
 
-    def _ensure_allocated(self) -> None:
-        """Call `_allocate` unless it has run since the last `close`. Undo it on failure, so `start` can be retried."""
+    def _ensure_initialized(self) -> None:
+        """Call `_initialize` unless it has run since the last `close`.
+
+        If it fails, release the directory and ports, so that `start` can be retried.
+        """
         if self._temp_dir is None:
             try:
-                self._allocate()
+                self._initialize()
             except BaseException:
                 self.close()
                 raise
 
-    def _allocate(self) -> None:
-        """Choose the directory, ports, config and runner."""
+    def _initialize(self) -> None:
+        """Create the temporary directory, reserve the ports, and build the broker config and the runner."""
         self._temp_dir = Path(tempfile.mkdtemp(prefix="odradek-"))
         self._temp_dir_finalizer = weakref.finalize(self, _remove_temp_dir, self._temp_dir, os.getpid())
         properties = dict(EMBEDDED_DEFAULTS)
@@ -261,7 +267,7 @@ class EmbeddedBroker:
         if HTTP_LISTENER_KEY not in self._config:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
         if not _platform.CAN_REBIND_PORT:  # a reservation would make the broker's own bind fail
-            for port in self._ports:
+            for port in self._reserved_ports:
                 port.close()
         self._properties = {**properties, **self._config}
         self._runner = (
@@ -271,8 +277,8 @@ class EmbeddedBroker:
         )
 
     def _reserve_port(self) -> int:
-        self._ports.append(ReservedPort())
-        return self._ports[-1].number
+        self._reserved_ports.append(ReservedPort())
+        return self._reserved_ports[-1].number
 
     def _with_log_tail(self, summary: str, failure: BrokerFailed) -> BrokerFailed:
         """Build an error from a summary, its cause and the last lines of the broker log."""

@@ -338,7 +338,7 @@ def test_stored_records_match(pair: BrokerPair, unique: str, version: int) -> No
                 sorted((tp.topic == unique, tp.partition) for tp in transaction.partitions),
                 transaction.timeout_ms,
                 transaction.started_ms > 0,
-                transaction.client_version,
+                transaction.client_transaction_version,
                 value_version,
             )
             for name, transaction, value_version in _read_state_records(broker)

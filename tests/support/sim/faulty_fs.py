@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
-from odradek.storage.env.posix import PosixDir, PosixFileSystem, PosixLock
+from odradek.storage.env.posix import PosixDirHandle, PosixFileSystem, PosixLock
 
 T = TypeVar("T")
 
@@ -181,7 +181,7 @@ class FaultyFS:
     def lock(self, path: str) -> PosixLock:
         return self.run("lock", path, lambda: self._real.lock(path))
 
-    def open_dir(self, path: str) -> PosixDir:
+    def open_dir(self, path: str) -> PosixDirHandle:
         return self.run("open_dir", path, lambda: self._real.open_dir(path))
 
     def space(self, path: str) -> DiskSpace:

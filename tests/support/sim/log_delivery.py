@@ -216,7 +216,7 @@ def catch_up(sim: ScheduledLogSimulation) -> None:
         except LogClosed:
             assert not sim.log.is_search_valid(search)
             continue
-        assert result.failure is None or not sim.log.is_search_valid(search), result.failure
+        assert result.error_message is None or not sim.log.is_search_valid(search), result.error_message
         if delivery.apply_search_result(search, result):
             assert sim.log.is_search_valid(search)
         delivery.advance(sim.clock.now)

@@ -96,7 +96,7 @@ def begin_move(sim: MovingLogSimulation) -> None:
     target = sim.rng.choice([log_dir for log_dir in sim.manager.dirs if log_dir is not sim.log_dir])
     if target.may_have_checkpoint_entry(TP):
         checkpoint(sim)
-    future = sim.manager.create_future(TP, target, sim.config)
+    future = sim.manager.create_future_log(TP, target, sim.config)
     sim.copy = LogCopier(sim.log, future.log)
 
 
@@ -123,7 +123,7 @@ def cancel(sim: MovingLogSimulation) -> None:
     if sim.copy is not None:
         sim.copy.close()
         sim.copy = None
-        sim.manager.drop_future(TP, delay_ms=sim.rng.choice((0, 5000)))
+        sim.manager.drop_future_log(TP, delay_ms=sim.rng.choice((0, 5000)))
 
 
 def promote_future_log(sim: MovingLogSimulation) -> None:
@@ -146,9 +146,9 @@ def promote_future_log(sim: MovingLogSimulation) -> None:
     if future.log.log_start_to_checkpoint is not None:
         sim.manager.checkpoint_log_start_offsets()
     sim.assigned_dir_id = future.log_dir.directory_id
-    retired = sim.manager.retire(TP)
+    retired = sim.manager.retire_current_log(TP)
     retired.log_dir.sync()
-    previous, log = sim.log, sim.manager.promote(TP, retired)
+    previous, log = sim.log, sim.manager.promote_future_log(TP, retired)
     log.config = sim.config
     log.advance_high_watermark(previous.high_watermark)
     log.increment_log_start_offset(previous.log_start_offset)

@@ -83,7 +83,7 @@ def search_until_caught_up(log: PartitionLog, now_ms: int) -> int:
     delivery = log.delivery
     assert delivery is not None
     delivery.advance(now_ms)
-    while (search := delivery.plan_search(now_ms)) is not None and not (count and delivery.has_failed):
+    while (search := delivery.plan_search(now_ms)) is not None and not (count and delivery.has_read_error):
         count += 1
         delivery.apply_search_result(search, search.run())
         delivery.advance(now_ms)

@@ -13,7 +13,7 @@ def begin_move(manager: LogManager, tp: TopicPartition, path: str) -> FutureLog:
     """Create a future log in another directory."""
     log_dir = manager.dir_for_path(path)
     assert log_dir is not None, path
-    return manager.create_future(tp, log_dir, manager.logs[tp].config)
+    return manager.create_future_log(tp, log_dir, manager.logs[tp].config)
 
 
 def catch_up(manager: LogManager, future: FutureLog, *, max_bytes: int = 1 << 20) -> None:
@@ -41,6 +41,6 @@ def _run_step(copy: LogCopier, future: FutureLog, step: CopyStep) -> None:
 
 def swap(manager: LogManager, tp: TopicPartition) -> None:
     """Replace the current log with the future log."""
-    retired = manager.retire(tp)
+    retired = manager.retire_current_log(tp)
     retired.log_dir.sync()
-    manager.promote(tp, retired)
+    manager.promote_future_log(tp, retired)

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from odradek.broker.partition.delivery import MAX_SLEEP_MS
 from odradek.broker.partition.errors import LogDirOffline, PartitionOffline
-from odradek.broker.partition.partition import HIGH_WATERMARK, READ_COMMITTED, READ_UNCOMMITTED, Partition
+from odradek.broker.partition.partition import DELETE_TO_HIGH_WATERMARK, READ_COMMITTED, READ_UNCOMMITTED, Partition
 from odradek.config.views import AlterLogDirsConfig, LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
@@ -279,7 +279,7 @@ class ScheduledBroker(LogDirMoveHarness):
         topic = self.rng.choice(self.topics)
         if topic.partition.durability.has_append_capacity:
             self.update_releasable()
-            topic.partition.delete_records(HIGH_WATERMARK)
+            topic.partition.delete_records(DELETE_TO_HIGH_WATERMARK)
 
     async def apply_retention(self) -> None:
         partition = self.rng.choice(self.topics).partition

@@ -208,7 +208,7 @@ class TransactionRig:
         producer = await self.coordinator.init_producer_id(transactional_id, 60_000, None)
         if partitions:
             added = [TopicPartition(*entry) for entry in partitions]
-            await self.coordinator.add_partitions(transactional_id, producer, added, client_version=version)
+            await self.coordinator.add_partitions(transactional_id, producer, added, client_transaction_version=version)
         return producer
 
     async def call(self, request: Any, version: int) -> Any:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from odradek import _compiled
-from odradek._compiled import MODULES, PURE_VARIABLE, source_path
+from odradek._compiled import MODULES, PURE_ENV_VAR, source_path
 from tests.support.broker import ROOT, BrokerProcess
 from tests.support.prerequisites import is_ci
 
@@ -34,7 +34,7 @@ def site(tmp_path: Path) -> Path:
 
 
 def run(site: Path, code: str = PRINT_BUILD_TYPE_AND_SUFFIXES, *, pure: str = "") -> str:
-    environment = {**os.environ, "PYTHONPATH": str(site), PURE_VARIABLE: pure}
+    environment = {**os.environ, "PYTHONPATH": str(site), PURE_ENV_VAR: pure}
     return subprocess.check_output([sys.executable, "-P", "-c", code], env=environment, text=True).strip()
 
 
@@ -71,11 +71,11 @@ def test_editing_or_deleting_one_source_disables_all_extensions(site: Path, modu
 
 def test_extensions_for_another_python_version_are_ignored(site: Path) -> None:
     stamp = site / "odradek/_native/stamp"
-    stamp.write_text(stamp.read_text().replace(_compiled.SUFFIX, ".cpython-39.so"))
+    stamp.write_text(stamp.read_text().replace(_compiled.EXTENSION_SUFFIX, ".cpython-39.so"))
     assert run(site) == "pure py"
 
 
-@pytest.mark.parametrize("name", ["stamp", _compiled.LIBRARY + _compiled.SUFFIX])
+@pytest.mark.parametrize("name", ["stamp", _compiled.LIBRARY + _compiled.EXTENSION_SUFFIX])
 def test_corrupt_or_incomplete_build_is_ignored(site: Path, name: str) -> None:
     path = site / "odradek/_native" / name
     path.write_bytes(b"\xff\xfe")

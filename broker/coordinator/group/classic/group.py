@@ -1,10 +1,12 @@
 """State of a classic group and its members.
 
 A group moves from Empty through PreparingRebalance and CompletingRebalance to Stable, and back to PreparingRebalance.
-Dead is reachable from every state. A "simple" group has no protocol type or members and only stores offsets.
-`ClassicGroupManager` schedules timeouts and writes records.
+Dead is reachable from every state. `ClassicGroupManager` and `Rebalancer` decide when the state changes.
 
-Invariant: `awaiting_join_count` equals the number of members with a pending JoinGroup.
+A "simple" group has no protocol type or members and only stores offsets. A "pending member" has received its member id
+in a MEMBER_ID_REQUIRED response but has not yet joined with that id.
+
+Invariant: `awaiting_join_count` equals the number of members that are waiting for a JoinGroup response.
 
 Mirrors Kafka's ClassicGroup and ClassicGroupMember.
 """
@@ -35,7 +37,7 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncResult,
 )
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_subscribed_topics
-from odradek.broker.coordinator.group.records import NO_TIMESTAMP, group_record
+from odradek.broker.coordinator.group.records import NO_TIMESTAMP, classic_group_record
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.timers import Timer
 from odradek.protocol.errors import ErrorCode
@@ -56,18 +58,18 @@ class ClassicGroupMember:
 
     __slots__ = (
         "assignment",
-        "awaiting_join",
-        "awaiting_sync",
         "client_host",
         "client_id",
         "group_instance_id",
         "is_new",
+        "join_callback",
         "member_id",
         "protocol_type",
         "protocols",
         "rebalance_timeout_ms",
         "session_timeout_ms",
         "session_timer",
+        "sync_callback",
     )
 
     def __init__(self, member_id: str, request: JoinRequest, session_timer: Timer) -> None:
@@ -80,11 +82,11 @@ class ClassicGroupMember:
         self.session_timeout_ms = request.session_timeout_ms
         self.protocols: Protocols = request.protocols
         self.assignment = b""
-        # True until the member's first join completes.
+        # True from the member's first JoinGroup until that join phase completes.
         self.is_new = False
         # Response callbacks of pending requests. At most one is set.
-        self.awaiting_join: JoinCallback | None = None
-        self.awaiting_sync: SyncCallback | None = None
+        self.join_callback: JoinCallback | None = None
+        self.sync_callback: SyncCallback | None = None
         # Removes the member when it fires.
         self.session_timer = session_timer
 
@@ -98,14 +100,14 @@ class ClassicGroupMember:
         """Whether to ignore a session timeout because the member is blocked in JoinGroup or SyncGroup."""
         if self.is_new:
             return False
-        return self.awaiting_join is not None or self.awaiting_sync is not None
+        return self.join_callback is not None or self.sync_callback is not None
 
     def refresh_session(self) -> None:
         """Restart the session timeout."""
         self.session_timer.start(self.session_timeout_ms)
 
     def metadata(self, protocol_name: str | None) -> bytes:
-        """Return the member's metadata for a protocol, or empty bytes if it is unsupported.
+        """Return the member's metadata for a protocol, or empty bytes if the member did not list it.
 
         Args:
             protocol_name: A protocol such as "range", or None if the group has not selected one yet.
@@ -154,7 +156,8 @@ class InitialRebalanceDelay(NamedTuple):
 class ClassicGroup:
     """A group that uses the classic protocol. A new instance is in the Empty state.
 
-    Change the membership only through the methods, which also update `supported_protocols` and `awaiting_join_count`.
+    Do not modify `members` directly. The methods keep `member_count_by_protocol` and `awaiting_join_count` consistent
+    with it.
 
     Args:
         group_id: The group's id.
@@ -173,6 +176,7 @@ class ClassicGroup:
         "initial_delay",
         "join_timer",
         "leader_id",
+        "member_count_by_protocol",
         "members",
         "pending_members",
         "pending_sync_members",
@@ -182,7 +186,6 @@ class ClassicGroup:
         "state_timestamp_ms",
         "static_members",
         "subscribed_topics",
-        "supported_protocols",
         "sync_timer",
     )
 
@@ -204,9 +207,9 @@ class ClassicGroup:
         # Ids issued with MEMBER_ID_REQUIRED but not yet used, with their expiration timers.
         self.pending_members: dict[str, Timer] = {}
         self.pending_sync_members: set[str] = set()
-        self.supported_protocols: Counter[str] = Counter()
+        self.member_count_by_protocol: Counter[str] = Counter()
         self.awaiting_join_count = 0
-        # Set by joins during the initial rebalance delay, cleared when the delay is extended for them.
+        # Set when a member joins during the initial rebalance delay. Cleared each time the delay is extended.
         self.has_new_member = False
         # Set while the first rebalance of a previously empty group waits for more members.
         self.initial_delay: InitialRebalanceDelay | None = None
@@ -290,7 +293,7 @@ class ClassicGroup:
         member = self.members.pop(member_id, None)
         if member is not None:
             self._update_protocol_counts(member, -1)
-            if member.awaiting_join is not None:
+            if member.join_callback is not None:
                 self.complete_join(member, JoinResult(ErrorCode.UNKNOWN_MEMBER_ID, ""))
             self.complete_sync(member, SyncResult(ErrorCode.UNKNOWN_MEMBER_ID))
             member.session_timer.cancel()
@@ -312,26 +315,30 @@ class ClassicGroup:
         if timer is not None:
             timer.cancel()
 
-    def replace_static_member(self, old_id: str, replacement: ClassicGroupMember) -> None:
-        """Transfer an instance id and any leadership to a new member, fencing the old member's requests."""
-        old = self.members.pop(old_id)
-        instance_id = old.group_instance_id
+    def replace_static_member(self, old_member_id: str, replacement: ClassicGroupMember) -> None:
+        """Replace a static member with its restarted instance, which has a new member id.
+
+        If the old member was the leader, the replacement becomes the leader. The old member's pending requests fail
+        with FENCED_INSTANCE_ID.
+        """
+        old_member = self.members.pop(old_member_id)
+        instance_id = old_member.group_instance_id
         assert instance_id is not None and instance_id == replacement.group_instance_id
-        self.complete_join(old, JoinResult(ErrorCode.FENCED_INSTANCE_ID, old_id))
-        self.complete_sync(old, SyncResult(ErrorCode.FENCED_INSTANCE_ID))
-        old.session_timer.cancel()
-        self._update_protocol_counts(old, -1)
+        self.complete_join(old_member, JoinResult(ErrorCode.FENCED_INSTANCE_ID, old_member_id))
+        self.complete_sync(old_member, SyncResult(ErrorCode.FENCED_INSTANCE_ID))
+        old_member.session_timer.cancel()
+        self._update_protocol_counts(old_member, -1)
         self._update_protocol_counts(replacement, 1)
         self.members[replacement.member_id] = replacement
         self.static_members[instance_id] = replacement.member_id
-        if old_id in self.pending_sync_members:
-            self.pending_sync_members.remove(old_id)
+        if old_member_id in self.pending_sync_members:
+            self.pending_sync_members.remove(old_member_id)
             self.pending_sync_members.add(replacement.member_id)
-        if self.leader_id == old_id:
+        if self.leader_id == old_member_id:
             self.leader_id = replacement.member_id
 
     def update_member(self, member: ClassicGroupMember, request: JoinRequest, respond: JoinCallback) -> None:
-        """Update a rejoining member's protocols and timeouts and mark it as awaiting a join."""
+        """Update a rejoining member's protocols and timeouts, and store its JoinGroup response callback."""
         self._update_protocol_counts(member, -1)
         member.protocols = request.protocols
         self._update_protocol_counts(member, 1)
@@ -339,16 +346,16 @@ class ClassicGroup:
         member.session_timeout_ms = request.session_timeout_ms
         self.set_awaiting_join(member, respond)
 
-    def elect_joined_leader(self) -> bool:
-        """Ensure that the leader is a member that has rejoined. Return False if none has."""
+    def maybe_elect_new_joined_leader(self) -> bool:
+        """If the leader has not rejoined, elect a member that has. Return False if no member has rejoined."""
         if self.leader_id is None:
             return False
-        if self.members[self.leader_id].awaiting_join is not None:
+        if self.members[self.leader_id].join_callback is not None:
             return True
-        joined = next((m.member_id for m in self.members.values() if m.awaiting_join is not None), None)
-        if joined is None:
+        joined_member_id = next((m.member_id for m in self.members.values() if m.join_callback is not None), None)
+        if joined_member_id is None:
             return False
-        self.leader_id = joined
+        self.leader_id = joined_member_id
         return True
 
     def validate_member(self, member_id: str, group_instance_id: str | None) -> ClassicGroupMember:
@@ -370,7 +377,7 @@ class ClassicGroup:
         return member
 
     def members_for_leader(self) -> tuple[JoinedMember, ...]:
-        """Return all members with their metadata for the selected protocol."""
+        """Return the member list for the leader's JoinGroup response, with each member's protocol metadata."""
         name = self.protocol_name
         return tuple(JoinedMember(m.member_id, m.group_instance_id, m.metadata(name)) for m in self.members.values())
 
@@ -380,14 +387,16 @@ class ClassicGroup:
         """Return whether a member with these protocols is compatible with the group."""
         if self.is_empty:
             return bool(protocol_type) and bool(protocols)
-        count = len(self.members)
-        is_common = any(self.supported_protocols[name] == count for name, _ in protocols)
-        return self.protocol_type == protocol_type and is_common
+        member_count = len(self.members)
+        has_common_protocol = any(self.member_count_by_protocol[name] == member_count for name, _ in protocols)
+        return self.protocol_type == protocol_type and has_common_protocol
 
     def select_protocol(self) -> str:
         """Choose by vote among the protocols every member supports."""
-        count = len(self.members)
-        candidates = {name for name, supporters in self.supported_protocols.items() if supporters == count}
+        member_count = len(self.members)
+        candidates = {
+            name for name, supporter_count in self.member_count_by_protocol.items() if supporter_count == member_count
+        }
         votes = Counter(member.vote(candidates) for member in self.members.values())
         return votes.most_common(1)[0][0]
 
@@ -404,44 +413,48 @@ class ClassicGroup:
         return frozenset(topics)
 
     def is_subscribed_to(self, topic: str) -> bool:
-        """Return whether a member subscribes to the topic; True if consumer subscriptions are unknown."""
+        """Return whether a member subscribes to the topic.
+
+        If the members are consumers but their subscriptions are unknown, return True so that their offsets are not
+        deleted.
+        """
         if self.subscribed_topics is None:
             return self.has_consumer_protocol_type
         return topic in self.subscribed_topics
 
     def _update_protocol_counts(self, member: ClassicGroupMember, delta: int) -> None:
         for name, _ in member.protocols:
-            self.supported_protocols[name] += delta
-            if not self.supported_protocols[name]:
-                del self.supported_protocols[name]
+            self.member_count_by_protocol[name] += delta
+            if not self.member_count_by_protocol[name]:
+                del self.member_count_by_protocol[name]
 
     # -- pending requests --
 
     def set_awaiting_join(self, member: ClassicGroupMember, respond: JoinCallback | None) -> None:
         """Register a pending JoinGroup. An earlier one fails with REBALANCE_IN_PROGRESS."""
         self.complete_join(member, JoinResult(ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
-        member.awaiting_join = respond
+        member.join_callback = respond
         if respond is not None:
             self.awaiting_join_count += 1
 
     def set_awaiting_sync(self, member: ClassicGroupMember, respond: SyncCallback) -> None:
         """Register a pending SyncGroup. An earlier one fails with REBALANCE_IN_PROGRESS."""
         self.complete_sync(member, SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
-        member.awaiting_sync = respond
+        member.sync_callback = respond
 
     def complete_join(self, member: ClassicGroupMember, result: JoinResult) -> None:
         """Complete the member's pending JoinGroup, if any."""
-        respond = member.awaiting_join
+        respond = member.join_callback
         if respond is not None:
-            member.awaiting_join = None
+            member.join_callback = None
             self.awaiting_join_count -= 1
             respond(result)
 
     def complete_sync(self, member: ClassicGroupMember, result: SyncResult) -> None:
         """Complete the member's pending SyncGroup, if any."""
-        respond = member.awaiting_sync
+        respond = member.sync_callback
         if respond is not None:
-            member.awaiting_sync = None
+            member.sync_callback = None
             respond(result)
 
     # -- validation --
@@ -508,4 +521,4 @@ def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | N
         current_state_timestamp=NO_TIMESTAMP if timestamp_ms is None else timestamp_ms,
         members=members,
     )
-    return group_record(group.group_id, value)
+    return classic_group_record(group.group_id, value)

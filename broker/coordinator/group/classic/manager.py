@@ -1,10 +1,12 @@
 """JoinGroup, SyncGroup, Heartbeat and LeaveGroup handling and rebalances for classic groups.
 
 A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
-runtime runs on a shard, one at a time; it returns the records to write and a response. Each request handler is one
-command. It validates the request in the same order as Kafka, updates the group and returns the records to write; no
-other command runs until they are written. Join and sync responses are delivered through a callback, either immediately
-or when the rebalance phase completes.
+runtime runs on a shard. It returns a response and the records to write, and no other command runs on that shard until
+the records are written.
+
+Each request handler here is a command that validates the request in the same order as Kafka and updates the group.
+JoinGroup and SyncGroup responses are delivered through a callback, either immediately or when the rebalance phase
+completes.
 
 Mirrors the classic group methods of Kafka's GroupMetadataManager (KIP-134, KIP-345, KIP-394, KIP-559, KIP-814).
 """
@@ -43,22 +45,24 @@ from odradek.protocol.errors import ErrorCode
 logger = logging.getLogger(__name__)
 
 NEW_MEMBER_JOIN_TIMEOUT_MS = 5 * 60 * 1000
-"""Time after which a new member is removed if its first join is still pending.
+"""Time after which a new member is removed if its first JoinGroup is still waiting for a response.
 
-Such a member cannot heartbeat because it does not know its id yet, and its client may have exited. A live client
-retries.
+A member sends no heartbeats before that response, so the coordinator cannot detect that the client has exited. A client
+that is still running gets UNKNOWN_MEMBER_ID and joins again.
 """
 
 
 class Rebalancer:
     """Drives the rebalance phases and timeouts of one shard's classic groups.
 
-    The first join moves an Empty group to PreparingRebalance for the initial delay. Later joins, leaves and session
-    timeouts move it there until all members rejoin or the rebalance timeout expires. The group then stays in
-    CompletingRebalance until the leader's SyncGroup makes it Stable.
+    A join, a leave or a session timeout starts a rebalance, which has two phases:
 
-    Methods update the group immediately and return the records to write. Timers submit a command instead of modifying
-    the group, so they are ordered after any write in progress.
+    1. The join phase (PreparingRebalance) lasts until all members have rejoined or the rebalance timeout expires.
+       A group that was Empty waits for `group.initial.rebalance.delay.ms` instead.
+    2. The sync phase (CompletingRebalance) lasts until the leader's SyncGroup makes the group Stable.
+
+    Methods update the group immediately and return the records to write. A timer submits a command instead of modifying
+    the group, so that the change happens after any write in progress.
     """
 
     def __init__(
@@ -84,8 +88,8 @@ class Rebalancer:
         return ClassicGroup(
             group_id,
             now_ms=self._now_ms(),
-            join_timer=self._create_timer(lambda: self._expire_join(group_id)),
-            sync_timer=self._create_timer(lambda: self._expire_sync(group_id)),
+            join_timer=self._create_timer(lambda: self._on_join_timeout(group_id)),
+            sync_timer=self._create_timer(lambda: self._on_sync_timeout(group_id)),
         )
 
     def create_session_timer(self, group_id: str, member_id: str) -> Timer:
@@ -97,11 +101,11 @@ class Rebalancer:
 
     # -- join phase -------------------------------------------------------------------------------------------------
 
-    def maybe_prepare_rebalance(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
+    def prepare_rebalance_or_complete_join(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
         """Start a rebalance, or try to complete the join phase if one is in progress."""
         if group.can_rebalance:
             return self.prepare_rebalance(group, reason)
-        return self.maybe_complete_join(group)
+        return self.maybe_complete_join_phase(group)
 
     def prepare_rebalance(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
         """Start the join phase, in which all members must rejoin."""
@@ -123,31 +127,31 @@ class Rebalancer:
             group.join_timer.start(delay_ms)
             return CoordinatorResult(None)
         if group.has_all_members_joined:
-            return self.complete_join(group)
+            return self.complete_join_phase(group)
         group.join_timer.start(group.rebalance_timeout_ms)
         return CoordinatorResult(None)
 
-    def maybe_complete_join(self, group: ClassicGroup) -> CoordinatorResult[None]:
+    def maybe_complete_join_phase(self, group: ClassicGroup) -> CoordinatorResult[None]:
         """Complete the join phase if all members have joined and the initial delay has elapsed."""
         if group.state is not ClassicGroupState.PREPARING_REBALANCE or group.initial_delay is not None:
             return CoordinatorResult(None)
-        return self.complete_join(group) if group.has_all_members_joined else CoordinatorResult(None)
+        return self.complete_join_phase(group) if group.has_all_members_joined else CoordinatorResult(None)
 
-    def complete_join(self, group: ClassicGroup) -> CoordinatorResult[None]:
+    def complete_join_phase(self, group: ClassicGroup) -> CoordinatorResult[None]:
         """Remove dynamic members that did not rejoin, start the next generation and send the responses."""
         group.join_timer.cancel()
         group.initial_delay = None
-        missing = [m for m in group.members.values() if m.awaiting_join is None and not m.is_static]
-        for member in missing:
+        not_rejoined = [m for m in group.members.values() if m.join_callback is None and not m.is_static]
+        for member in not_rejoined:
             group.remove(member.member_id)
-        if missing:
+        if not_rejoined:
             logger.info(
                 "removed members that did not rejoin group=%s members=%s",
-                group.group_id, ",".join(member.member_id for member in missing),
+                group.group_id, ",".join(member.member_id for member in not_rejoined),
             )  # fmt: skip
         if group.state is ClassicGroupState.DEAD:
             return CoordinatorResult(None)
-        if group.members and not group.elect_joined_leader():
+        if group.members and not group.maybe_elect_new_joined_leader():
             # Only static members remain and none has rejoined. Wait until they do or their sessions expire.
             group.join_timer.start(group.rebalance_timeout_ms)
             return CoordinatorResult(None)
@@ -172,7 +176,7 @@ class Rebalancer:
             group.pending_sync_members.add(member.member_id)
         group.sync_timer.start(group.rebalance_timeout_ms)
 
-    def _expire_join(self, group_id: str) -> CoordinatorResult[None]:
+    def _on_join_timeout(self, group_id: str) -> CoordinatorResult[None]:
         group = self._groups.get(group_id)
         if group is None or group.state is not ClassicGroupState.PREPARING_REBALANCE:
             return CoordinatorResult(None)
@@ -183,7 +187,7 @@ class Rebalancer:
             group.initial_delay = InitialRebalanceDelay(delay_ms, max(delay.remaining_ms - delay.delay_ms, 0))
             group.join_timer.start(delay_ms)
             return CoordinatorResult(None)
-        return self.complete_join(group)
+        return self.complete_join_phase(group)
 
     # -- sync phase -------------------------------------------------------------------------------------------------
 
@@ -199,7 +203,7 @@ class Rebalancer:
 
     def _send_sync_responses(self, group: ClassicGroup, error: ErrorCode) -> None:
         for member in group.members.values():
-            if member.awaiting_sync is None:
+            if member.sync_callback is None:
                 continue
             group.complete_sync(
                 member, build_sync_result(group, member) if error is ErrorCode.NONE else SyncResult(error)
@@ -213,16 +217,18 @@ class Rebalancer:
         if not group.pending_sync_members:
             group.sync_timer.cancel()
 
-    def _expire_sync(self, group_id: str) -> CoordinatorResult[None]:
+    def _on_sync_timeout(self, group_id: str) -> CoordinatorResult[None]:
         group = self._groups.get(group_id)
         if group is None or group.state not in (ClassicGroupState.COMPLETING_REBALANCE, ClassicGroupState.STABLE):
             return CoordinatorResult(None)
-        pending = sorted(group.pending_sync_members)
-        if not pending:
+        unsynced_member_ids = sorted(group.pending_sync_members)
+        if not unsynced_member_ids:
             return CoordinatorResult(None)
-        for member_id in pending:
+        for member_id in unsynced_member_ids:
             group.remove(member_id)
-        return self.prepare_rebalance(group, f"removing {','.join(pending)} on pending sync request expiration")
+        return self.prepare_rebalance(
+            group, f"removing {','.join(unsynced_member_ids)} on pending sync request expiration"
+        )
 
     # -- member removal --
 
@@ -234,7 +240,7 @@ class Rebalancer:
         if member_id in group.pending_members:
             group.remove(member_id)
             if group.state is ClassicGroupState.PREPARING_REBALANCE and group.has_all_members_joined:
-                return self._complete_join_unless_delayed(group)
+                return self._complete_join_phase_unless_delayed(group)
             self._remove_group_if_unused(group)
             return CoordinatorResult(None)
         member = group.members.get(member_id)
@@ -247,9 +253,9 @@ class Rebalancer:
         """Remove a member. Its pending JoinGroup gets UNKNOWN_MEMBER_ID, so a live client retries."""
         group.remove(member.member_id)
         if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
-            return self.maybe_prepare_rebalance(group, reason)
+            return self.prepare_rebalance_or_complete_join(group, reason)
         if group.state is ClassicGroupState.PREPARING_REBALANCE and group.has_all_members_joined:
-            return self._complete_join_unless_delayed(group)
+            return self._complete_join_phase_unless_delayed(group)
         return CoordinatorResult(None)
 
     def _remove_group_if_unused(self, group: ClassicGroup) -> None:
@@ -257,10 +263,11 @@ class Rebalancer:
         if group.is_simple and group.generation_id == 0 and not self._has_offsets(group.group_id):
             del self._groups[group.group_id]
 
-    def _complete_join_unless_delayed(self, group: ClassicGroup) -> CoordinatorResult[None]:
+    def _complete_join_phase_unless_delayed(self, group: ClassicGroup) -> CoordinatorResult[None]:
+        """Complete the join phase, unless the group has members and its initial rebalance delay is running."""
         if group.initial_delay is not None and group.members:
             return CoordinatorResult(None)
-        return self.complete_join(group)
+        return self.complete_join_phase(group)
 
 
 def build_join_result(group: ClassicGroup, member: ClassicGroupMember, *, skip_assignment: bool = False) -> JoinResult:
@@ -337,9 +344,10 @@ class ClassicGroupManager:
 
     def _can_accept_member(self, group: ClassicGroup, member_id: str) -> bool:
         if group.state is ClassicGroupState.PREPARING_REBALANCE:
-            # Count only members awaiting a join, so that the last to rejoin are removed if group.max.size was lowered.
+            # Count only the members that have already rejoined. If group.max.size was lowered, the members that rejoin
+            # last are rejected, which shrinks the group to the new limit.
             member = group.members.get(member_id)
-            is_awaiting_join = member is not None and member.awaiting_join is not None
+            is_awaiting_join = member is not None and member.join_callback is not None
             return is_awaiting_join or group.awaiting_join_count < self._config.max_size
         if group.state in (ClassicGroupState.COMPLETING_REBALANCE, ClassicGroupState.STABLE):
             return member_id in group.members or len(group.members) < self._config.max_size
@@ -351,9 +359,9 @@ class ClassicGroupManager:
         instance_id = request.group_instance_id
         member_id = _generate_member_id(request.client_id if instance_id is None else instance_id, self._new_uuid())
         if instance_id is not None:
-            old_id = group.static_members.get(instance_id)
-            if old_id is not None:
-                return self._replace_static_member(group, group.members[old_id], member_id, request, respond)
+            old_member_id = group.static_members.get(instance_id)
+            if old_member_id is not None:
+                return self._replace_static_member(group, group.members[old_member_id], member_id, request, respond)
             return self._add_member(group, member_id, request, respond)
         if not request.requires_known_member_id:
             return self._add_member(group, member_id, request, respond)
@@ -373,7 +381,7 @@ class ClassicGroupManager:
             group.has_new_member = True
         group.add(member, respond)
         member.session_timer.start(NEW_MEMBER_JOIN_TIMEOUT_MS)
-        return self._rebalancer.maybe_prepare_rebalance(
+        return self._rebalancer.prepare_rebalance_or_complete_join(
             group, f"adding new member {member_id}; client reason: {request.reason}"
         )
 
@@ -398,59 +406,67 @@ class ClassicGroupManager:
             respond(build_join_result(group, member))
             return CoordinatorResult(None)
         group.update_member(member, request, respond)
-        return self._rebalancer.maybe_prepare_rebalance(
+        return self._rebalancer.prepare_rebalance_or_complete_join(
             group, f"member {member.member_id} rejoined in state {group.state.value}; client reason: {request.reason}"
         )
 
     # -- static member replacement --
 
     def _replace_static_member(
-        self, group: ClassicGroup, old: ClassicGroupMember, member_id: str, request: JoinRequest, respond: JoinCallback
+        self,
+        group: ClassicGroup,
+        old_member: ClassicGroupMember,
+        new_member_id: str,
+        request: JoinRequest,
+        respond: JoinCallback,
     ) -> CoordinatorResult[None]:
-        previous_leader = group.leader_id or ""
-        member = ClassicGroupMember(
-            member_id, request, self._rebalancer.create_session_timer(group.group_id, member_id)
+        previous_leader_id = group.leader_id or ""
+        new_member = ClassicGroupMember(
+            new_member_id, request, self._rebalancer.create_session_timer(group.group_id, new_member_id)
         )
-        member.assignment = old.assignment
-        group.replace_static_member(old.member_id, member)
-        member.refresh_session()
-        group.set_awaiting_join(member, respond)
+        new_member.assignment = old_member.assignment
+        group.replace_static_member(old_member.member_id, new_member)
+        new_member.refresh_session()
+        group.set_awaiting_join(new_member, respond)
         logger.info(
             "static member replaced group=%s instance_id=%s old_member=%s new_member=%s",
-            group.group_id, request.group_instance_id, old.member_id, member_id,
+            group.group_id, request.group_instance_id, old_member.member_id, new_member_id,
         )  # fmt: skip
         reason = (
-            f"static member {member_id} replaced its previous instance in state {group.state.value}; client reason: "
+            f"static member {new_member_id} replaced its previous instance in state {group.state.value}; client "
+            f"reason: "
             f"{request.reason}"
         )
         if group.state is ClassicGroupState.STABLE:
             if group.select_protocol() != group.protocol_name:
-                return self._rebalancer.maybe_prepare_rebalance(group, reason)
-            return self._persist_replacement(group, old, member, request, previous_leader)
+                return self._rebalancer.prepare_rebalance_or_complete_join(group, reason)
+            return self._persist_replacement(group, old_member, new_member, request, previous_leader_id)
         if group.state is ClassicGroupState.COMPLETING_REBALANCE:
             # The leader may already have assigned partitions to the old member id, so rebalance again.
             return self._rebalancer.prepare_rebalance(group, reason)
-        return self._rebalancer.maybe_complete_join(group)
+        return self._rebalancer.maybe_complete_join_phase(group)
 
     def _persist_replacement(
         self,
         group: ClassicGroup,
-        old: ClassicGroupMember,
-        member: ClassicGroupMember,
+        old_member: ClassicGroupMember,
+        new_member: ClassicGroupMember,
         request: JoinRequest,
-        previous_leader: str,
+        previous_leader_id: str,
     ) -> CoordinatorResult[None]:
         def on_written(code: ErrorCode) -> None:
             if code is not ErrorCode.NONE:
-                group.complete_join(member, JoinResult(code, ""))
-                group.replace_static_member(member.member_id, old)
-                old.refresh_session()
+                group.complete_join(new_member, JoinResult(code, ""))
+                group.replace_static_member(new_member.member_id, old_member)
+                old_member.refresh_session()
             elif request.supports_skipping_assignment:
-                is_leader = group.leader_id == member.member_id
-                group.complete_join(member, build_join_result(group, member, skip_assignment=is_leader))
+                is_leader = group.leader_id == new_member.member_id
+                group.complete_join(new_member, build_join_result(group, new_member, skip_assignment=is_leader))
             else:
                 # Report the old leader id, so that a restarted leader acts as a follower and computes no assignment.
-                group.complete_join(member, replace_leader(build_join_result(group, member), previous_leader))
+                group.complete_join(
+                    new_member, replace_leader(build_join_result(group, new_member), previous_leader_id)
+                )
 
         return CoordinatorResult(None, (group_metadata_record(group),), on_written, replay_records=False)
 
@@ -566,12 +582,12 @@ class ClassicGroupManager:
 
     def _rebalance_after_leave(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
         if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
-            return self._rebalancer.maybe_prepare_rebalance(group, reason)
-        return self._rebalancer.maybe_complete_join(group)
+            return self._rebalancer.prepare_rebalance_or_complete_join(group, reason)
+        return self._rebalancer.maybe_complete_join_phase(group)
 
 
 def replace_leader(result: JoinResult, leader: str) -> JoinResult:
-    """Override the leader and clear the member list, for static members that predate KIP-814."""
+    """Override the leader id and clear the member list, for clients that do not support KIP-814."""
     return result._replace(leader=leader, members=())
 
 

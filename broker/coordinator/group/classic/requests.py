@@ -28,9 +28,9 @@ class JoinRequest(NamedTuple):
     protocols: Protocols
     reason: str = ""
     requires_known_member_id: bool = True
-    """Since v4, a new dynamic member first receives its id with MEMBER_ID_REQUIRED (KIP-394)."""
+    """True for v4 and later, where a new dynamic member first gets its id with MEMBER_ID_REQUIRED (KIP-394)."""
     supports_skipping_assignment: bool = True
-    """Since v9, the response can instruct the leader to skip the assignment (KIP-814)."""
+    """True for v9 and later, where the response can tell the leader not to compute an assignment (KIP-814)."""
 
 
 class JoinedMember(NamedTuple):

@@ -27,7 +27,7 @@ class ConsumerGroupContext:
         to_error_code: Callable[[BaseException], ErrorCode],
     ) -> None:
         self.to_error_code = to_error_code
-        self.classic_max_size = config.max_size
+        self.classic_group_max_size = config.max_size
         self.config: ConsumerGroupConfig = config.consumer
         self.image = image
         self.get_group_config = get_group_config

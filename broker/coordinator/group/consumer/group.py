@@ -1,9 +1,11 @@
 """Persistent state of a consumer group, and the indexes derived from it.
 
 The group epoch is bumped when membership, subscriptions or topic metadata change. The assignment epoch is the group
-epoch that the target assignment was computed for. A member epoch is the assignment epoch that the member has reconciled
-to. Except for `refreshed_epoch`, the state changes only when records are replayed. The request handlers in `manager`
-create those records and schedule the timeouts.
+epoch that the target assignment was computed for. A member's epoch advances to the assignment epoch once the member has
+revoked the partitions that are not in its target assignment.
+
+Except for `metadata_refresh_epoch`, the state changes only when records are replayed. The request handlers in the
+`manager` module create those records and schedule the timeouts.
 
 Mirrors Kafka's ConsumerGroup and ModernGroup.
 """
@@ -33,7 +35,7 @@ from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 
 MAX_CACHED_SUBSCRIPTIONS, MAX_CACHED_TOPIC_NAMES = 64, 50_000
-"""Per-group limits on the subscription cache: distinct subscriptions and total topic names."""
+"""Limits on each group's cache of topic ids by subscription: its entries, and the topic names in all entries."""
 
 INITIAL_GROUP_EPOCH = 1
 """Epoch of a new, empty group. The first join bumps it to 2."""
@@ -78,26 +80,26 @@ class ConsumerGroup:
         self.epoch = INITIAL_GROUP_EPOCH
         self.metadata_hash = 0
         self.assignment_epoch = INITIAL_GROUP_EPOCH
-        # Epoch milliseconds, or 0 if unknown.
+        # When the target assignment was computed, in milliseconds since the Unix epoch, or 0 if unknown.
         self.assignment_timestamp_ms = 0
         self.members: dict[str, ConsumerGroupMember] = {}
         self.target_assignments: dict[str, MemberAssignment] = {}
         self.static_members: dict[str, str] = {}
         self.resolved_regexes: dict[str, ResolvedRegex] = {}
-        self.has_partition_metadata_record = False
+        self.has_legacy_partition_metadata = False
         # Derived from the members.
         self._topic_name_counts: Counter[str] = Counter()
         self.regex_counts: Counter[str] = Counter()
         self.assignor_counts: Counter[str] = Counter()
-        self.classic_protocols: Counter[str] = Counter()
+        self.classic_protocol_counts: Counter[str] = Counter()
         self.classic_member_count = 0
-        self._partition_epochs: dict[bytes, dict[int, int]] = {}
-        # Topic ids by subscription, with the topic map and resolved regex they were computed from.
+        self._owner_epochs: dict[bytes, dict[int, int]] = {}
+        # (topic names, regex) -> (`image.topics_by_name`, resolved regex, the topic ids computed from those two).
         self._topic_id_cache: dict[
             tuple[frozenset[str], str | None], tuple[Mapping[str, TopicImage], ResolvedRegex, frozenset[bytes]]
         ] = {}
         # Not persisted. Group epoch of the last topic metadata refresh, or None if a refresh is needed.
-        self.refreshed_epoch: int | None = None
+        self.metadata_refresh_epoch: int | None = None
 
     def __repr__(self) -> str:
         return (
@@ -125,12 +127,16 @@ class ConsumerGroup:
 
     @property
     def needs_metadata_refresh(self) -> bool:
-        """Whether topic metadata must be checked again. Also true after an epoch bump failed to be written."""
-        return self.refreshed_epoch is None or self.epoch < self.refreshed_epoch
+        """Whether the next heartbeat must check the subscribed topics for metadata changes.
 
-    def partition_epoch(self, topic_id: bytes, partition: int) -> int:
+        A refresh sets `metadata_refresh_epoch` to the bumped group epoch before that epoch is written. If the write
+        fails, the group epoch stays lower, so the refresh is repeated.
+        """
+        return self.metadata_refresh_epoch is None or self.epoch < self.metadata_refresh_epoch
+
+    def owner_epoch(self, topic_id: bytes, partition: int) -> int:
         """Return the member epoch of the partition's current owner, or NO_OWNER_EPOCH."""
-        owner_epochs = self._partition_epochs.get(topic_id)
+        owner_epochs = self._owner_epochs.get(topic_id)
         return NO_OWNER_EPOCH if owner_epochs is None else owner_epochs.get(partition, NO_OWNER_EPOCH)
 
     # -- members ----------------------------------------------------------------------------------------------------
@@ -148,7 +154,7 @@ class ConsumerGroup:
         return None if member_id is None else self.members.get(member_id)
 
     def target_assignment(self, member: ConsumerGroupMember) -> MemberAssignment:
-        """Return a member's target assignment. A static member inherits that of the member it replaces."""
+        """Return a member's target assignment. A restarted static member gets the target of its old member id."""
         member_id = member.member_id
         if member.instance_id is not None:
             member_id = self.static_members.get(member.instance_id, member_id)
@@ -158,7 +164,7 @@ class ConsumerGroup:
         """Add or replace a member and update the derived indexes."""
         old = self.members.get(member.member_id)
         if old is not None:
-            self._remove_partition_epochs(old)
+            self._remove_owner_epochs(old)
         self.members[member.member_id] = member
         if old is None or not old.has_same_subscription(member):
             if old is not None:
@@ -166,7 +172,7 @@ class ConsumerGroup:
             self._update_counts(member, 1)
         for assignment in (member.assigned, member.pending_revocation):
             for topic_id, epochs in assignment.items():
-                self._partition_epochs.setdefault(topic_id, {}).update(dict.fromkeys(epochs, member.epoch))
+                self._owner_epochs.setdefault(topic_id, {}).update(dict.fromkeys(epochs, member.epoch))
         if member.instance_id is not None:
             self.static_members[member.instance_id] = member.member_id
 
@@ -176,14 +182,14 @@ class ConsumerGroup:
         if old is None:
             return
         self._update_counts(old, -1)
-        self._remove_partition_epochs(old)
+        self._remove_owner_epochs(old)
         if old.instance_id is not None and self.static_members.get(old.instance_id) == member_id:
             del self.static_members[old.instance_id]
 
-    def _remove_partition_epochs(self, member: ConsumerGroupMember) -> None:
+    def _remove_owner_epochs(self, member: ConsumerGroupMember) -> None:
         for assignment in (member.assigned, member.pending_revocation):
             for topic_id, epochs in assignment.items():
-                owner_epochs = self._partition_epochs.get(topic_id)
+                owner_epochs = self._owner_epochs.get(topic_id)
                 if owner_epochs is None:
                     continue
                 for partition in epochs:
@@ -191,7 +197,7 @@ class ConsumerGroup:
                     if owner_epochs.get(partition) == member.epoch:
                         del owner_epochs[partition]
                 if not owner_epochs:
-                    del self._partition_epochs[topic_id]
+                    del self._owner_epochs[topic_id]
 
     def _update_counts(self, member: ConsumerGroupMember, delta: int) -> None:
         _adjust_counts(self._topic_name_counts, member.topic_names, delta)
@@ -199,9 +205,9 @@ class ConsumerGroup:
             _adjust_counts(self.regex_counts, (member.topic_regex,), delta)
         if member.server_assignor is not None:
             _adjust_counts(self.assignor_counts, (member.server_assignor,), delta)
-        if member.classic is not None:
+        if member.classic_info is not None:
             self.classic_member_count += delta
-            _adjust_counts(self.classic_protocols, (name for name, _ in member.classic.protocols), delta)
+            _adjust_counts(self.classic_protocol_counts, (name for name, _ in member.classic_info.protocols), delta)
 
     # -- subscriptions ----------------------------------------------------------------------------------------------
 
@@ -214,21 +220,21 @@ class ConsumerGroup:
             excluding: Members to treat as removed.
             including: A member to treat as added.
         """
-        names, regexes = self._topic_name_counts, self.regex_counts
+        name_counts, regex_counts = self._topic_name_counts, self.regex_counts
         leaving = tuple(excluding)
         if leaving or including is not None:
-            names, regexes = Counter(names), Counter(regexes)
+            name_counts, regex_counts = Counter(name_counts), Counter(regex_counts)
             for member in leaving:
-                names.subtract(member.topic_names)
-                regexes.subtract((member.topic_regex,) if member.topic_regex else ())
+                name_counts.subtract(member.topic_names)
+                regex_counts.subtract((member.topic_regex,) if member.topic_regex else ())
             if including is not None:
-                names.update(including.topic_names)
-                regexes.update((including.topic_regex,) if including.topic_regex else ())
-        topics = {name for name, count in names.items() if count > 0}
+                name_counts.update(including.topic_names)
+                regex_counts.update((including.topic_regex,) if including.topic_regex else ())
+        topics = {name for name, count in name_counts.items() if count > 0}
         topics.update(
             *(
                 self.resolved_regexes[r].topics
-                for r, count in regexes.items()
+                for r, count in regex_counts.items()
                 if count > 0 and r in self.resolved_regexes
             )
         )
@@ -280,17 +286,19 @@ class ConsumerGroup:
 
     # -- classic members --------------------------------------------------------------------------------------------
 
-    def supports_classic_protocols(self, protocol_type: str, names: Iterable[str]) -> bool:
+    def supports_classic_protocols(self, protocol_type: str, protocol_names: Iterable[str]) -> bool:
         """Return whether a classic member with these protocols is compatible with the group."""
         if protocol_type != CONSUMER_PROTOCOL_TYPE:
             return False
-        return any(self.classic_protocols[name] == self.classic_member_count for name in names)
+        return any(self.classic_protocol_counts[name] == self.classic_member_count for name in protocol_names)
 
     def all_members_classic_except(self, leaving: Iterable[ConsumerGroupMember]) -> bool:
         """Return whether all members other than `leaving` use the classic protocol."""
         leaving_members = list(leaving)
-        classic = self.classic_member_count - sum(member.classic is not None for member in leaving_members)
-        return classic == len(self.members) - len(leaving_members)
+        remaining_classic_count = self.classic_member_count - sum(
+            member.classic_info is not None for member in leaving_members
+        )
+        return remaining_classic_count == len(self.members) - len(leaving_members)
 
     def is_waiting_on_unreleased_partition(self, member: ConsumerGroupMember) -> bool:
         """Return whether another member still owns a partition in this member's target."""
@@ -298,7 +306,7 @@ class ConsumerGroup:
             return False
         return any(
             partition not in member.assigned.get(topic_id, {})
-            and self.partition_epoch(topic_id, partition) != NO_OWNER_EPOCH
+            and self.owner_epoch(topic_id, partition) != NO_OWNER_EPOCH
             for topic_id, partitions in self.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT).items()
             for partition in partitions
         )
@@ -321,17 +329,17 @@ class ConsumerGroup:
 
         Raises:
             UnknownMemberId: The member does not exist.
-            StaleMemberEpoch: The epoch of a consumer protocol member is invalid.
+            StaleMemberEpoch: The epoch of a KIP-848 member is invalid.
             IllegalGeneration: The generation of a classic member is invalid.
-            UnsupportedVersion: A consumer protocol member used OffsetCommit before v9.
+            UnsupportedVersion: A KIP-848 member used OffsetCommit before v9.
         """
         if epoch < 0 and self.is_empty:
             return
         if is_transactional and epoch == -1 and not member_id and group_instance_id is None:
             return
         member = self.get_member(member_id)
-        error_type = IllegalGeneration if member.classic is not None else StaleMemberEpoch
-        if not is_transactional and member.classic is None and not supports_member_epochs:
+        error_type = IllegalGeneration if member.classic_info is not None else StaleMemberEpoch
+        if not is_transactional and member.classic_info is None and not supports_member_epochs:
             raise UnsupportedVersion(
                 "OffsetCommit version 9 or above must be used by members using the consumer group protocol"
             )
@@ -349,14 +357,14 @@ class ConsumerGroup:
 
         Raises:
             UnknownMemberId: The member does not exist.
-            StaleMemberEpoch: The epoch of a consumer protocol member is not current.
+            StaleMemberEpoch: The epoch of a KIP-848 member is not current.
             IllegalGeneration: The generation of a classic member is not current.
         """
         if member_id is None and epoch < 0:
             return
         member = self.get_member(member_id or "")
         if epoch != member.epoch:
-            error_type = IllegalGeneration if member.classic is not None else StaleMemberEpoch
+            error_type = IllegalGeneration if member.classic_info is not None else StaleMemberEpoch
             raise error_type(
                 f"The received member epoch {epoch} does not match the expected member epoch {member.epoch}."
             )

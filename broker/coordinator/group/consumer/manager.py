@@ -1,10 +1,12 @@
 """Consumer group membership: joins, heartbeats, leaves and fencing for members of both protocols.
 
-A consumer group can contain both KIP-848 and classic members. A shard is the in-memory state for one partition of
-`__consumer_offsets`. A command is a function that the coordinator runtime runs on a shard, one at a time; it returns
-the records to write and a response. Each request handler is one command. It validates the request in the same order as
-Kafka and returns records and a response. Persistent state changes when the records are replayed; timers are in memory
-and are set immediately.
+A consumer group can contain both KIP-848 and classic members. Fencing a member means removing it from the group,
+whether it left or timed out.
+
+A shard is the in-memory state for one partition of `__consumer_offsets`. The coordinator runtime runs one request
+handler at a time on each shard. A handler validates the request in the same order as Kafka and returns a response and
+the records to write. The group changes only when the runtime replays those records. Timers are not persisted, so
+handlers start and cancel them directly.
 
 Mirrors Kafka's GroupMetadataManager.consumerGroupHeartbeat, consumerGroupLeave and consumerGroupFenceMembers.
 """
@@ -76,7 +78,7 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     parse_subscription,
     serialize_assignment,
 )
-from odradek.broker.coordinator.group.records import group_tombstone
+from odradek.broker.coordinator.group.records import classic_group_tombstone
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.protocol.errors import ErrorCode, ProtocolError
@@ -92,13 +94,13 @@ SpawnTask = Callable[[str, Coroutine[Any, Any, None]], object]
 class MemberUpdate:
     """Updates a member from `old` to `new` and collects the resulting records.
 
-    Heartbeats and classic joins both run these steps:
+    ConsumerGroupHeartbeat and a classic member's JoinGroup both run these steps:
 
     1. Write the member metadata if it changed.
     2. Bump the group epoch if a subscription or the topic metadata changed.
-    3. Compute a new target assignment if the group epoch is ahead of it and the assignment interval has elapsed. The
-       interval lets one assignment cover a burst of joins (KIP-1263).
-    4. Advance the member's reconciliation by one step.
+    3. Compute a new target assignment if the group epoch is greater than the assignment epoch and the assignment
+       interval has elapsed. The interval lets one assignment cover a burst of joins (KIP-1263).
+    4. Move the member's current assignment one step towards its target assignment (reconciliation).
     """
 
     def __init__(
@@ -118,7 +120,7 @@ class MemberUpdate:
         self.old = old
         self.new = new
         self.records = records
-        self.epoch = group.epoch
+        self.group_epoch = group.epoch
 
     def maybe_add_metadata_record(self) -> bool:
         """Append a member metadata record if needed. Return whether the subscribed topic names changed."""
@@ -127,71 +129,73 @@ class MemberUpdate:
         self.records.append(member_metadata_record(self._group.group_id, self.new))
         return self.new.topic_names != self.old.topic_names
 
-    def maybe_bump_group_epoch(self, *, has_changed: bool) -> None:
+    def maybe_bump_group_epoch(self, *, has_subscription_changed: bool) -> None:
         """Bump the group epoch if subscriptions or topic metadata changed."""
         group = self._group
-        if not has_changed and not group.needs_metadata_refresh:
+        if not has_subscription_changed and not group.needs_metadata_refresh:
             return
         metadata_hash = self._context.topic_hashes.group_hash(
             group.subscribed_topics((self.old,), self.new), self._context.image()
         )
-        if has_changed or metadata_hash != group.metadata_hash:
-            self.epoch += 1
+        if has_subscription_changed or metadata_hash != group.metadata_hash:
+            self.group_epoch += 1
             self._context.stats.rebalances["consumer"] += 1
-            self.records.append(group_epoch_record(group.group_id, self.epoch, metadata_hash))
-            logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.epoch)
-        group.refreshed_epoch = self.epoch
-        if group.has_partition_metadata_record:
+            self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash))
+            logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.group_epoch)
+        group.metadata_refresh_epoch = self.group_epoch
+        if group.has_legacy_partition_metadata:
             self.records.append(partition_metadata_tombstone(group.group_id))
 
     def maybe_update_target_assignment(self) -> tuple[int, MemberAssignment]:
         """Return the assignment epoch and the member's target, recomputing the group's assignment if due."""
         group = self._group
         if (
-            group.assignment_epoch >= self.epoch
-            or not self._may_assign_now()
-            or self._assignment_manager.is_running(group.group_id)
+            group.assignment_epoch >= self.group_epoch
+            or not self._has_assignment_interval_elapsed()
+            or self._assignment_manager.is_computing(group.group_id)
         ):
             return group.assignment_epoch, group.target_assignment(self.new)
         targets = self._assignment_manager.assign_or_offload(self._build_assignment_job(), self.records)
         if targets is None:
             return group.assignment_epoch, group.target_assignment(self.new)
-        return self.epoch, targets[self.new.member_id]
+        return self.group_epoch, targets[self.new.member_id]
 
     def _build_assignment_job(self) -> AssignmentJob:
         group, topics = self._group, self._context.image().topics_by_id
-        name = group.preferred_assignor(self.old, self.new, self._context.config.assignors[0])
+        assignor_name = group.preferred_assignor(self.old, self.new, self._context.config.assignors[0])
         specs = list(self._member_specs())
-        subscribed = frozenset().union(*{spec.topic_ids for spec in specs})
-        counts = {topic_id: len(topics[topic_id].partitions) for topic_id in subscribed}
-        return AssignmentJob(group.group_id, self.epoch, name, specs, counts)
+        subscribed_topic_ids = frozenset().union(*{spec.topic_ids for spec in specs})
+        partition_counts = {topic_id: len(topics[topic_id].partitions) for topic_id in subscribed_topic_ids}
+        return AssignmentJob(group.group_id, self.group_epoch, assignor_name, specs, partition_counts)
 
     def reconcile(
         self,
-        assignment: tuple[int, MemberAssignment],
-        owned: MemberAssignment | None,
+        epoch_and_target: tuple[int, MemberAssignment],
+        owned_partitions: MemberAssignment | None,
         *,
         has_subscription_changed: bool,
     ) -> ConsumerGroupMember:
         """Advance the member by one reconciliation step and return its new state."""
         group, new = self._group, self.new
-        epoch, target = assignment
-        if not has_subscription_changed and new.is_reconciled_to(epoch):
+        assignment_epoch, target = epoch_and_target
+        if not has_subscription_changed and new.is_reconciled_to(assignment_epoch):
             return new
-        subscribed = group.subscribed_topic_ids(new, self._context.image())
-        reconciliation_target = ReconciliationTarget(epoch, target, subscribed, has_subscription_changed)
-        reconciled_member = reconcile_member(new, reconciliation_target, owned, group.partition_epoch)
+        subscribed_topic_ids = group.subscribed_topic_ids(new, self._context.image())
+        reconciliation_target = ReconciliationTarget(
+            assignment_epoch, target, subscribed_topic_ids, has_subscription_changed
+        )
+        reconciled_member = reconcile_member(new, reconciliation_target, owned_partitions, group.owner_epoch)
         if reconciled_member == new:
             return new
         self.records.append(current_assignment_record(group.group_id, reconciled_member))
-        if reconciled_member.classic is None:
+        if reconciled_member.classic_info is None:
             if reconciled_member.state is MemberState.UNREVOKED_PARTITIONS:
                 self._timers.schedule_rebalance_timeout(group.group_id, reconciled_member)
             else:
                 self._timers.cancel_rebalance_timeout(group.group_id, reconciled_member.member_id)
         return reconciled_member
 
-    def _may_assign_now(self) -> bool:
+    def _has_assignment_interval_elapsed(self) -> bool:
         last_assignment_ms = self._group.assignment_timestamp_ms
         interval_ms = self._context.get_group_config(self._group.group_id).assignment_interval_ms
         # A backward clock jump must not block assignments.
@@ -200,21 +204,21 @@ class MemberUpdate:
     def _member_specs(self) -> Iterator[AssignmentMemberSpec]:
         """Yield assignor inputs, including the updated member and excluding any member it replaces."""
         group, new, image = self._group, self.new, self._context.image()
-        replaced = None if new.instance_id is None else group.static_members.get(new.instance_id)
+        replaced_member_id = None if new.instance_id is None else group.static_members.get(new.instance_id)
         topic_id_cache: dict[tuple[frozenset[str], str | None], frozenset[bytes]] = {}
 
-        def spec(member: ConsumerGroupMember, previous: MemberAssignment) -> AssignmentMemberSpec:
+        def build_spec(member: ConsumerGroupMember, previous_target: MemberAssignment) -> AssignmentMemberSpec:
             has_target = member.member_id in group.target_assignments
             subscription = member.topic_names, member.topic_regex
             topic_ids = topic_id_cache.get(subscription)
             if topic_ids is None:
                 topic_ids = topic_id_cache[subscription] = group.subscribed_topic_ids(member, image)
-            return AssignmentMemberSpec(member.member_id, member.instance_id, topic_ids, previous, has_target)
+            return AssignmentMemberSpec(member.member_id, member.instance_id, topic_ids, previous_target, has_target)
 
         for member in group.members.values():
-            if member.member_id not in (new.member_id, replaced):
-                yield spec(member, group.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT))
-        yield spec(new, group.target_assignment(new))
+            if member.member_id not in (new.member_id, replaced_member_id):
+                yield build_spec(member, group.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT))
+        yield build_spec(new, group.target_assignment(new))
 
 
 class ConsumerMembershipHandler:
@@ -263,13 +267,15 @@ class ConsumerMembershipHandler:
         update = MemberUpdate(
             self._context, self.timers, self.assignment_manager, group, old, _apply_heartbeat(old, request), records
         )
-        names_changed = update.maybe_add_metadata_record()
+        topic_names_changed = update.maybe_add_metadata_record()
         regex_change = self._regex_resolver.update_subscription(group, old, update.new, records)
-        update.maybe_bump_group_epoch(has_changed=names_changed or regex_change is RegexChange.RESOLVED)
+        update.maybe_bump_group_epoch(
+            has_subscription_changed=topic_names_changed or regex_change is RegexChange.CHANGED_RESOLVED
+        )
         reconciled_member = update.reconcile(
             update.maybe_update_target_assignment(),
-            request.owned,
-            has_subscription_changed=names_changed or regex_change is not RegexChange.NONE,
+            request.owned_partitions,
+            has_subscription_changed=topic_names_changed or regex_change is not RegexChange.NONE,
         )
         self._complete_upgrade(group)
         config = self._context.get_group_config(group.group_id)
@@ -297,28 +303,31 @@ class ConsumerMembershipHandler:
         group = self.groups.get(group_id)
         if group is not None:
             return group
-        classic = self._classic_groups.get(group_id)
+        classic_group = self._classic_groups.get(group_id)
         is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
-        if classic is None:
+        if classic_group is None:
             if not is_joining:
                 raise GroupIdNotFound(group_id, f"Consumer group {group_id} not found.")
             return ConsumerGroup(group_id)
         if not is_joining:
             raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
-        if classic.is_empty:
-            records.append(group_tombstone(group_id))
+        if classic_group.is_empty:
+            records.append(classic_group_tombstone(group_id))
             return ConsumerGroup(group_id)
-        return self._migrator.upgrade(classic, records)
+        return self._migrator.upgrade(classic_group, records)
 
     def _complete_upgrade(self, group: ConsumerGroup) -> None:
-        """Notify the members of an upgraded classic group, once the heartbeat can no longer be rejected."""
-        classic = None if group.group_id in self.groups else self._classic_groups.get(group.group_id)
-        if classic is not None and group.members:
-            self._migrator.fail_pending_requests(classic)
+        """If the group was just upgraded from classic, fail its pending requests and start new session timers.
+
+        These steps cannot be undone, so call this only after the heartbeat has passed all validation.
+        """
+        classic_group = None if group.group_id in self.groups else self._classic_groups.get(group.group_id)
+        if classic_group is not None and group.members:
+            self._migrator.fail_pending_requests(classic_group)
             for member in group.members.values():
-                if member.classic is not None:
+                if member.classic_info is not None:
                     self.timers.schedule_session_timeout(
-                        group.group_id, member.member_id, member.classic.session_timeout_ms
+                        group.group_id, member.member_id, member.classic_info.session_timeout_ms
                     )
 
     def validate_capacity(self, group: ConsumerGroup, member_id: str) -> None:
@@ -336,11 +345,11 @@ class ConsumerMembershipHandler:
                 return self.join_static_member(group, member_id, request.instance_id, records, is_classic=False)
             member = self.validate_static_member(group, member_id, request.instance_id)
         elif is_joining:
-            return group.members.get(member_id) or new_member(group, member_id)
+            return group.members.get(member_id) or create_joining_member(group, member_id)
         else:
             member = group.get_member(member_id)
         if not is_joining:
-            _validate_member_epoch(member, request.epoch, request.owned)
+            _validate_member_epoch(member, request.epoch, request.owned_partitions)
         return member
 
     # -- static members ---------------------------------------------------------------------------------------------
@@ -360,23 +369,27 @@ class ConsumerMembershipHandler:
             UnreleasedInstanceId: The previous member has not left, and neither it nor the joining member uses the
                 classic protocol.
         """
-        static_member = group.static_member(instance_id)
-        if static_member is None:
-            return group.members.get(member_id) or new_member(group, member_id)
-        if not is_classic and static_member.classic is None and static_member.epoch != LEAVE_GROUP_STATIC_MEMBER_EPOCH:
+        previous_member = group.static_member(instance_id)
+        if previous_member is None:
+            return group.members.get(member_id) or create_joining_member(group, member_id)
+        if (
+            not is_classic
+            and previous_member.classic_info is None
+            and previous_member.epoch != LEAVE_GROUP_STATIC_MEMBER_EPOCH
+        ):
             raise UnreleasedInstanceId(
                 f"Static member {member_id} with instance id {instance_id} cannot join the group because the instance "
-                f"id is owned by {static_member.member_id} member."
+                f"id is owned by {previous_member.member_id} member."
             )
-        joining_member = static_member._replace(member_id=member_id, epoch=0, previous_epoch=0)
+        joining_member = previous_member._replace(member_id=member_id, epoch=0, previous_epoch=0)
         group_id = group.group_id
-        records.extend(member_tombstones(group_id, static_member.member_id))
+        records.extend(member_tombstones(group_id, previous_member.member_id))
         records.append(member_metadata_record(group_id, joining_member))
-        records.append(target_assignment_record(group_id, member_id, group.target_assignment(static_member)))
+        records.append(target_assignment_record(group_id, member_id, group.target_assignment(previous_member)))
         records.append(current_assignment_record(group_id, joining_member))
         logger.info(
             "static member replaced group=%s instance_id=%s old_member=%s new_member=%s",
-            group_id, instance_id, static_member.member_id, member_id,
+            group_id, instance_id, previous_member.member_id, member_id,
         )  # fmt: skip
         return joining_member
 
@@ -416,7 +429,7 @@ class ConsumerMembershipHandler:
     def fence_members(
         self, group: ConsumerGroup, members: Sequence[ConsumerGroupMember], reason: str, response: R
     ) -> CoordinatorResult[R]:
-        """Remove members, and downgrade the group if only classic members remain."""
+        """Remove members. If only classic members remain, convert the group to a classic group when allowed."""
         if not members:
             return CoordinatorResult(response)
         group_id = group.group_id
@@ -457,34 +470,39 @@ class ConsumerMembershipHandler:
     def on_loaded(self) -> None:
         """Start session timers for all members, and rebalance timers for those revoking partitions."""
         for group in self.groups.values():
-            session_ms = self._context.get_group_config(group.group_id).session_timeout_ms
+            session_timeout_ms = self._context.get_group_config(group.group_id).session_timeout_ms
             for member in group.members.values():
-                self.timers.schedule_session_timeout(group.group_id, member.member_id, session_ms)
+                self.timers.schedule_session_timeout(group.group_id, member.member_id, session_timeout_ms)
                 if member.state is MemberState.UNREVOKED_PARTITIONS:
                     self.timers.schedule_rebalance_timeout(group.group_id, member)
 
-    def on_topics_changed(self, names: frozenset[str]) -> None:
+    def on_topics_changed(self, topic_names: frozenset[str]) -> None:
         """Mark the groups that subscribe to these topics for a metadata refresh on their next heartbeat."""
         for group in self.groups.values():
-            if any(group.is_subscribed_to(name) for name in names):
-                group.refreshed_epoch = None
+            if any(group.is_subscribed_to(name) for name in topic_names):
+                group.metadata_refresh_epoch = None
 
 
-def new_member(group: ConsumerGroup, member_id: str) -> ConsumerGroupMember:
+def create_joining_member(group: ConsumerGroup, member_id: str) -> ConsumerGroupMember:
     """Log a join and return a member with no subscription or assignment."""
     logger.info("member joining group=%s member=%s", group.group_id, member_id)
     return ConsumerGroupMember(member_id)
 
 
-def _validate_member_epoch(member: ConsumerGroupMember, epoch: int, owned: MemberAssignment | None) -> None:
-    """Raise FencedMemberEpoch unless the epoch is current or the member missed the last epoch bump."""
+def _validate_member_epoch(member: ConsumerGroupMember, epoch: int, owned_partitions: MemberAssignment | None) -> None:
+    """Raise FencedMemberEpoch unless the epoch in a heartbeat is acceptable.
+
+    The response that carried the current epoch may have been lost. The previous epoch is therefore also accepted,
+    provided that the member reports only partitions that are still assigned to it.
+    """
     if epoch == member.epoch:
         return
-    if epoch < member.epoch and epoch == member.previous_epoch and member.is_assigned_all(owned):
+    if epoch < member.epoch and epoch == member.previous_epoch and member.assignment_contains(owned_partitions):
         return
-    order = "greater" if epoch > member.epoch else "smaller"
+    comparison = "greater" if epoch > member.epoch else "smaller"
     raise FencedMemberEpoch(
-        f"The consumer group member has a {order} member epoch ({epoch}) than the one known by the group coordinator "
+        f"The consumer group member has a {comparison} member epoch ({epoch}) than the one known by the group "
+        f"coordinator "
         f"({member.epoch}). The member must abandon all its partitions and rejoin."
     )
 
@@ -504,7 +522,7 @@ def _apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatRequ
         topic_regex=or_default(request.topic_regex, member.topic_regex),
         client_id=request.client_id,
         client_host=request.client_host,
-        classic=None,
+        classic_info=None,
     )
 
 
@@ -512,8 +530,10 @@ class ClassicMemberHandler:
     """Handles classic protocol requests from members of consumer groups.
 
     There is no group leader: JoinGroup returns immediately with the member epoch as the generation, and SyncGroup
-    returns the current assignment in the embedded consumer protocol format. Members report their owned partitions in
-    the subscription when they rejoin, so they receive REBALANCE_IN_PROGRESS whenever reconciliation can advance.
+    returns the current assignment in the embedded consumer protocol format.
+
+    A classic member reports the partitions that it owns only in JoinGroup, and receives partitions only in SyncGroup.
+    Whenever its assignment can change, its Heartbeat therefore gets REBALANCE_IN_PROGRESS, which makes it rejoin.
 
     Mirrors Kafka's GroupMetadataManager.classicGroupJoinToConsumerGroup and its sync, heartbeat and leave counterparts.
     """
@@ -556,7 +576,7 @@ class ClassicMemberHandler:
         subscription = _parse_join_subscription(request)
         records: list[CoordinatorRecord] = []
         if instance_id is None:
-            old = group.members.get(member_id) or new_member(group, member_id)
+            old = group.members.get(member_id) or create_joining_member(group, member_id)
         elif not request.member_id:
             old = self._membership.join_static_member(group, member_id, instance_id, records, is_classic=True)
         else:
@@ -570,22 +590,24 @@ class ClassicMemberHandler:
             _apply_join_request(old, request, subscription),
             records,
         )
-        names_changed = update.maybe_add_metadata_record()
-        has_changed = (
+        topic_names_changed = update.maybe_add_metadata_record()
+        has_subscription_changed = (
             self._regex_resolver.update_subscription(group, old, update.new, records) is not RegexChange.NONE
-            or names_changed
+            or topic_names_changed
         )
-        update.maybe_bump_group_epoch(has_changed=has_changed)
-        owned = self._owned_partitions(subscription)
-        replaced = group.static_member(instance_id)
+        update.maybe_bump_group_epoch(has_subscription_changed=has_subscription_changed)
+        owned_partitions = self._owned_partitions(subscription)
+        replaced_member = group.static_member(instance_id)
         if (
-            replaced is not None
-            and replaced.classic is None
-            and self._migrator.can_downgrade(group, [replaced], joining_count=1)
+            replaced_member is not None
+            and replaced_member.classic_info is None
+            and self._migrator.can_downgrade(group, [replaced_member], joining_count=1)
         ):
-            return self._join_and_downgrade(group, update, owned, request, respond, has_changed=has_changed)
+            return self._join_and_downgrade(
+                group, update, owned_partitions, request, respond, has_subscription_changed=has_subscription_changed
+            )
         reconciled_member = update.reconcile(
-            update.maybe_update_target_assignment(), owned, has_subscription_changed=has_changed
+            update.maybe_update_target_assignment(), owned_partitions, has_subscription_changed=has_subscription_changed
         )
 
         def on_written(code: ErrorCode) -> None:
@@ -603,20 +625,22 @@ class ClassicMemberHandler:
         self,
         group: ConsumerGroup,
         update: MemberUpdate,
-        owned: MemberAssignment | None,
+        owned_partitions: MemberAssignment | None,
         request: JoinRequest,
         respond: JoinCallback,
         *,
-        has_changed: bool,
+        has_subscription_changed: bool,
     ) -> CoordinatorResult[None]:
         """Let a classic static member replace the last KIP-848 member, and downgrade the group."""
-        is_stale = group.assignment_epoch < update.epoch
+        is_assignment_stale = group.assignment_epoch < update.group_epoch
         reconciled_member = update.new
-        if not is_stale:
-            assignment = group.assignment_epoch, group.target_assignment(update.new)
-            reconciled_member = update.reconcile(assignment, owned, has_subscription_changed=has_changed)
+        if not is_assignment_stale:
+            epoch_and_target = group.assignment_epoch, group.target_assignment(update.new)
+            reconciled_member = update.reconcile(
+                epoch_and_target, owned_partitions, has_subscription_changed=has_subscription_changed
+            )
         downgrade_records, apply_downgrade = self._migrator.downgrade(
-            group, (), reconciled_member, should_rebalance=is_stale
+            group, (), reconciled_member, should_rebalance=is_assignment_stale
         )
 
         def on_written(code: ErrorCode) -> None:
@@ -647,16 +671,19 @@ class ClassicMemberHandler:
         return CoordinatorResult(None)
 
     def _sync_member(self, group: ConsumerGroup, member: ConsumerGroupMember, request: SyncRequest) -> SyncResult:
-        assert member.classic is not None
+        assert member.classic_info is not None
         timers, group_id = self._membership.timers, group.group_id
-        name, metadata = member.classic.protocols[0]
-        if request.protocol_type not in (None, CONSUMER_PROTOCOL_TYPE) or request.protocol_name not in (None, name):
+        protocol_name, metadata = member.classic_info.protocols[0]
+        if request.protocol_type not in (None, CONSUMER_PROTOCOL_TYPE) or request.protocol_name not in (
+            None,
+            protocol_name,
+        ):
             raise InconsistentGroupProtocol
         if group.assignment_epoch > member.epoch and member.state is not MemberState.UNREVOKED_PARTITIONS:
             timers.schedule_join_timeout_if_absent(group_id, member)
             raise RebalanceInProgress
         timers.cancel_sync_timeout(group_id, member.member_id)
-        timers.schedule_session_timeout(group_id, member.member_id, member.classic.session_timeout_ms)
+        timers.schedule_session_timeout(group_id, member.member_id, member.classic_info.session_timeout_ms)
         topics = self._context.image().topics_by_id
         assigned = {topics[t].name: sorted(epochs) for t, epochs in member.assigned.items() if t in topics}
         return SyncResult(
@@ -673,9 +700,9 @@ class ClassicMemberHandler:
     ) -> CoordinatorResult[ErrorCode]:
         """Handle Heartbeat, with the same response and errors as `ClassicGroupManager.heartbeat`."""
         member = self._validate_member(group, member_id, group_instance_id, generation_id)
-        assert member.classic is not None
+        assert member.classic_info is not None
         timers = self._membership.timers
-        timers.schedule_session_timeout(group.group_id, member_id, member.classic.session_timeout_ms)
+        timers.schedule_session_timeout(group.group_id, member_id, member.classic_info.session_timeout_ms)
         must_rejoin = (
             member.epoch < group.assignment_epoch
             or member.state is MemberState.UNREVOKED_PARTITIONS
@@ -696,7 +723,7 @@ class ClassicMemberHandler:
             member = group.get_member(member_id)
         else:
             member = self._membership.validate_static_member(group, member_id, instance_id)
-        if member.classic is None:
+        if member.classic_info is None:
             raise UnknownMemberId(f"Member {member_id} does not use the classic protocol.")
         if member.epoch != generation_id:
             raise IllegalGeneration
@@ -740,23 +767,23 @@ def _parse_join_subscription(request: JoinRequest) -> ConsumerProtocolSubscripti
 def _apply_join_request(
     member: ConsumerGroupMember, request: JoinRequest, subscription: ConsumerProtocolSubscription
 ) -> ConsumerGroupMember:
-    has_timeout = request.rebalance_timeout_ms != -1
+    has_rebalance_timeout = request.rebalance_timeout_ms != -1
     return member._replace(
         instance_id=member.instance_id if request.group_instance_id is None else request.group_instance_id,
         rack_id=subscription.rack_id or member.rack_id,
-        rebalance_timeout_ms=request.rebalance_timeout_ms if has_timeout else member.rebalance_timeout_ms,
+        rebalance_timeout_ms=request.rebalance_timeout_ms if has_rebalance_timeout else member.rebalance_timeout_ms,
         topic_names=frozenset(subscription.topics),
         topic_regex="",
         client_id=request.client_id,
         client_host=request.client_host,
-        classic=ClassicMemberInfo(request.session_timeout_ms, request.protocols),
+        classic_info=ClassicMemberInfo(request.session_timeout_ms, request.protocols),
     )
 
 
 def _build_join_result(member: ConsumerGroupMember) -> JoinResult:
-    assert member.classic is not None
+    assert member.classic_info is not None
     return JoinResult(
-        ErrorCode.NONE, member.member_id, member.epoch, CONSUMER_PROTOCOL_TYPE, member.classic.protocols[0][0]
+        ErrorCode.NONE, member.member_id, member.epoch, CONSUMER_PROTOCOL_TYPE, member.classic_info.protocols[0][0]
     )
 
 

@@ -36,7 +36,7 @@ EMPTY_ASSIGNMENT: MemberAssignment = {}
 
 
 NO_OWNER_EPOCH = -1
-"""Partition epoch that marks a partition without an owner."""
+"""Used in place of the owner's member epoch for a partition that no member owns."""
 
 
 class MemberState(IntEnum):
@@ -71,7 +71,7 @@ class ConsumerGroupMember(NamedTuple):
     server_assignor: str | None = None
     topic_names: frozenset[str] = frozenset()
     topic_regex: str | None = ""
-    classic: ClassicMemberInfo | None = None
+    classic_info: ClassicMemberInfo | None = None
     epoch: int = 0
     previous_epoch: int = -1
     """The epoch that a member still sends if it missed the response with the current one."""
@@ -84,15 +84,18 @@ class ConsumerGroupMember(NamedTuple):
         return self.state is MemberState.STABLE and self.epoch == assignment_epoch
 
     def has_same_subscription(self, other: ConsumerGroupMember) -> bool:
-        """Return whether `other` shares this member's subscription, assignor and classic metadata."""
+        """Return whether `other` has this member's subscription, assignor and classic protocol metadata.
+
+        For speed, `topic_names` and `classic_info` are compared by identity, so an equal copy counts as different.
+        """
         return (
             self.topic_names is other.topic_names
             and self.topic_regex == other.topic_regex
             and self.server_assignor == other.server_assignor
-            and self.classic is other.classic
+            and self.classic_info is other.classic_info
         )
 
-    def transition_to(
+    def with_state(
         self, epoch: int, state: MemberState, assigned: AssignmentWithEpochs, pending_revocation: AssignmentWithEpochs
     ) -> ConsumerGroupMember:
         """Return a copy with the given epoch, state and partitions."""
@@ -124,8 +127,8 @@ class ConsumerGroupMember(NamedTuple):
                 return epoch
         return None
 
-    def is_assigned_all(self, owned: MemberAssignment | None) -> bool:
-        """Return whether the reported partitions are a subset of the assignment; False for None."""
+    def assignment_contains(self, owned: MemberAssignment | None) -> bool:
+        """Return whether every partition in `owned` is assigned to this member. Return False if `owned` is None."""
         if owned is None:
             return False
         return all(
@@ -171,7 +174,7 @@ def reconcile_member(
     member: ConsumerGroupMember,
     target: ReconciliationTarget,
     owned: MemberAssignment | None,
-    partition_epoch: Callable[[bytes, int], int],
+    get_owner_epoch: Callable[[bytes, int], int],
 ) -> ConsumerGroupMember:
     """Advance a member by one reconciliation step, without side effects.
 
@@ -179,7 +182,7 @@ def reconcile_member(
         member: The member's current state.
         target: The target epoch and assignment.
         owned: Partitions that the member reports owning, or None if the heartbeat omits them.
-        partition_epoch: Returns the epoch of a partition's current owner, or NO_OWNER_EPOCH.
+        get_owner_epoch: Returns the member epoch of a partition's current owner, or NO_OWNER_EPOCH.
 
     Returns:
         The updated member, or the same member if it cannot advance.
@@ -189,9 +192,9 @@ def reconcile_member(
     """
     if member.state is MemberState.STABLE:
         if member.epoch != target.epoch:
-            return _compute_next_assignment(member, target, owned, partition_epoch)
+            return _compute_next_assignment(member, target, owned, get_owner_epoch)
         return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
-    if member.state is MemberState.UNREVOKED_PARTITIONS and _owns_revoked_partitions(owned, member.pending_revocation):
+    if member.state is MemberState.UNREVOKED_PARTITIONS and _may_still_own_any(owned, member.pending_revocation):
         return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
     if member.state is MemberState.UNKNOWN:
         if owned is None or owned:
@@ -200,39 +203,44 @@ def reconcile_member(
                 "The member must abandon all its partitions and rejoin."
             )
         member = member._replace(epoch=target.epoch)
-    return _compute_next_assignment(member, target, owned, partition_epoch)
+    return _compute_next_assignment(member, target, owned, get_owner_epoch)
 
 
-def _owns_revoked_partitions(owned: MemberAssignment | None, revoked: AssignmentWithEpochs) -> bool:
+def _may_still_own_any(owned: MemberAssignment | None, partitions: AssignmentWithEpochs) -> bool:
+    """Return whether the member reports owning any of `partitions`, or did not report what it owns."""
     if owned is None:
         return True
-    return any(topic_id in revoked and not revoked[topic_id].keys().isdisjoint(owned[topic_id]) for topic_id in owned)
+    return any(
+        topic_id in partitions and not partitions[topic_id].keys().isdisjoint(owned[topic_id]) for topic_id in owned
+    )
 
 
 def _revoke_unsubscribed(
     member: ConsumerGroupMember, target: ReconciliationTarget, owned: MemberAssignment | None
 ) -> ConsumerGroupMember:
     """Revoke the partitions of unsubscribed topics without waiting for a new target."""
-    unsubscribed_ids = {topic_id for topic_id in member.assigned if topic_id not in target.subscribed_topic_ids}
-    if not unsubscribed_ids:
+    unsubscribed_topic_ids = {topic_id for topic_id in member.assigned if topic_id not in target.subscribed_topic_ids}
+    if not unsubscribed_topic_ids:
         return member
-    assigned = {topic_id: epochs for topic_id, epochs in member.assigned.items() if topic_id not in unsubscribed_ids}
-    revoked = dict(member.pending_revocation)
-    for topic_id in unsubscribed_ids:
-        revoked[topic_id] = {**revoked.get(topic_id, {}), **member.assigned[topic_id]}
-    if _owns_revoked_partitions(owned, revoked):
-        return member.transition_to(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, revoked)
-    return member.transition_to(member.epoch, member.state, assigned, member.pending_revocation)
+    assigned = {
+        topic_id: epochs for topic_id, epochs in member.assigned.items() if topic_id not in unsubscribed_topic_ids
+    }
+    new_pending_revocation = dict(member.pending_revocation)
+    for topic_id in unsubscribed_topic_ids:
+        new_pending_revocation[topic_id] = {**new_pending_revocation.get(topic_id, {}), **member.assigned[topic_id]}
+    if _may_still_own_any(owned, new_pending_revocation):
+        return member.with_state(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, new_pending_revocation)
+    return member.with_state(member.epoch, member.state, assigned, member.pending_revocation)
 
 
 def _compute_next_assignment(
     member: ConsumerGroupMember,
     target: ReconciliationTarget,
     owned: MemberAssignment | None,
-    partition_epoch: Callable[[bytes, int], int],
+    get_owner_epoch: Callable[[bytes, int], int],
 ) -> ConsumerGroupMember:
     assigned: dict[bytes, dict[int, int]] = {}
-    revoked: dict[bytes, dict[int, int]] = {}
+    new_pending_revocation: dict[bytes, dict[int, int]] = {}
     assignable: dict[bytes, list[int]] = {}
     has_unreleased = False
     for topic_id in sorted({*target.assignment, *member.assigned}):
@@ -243,17 +251,17 @@ def _compute_next_assignment(
         if retained := {p: epoch for p, epoch in current.items() if p in target_partitions}:
             assigned[topic_id] = retained
         if to_revoke := {p: epoch for p, epoch in current.items() if p not in target_partitions}:
-            revoked[topic_id] = to_revoke
+            new_pending_revocation[topic_id] = to_revoke
         pending_revocation = member.pending_revocation.get(topic_id, {})
         for partition in sorted(target_partitions.difference(current)):
-            if partition_epoch(topic_id, partition) == NO_OWNER_EPOCH or partition in pending_revocation:
+            if get_owner_epoch(topic_id, partition) == NO_OWNER_EPOCH or partition in pending_revocation:
                 assignable.setdefault(topic_id, []).append(partition)
             else:
                 has_unreleased = True
-    if revoked and _owns_revoked_partitions(owned, revoked):
-        return member.transition_to(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, revoked)
+    if new_pending_revocation and _may_still_own_any(owned, new_pending_revocation):
+        return member.with_state(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, new_pending_revocation)
     for topic_id, partitions in assignable.items():
         epochs = {**assigned.get(topic_id, {}), **dict.fromkeys(partitions, target.epoch)}
         assigned[topic_id] = dict(sorted(epochs.items()))
     state = MemberState.UNRELEASED_PARTITIONS if has_unreleased else MemberState.STABLE
-    return member.transition_to(target.epoch, state, dict(sorted(assigned.items())), NO_PARTITIONS)
+    return member.with_state(target.epoch, state, dict(sorted(assigned.items())), NO_PARTITIONS)

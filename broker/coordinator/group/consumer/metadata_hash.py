@@ -1,8 +1,8 @@
-"""Hash of a group's subscribed topic metadata. A change triggers a new target assignment.
+"""Hash of the metadata of a group's subscribed topics. A changed hash triggers a new target assignment.
 
-The hash is persisted with the group epoch, so it must match Kafka's: XXH3 over each topic's id, name and partitions,
-then over the topic hashes in name order. Strings are hashed as UTF-16 code units followed by their length. The hash of
-a partition includes the racks of its replicas, which here is at most this broker's rack.
+The hash is persisted with the group epoch, so it must match Kafka's. A topic hash is the XXH3 of the topic's id, name
+and partitions, including the racks of each partition's replicas. A group hash is the XXH3 of the topic hashes in name
+order. Strings are hashed as UTF-16 code units followed by their length.
 
 Mirrors Kafka's Utils.computeTopicHash and computeGroupHash (KIP-1101).
 """
@@ -21,10 +21,10 @@ _VERSION_AND_TOPIC_ID = Struct("<bqq")
 _INT = Struct("<i")
 _UUID = Struct(">qq")
 
-_VERSION = 0
+_HASH_FORMAT_VERSION = 0
 
-MAX_CACHED_NAMES = 50_000
-"""Limit on the total topic names in the group hash cache. An empty subscription counts as one."""
+MAX_CACHED_TOPIC_NAMES = 50_000
+"""Limit on the total topic names in the group hash cache. Each entry also counts as one name."""
 
 
 class _GroupHashCache:
@@ -41,16 +41,16 @@ class _GroupHashCache:
         self._by_names: dict[frozenset[str], int] = {}
         self._name_count = 0
 
-    def get(self, names: frozenset[str]) -> int | None:
-        return self._by_names.get(names)
+    def get(self, topic_names: frozenset[str]) -> int | None:
+        return self._by_names.get(topic_names)
 
-    def put(self, names: frozenset[str], hash_value: int) -> None:
-        count = len(names) + 1
+    def put(self, topic_names: frozenset[str], hash_value: int) -> None:
+        count = len(topic_names) + 1
         self._name_count += count
-        if self._name_count > MAX_CACHED_NAMES:
+        if self._name_count > MAX_CACHED_TOPIC_NAMES:
             self._by_names, self._name_count = {}, count
-        if count <= MAX_CACHED_NAMES:
-            self._by_names[names] = hash_value
+        if count <= MAX_CACHED_TOPIC_NAMES:
+            self._by_names[topic_names] = hash_value
 
     def __len__(self) -> int:
         return len(self._by_names)
@@ -66,22 +66,22 @@ class TopicHashCache:
         # Replaced whenever the topic metadata changes.
         self._group_hashes = _GroupHashCache({}, {})
 
-    def group_hash(self, names: Iterable[str], image: MetadataImage) -> int:
+    def group_hash(self, topic_names: Iterable[str], image: MetadataImage) -> int:
         """Return the signed 64-bit hash of the named topics that exist, or 0 if none does."""
         racks = {broker_id: broker.rack for broker_id, broker in image.brokers.items()}
-        name_set, topics, cache = frozenset(names), image.topics_by_name, self._group_hashes
+        name_set, topics, cache = frozenset(topic_names), image.topics_by_name, self._group_hashes
         if cache.topics is not topics or cache.racks != racks:
             cache = self._group_hashes = _GroupHashCache(topics, racks)
-        cached = cache.get(name_set)
-        if cached is None:
-            cached = self._compute_group_hash(name_set, topics, racks)
-            cache.put(name_set, cached)
-        return cached
+        hash_value = cache.get(name_set)
+        if hash_value is None:
+            hash_value = self._compute_group_hash(name_set, topics, racks)
+            cache.put(name_set, hash_value)
+        return hash_value
 
     def _compute_group_hash(
-        self, names: frozenset[str], topics: Mapping[str, TopicImage], racks: dict[int, str | None]
+        self, topic_names: frozenset[str], topics: Mapping[str, TopicImage], racks: dict[int, str | None]
     ) -> int:
-        existing_names = [name for name in names if name in topics]
+        existing_names = [name for name in topic_names if name in topics]
         if not existing_names:
             return 0
         # Python and Java sort ASCII strings identically.
@@ -105,14 +105,14 @@ class TopicHashCache:
 def topic_hash(topic: TopicImage, racks: dict[int, str | None]) -> int:
     """Compute the hash of one topic."""
     parts = [
-        _VERSION_AND_TOPIC_ID.pack(_VERSION, *_UUID.unpack(topic.topic_id)),
+        _VERSION_AND_TOPIC_ID.pack(_HASH_FORMAT_VERSION, *_UUID.unpack(topic.topic_id)),
         _encode_string(topic.name),
         _INT.pack(len(topic.partitions)),
     ]
     for partition_id, partition in enumerate(topic.partitions):
         parts.append(_INT.pack(partition_id))
         partition_racks = sorted(
-            (rack for id in partition.replicas if (rack := racks.get(id)) is not None), key=_java_sort_key
+            (rack for broker_id in partition.replicas if (rack := racks.get(broker_id)) is not None), key=_java_sort_key
         )
         for rack in partition_racks:
             parts += (_INT.pack(java_string_length(rack)), _encode_string(rack))

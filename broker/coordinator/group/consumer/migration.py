@@ -1,10 +1,12 @@
 """Online migration between classic groups and consumer groups.
 
-A classic group is upgraded when the first consumer protocol member joins. The generation becomes the group epoch,
-existing members keep their assignments and protocol, and members with pending requests must rejoin.
+A classic group is upgraded when the first KIP-848 member joins. The generation becomes the group epoch. Existing
+members keep their assignments and continue to use the classic protocol. Members that are waiting for a JoinGroup or
+SyncGroup response must rejoin.
 
-A consumer group is downgraded when its last consumer protocol member leaves or is replaced by a classic static member.
-The group epoch becomes the generation, and the members run a classic rebalance.
+A consumer group is downgraded when its last KIP-848 member leaves or is replaced by a classic static member. The group
+epoch becomes the generation. The members then run a classic rebalance, unless a static member was replaced and the
+target assignment is still up to date.
 
 Mirrors Kafka's ConsumerGroup.fromClassicGroup, ClassicGroup.fromConsumerGroup and the conversion methods of
 GroupMetadataManager.
@@ -32,7 +34,7 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberAssignment,
     with_epoch,
 )
-from odradek.broker.coordinator.group.consumer.records import group_tombstones, new_group_records
+from odradek.broker.coordinator.group.consumer.records import consumer_group_tombstones, new_group_records
 from odradek.broker.coordinator.group.consumer.timers import MemberTimers
 from odradek.broker.coordinator.group.consumer_protocol import (
     CONSUMER_PROTOCOL_TYPE,
@@ -40,7 +42,7 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     parse_subscription,
     serialize_assignment,
 )
-from odradek.broker.coordinator.group.records import group_tombstone
+from odradek.broker.coordinator.group.records import classic_group_tombstone
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, WriteCallback
 from odradek.protocol.errors import ErrorCode, ProtocolError
 
@@ -58,7 +60,7 @@ class GroupMigrator:
         timers: MemberTimers,
         rebalancer: Rebalancer,
     ) -> None:
-        self._groups = groups
+        self._consumer_groups = groups
         self._classic_groups = classic_groups
         self._context = context
         self._timers = timers
@@ -102,7 +104,7 @@ class GroupMigrator:
             group.target_assignments[converted.member_id] = target
             group.update_member(converted)
         group.metadata_hash = self._context.topic_hashes.group_hash(group.subscribed_topic_names, self._context.image())
-        records.append(group_tombstone(group_id))
+        records.append(classic_group_tombstone(group_id))
         records.extend(new_group_records(group))
         logger.info("upgrading classic group to consumer group group=%s members=%d", group_id, len(group.members))
         return group
@@ -140,7 +142,7 @@ class GroupMigrator:
             client_host=member.client_host,
             rebalance_timeout_ms=member.rebalance_timeout_ms,
             topic_names=frozenset(subscription.topics),
-            classic=ClassicMemberInfo(member.session_timeout_ms, member.protocols),
+            classic_info=ClassicMemberInfo(member.session_timeout_ms, member.protocols),
             epoch=generation,
             previous_epoch=generation,
             assigned=with_epoch(target, generation),
@@ -152,14 +154,17 @@ class GroupMigrator:
     def can_downgrade(
         self, group: ConsumerGroup, leaving: Sequence[ConsumerGroupMember], *, joining_count: int = 0
     ) -> bool:
-        """Return whether to downgrade after `leaving` leave and `joining_count` classic members join."""
+        """Return whether the group can be downgraded after a membership change.
+
+        The change removes the members in `leaving` and adds `joining_count` classic members.
+        """
         remaining_count = len(group.members) - len(leaving) + joining_count
         if remaining_count <= 0 or not group.all_members_classic_except(leaving):
             return False
         if not self._context.config.allows_downgrade:
             logger.info("cannot downgrade consumer group: online downgrade is disabled group=%s", group.group_id)
             return False
-        if remaining_count > self._context.classic_max_size:
+        if remaining_count > self._context.classic_group_max_size:
             logger.info("cannot downgrade consumer group: size exceeds group.max.size group=%s", group.group_id)
             return False
         return True
@@ -177,12 +182,14 @@ class GroupMigrator:
         `joining_member`, if given, replaces the static member with the same instance id.
         """
         removed_ids = {member.member_id for member in leaving}
-        replaced = None if joining_member is None else group.static_member(joining_member.instance_id)
+        replaced_member = None if joining_member is None else group.static_member(joining_member.instance_id)
         id_replacement = (
-            None if joining_member is None or replaced is None else (replaced.member_id, joining_member.member_id)
+            None
+            if joining_member is None or replaced_member is None
+            else (replaced_member.member_id, joining_member.member_id)
         )
-        if replaced is not None:
-            removed_ids.add(replaced.member_id)
+        if replaced_member is not None:
+            removed_ids.add(replaced_member.member_id)
         targets = {
             m.member_id: group.target_assignment(m) for m in group.members.values() if m.member_id not in removed_ids
         }
@@ -191,12 +198,12 @@ class GroupMigrator:
             remaining_members.append(joining_member)
             targets[joining_member.member_id] = group.target_assignment(joining_member)
         classic_group = self._to_classic_group(group, remaining_members, targets)
-        records = [*group_tombstones(group, id_replacement), group_metadata_record(classic_group)]
+        records = [*consumer_group_tombstones(group, id_replacement), group_metadata_record(classic_group)]
 
         def on_written(code: ErrorCode) -> None:
             if code is not ErrorCode.NONE:
                 return
-            del self._groups[group.group_id]
+            del self._consumer_groups[group.group_id]
             for member_id in group.members:
                 self._timers.cancel_member(group.group_id, member_id)
             self._classic_groups[group.group_id] = classic_group
@@ -217,17 +224,17 @@ class GroupMigrator:
         classic_group.generation_id = group.epoch
         classic_group.protocol_type = CONSUMER_PROTOCOL_TYPE
         for member in members:
-            assert member.classic is not None
+            assert member.classic_info is not None
             request = JoinRequest(
                 group_id=group.group_id,
                 member_id=member.member_id,
                 group_instance_id=member.instance_id,
                 client_id=member.client_id,
                 client_host=member.client_host,
-                session_timeout_ms=member.classic.session_timeout_ms,
+                session_timeout_ms=member.classic_info.session_timeout_ms,
                 rebalance_timeout_ms=member.rebalance_timeout_ms,
                 protocol_type=CONSUMER_PROTOCOL_TYPE,
-                protocols=member.classic.protocols,
+                protocols=member.classic_info.protocols,
             )
             session_timer = self._rebalancer.create_session_timer(group.group_id, member.member_id)
             classic_group.add(ClassicGroupMember(member.member_id, request, session_timer), None)
@@ -237,7 +244,9 @@ class GroupMigrator:
         topics = self._context.image().topics_by_id
         for classic_member in classic_group.members.values():
             assigned = {
-                topics[t].name: sorted(ps) for t, ps in targets[classic_member.member_id].items() if t in topics
+                topics[topic_id].name: sorted(partitions)
+                for topic_id, partitions in targets[classic_member.member_id].items()
+                if topic_id in topics
             }
             classic_member.assignment = serialize_assignment(
                 assigned, subscription=classic_member.metadata(classic_group.protocol_name)
@@ -246,5 +255,5 @@ class GroupMigrator:
 
 
 def _subscription_protocol(classic_group: ClassicGroup, member: ClassicGroupMember) -> str | None:
-    """Return the group's protocol, or the member's preferred one before the first generation."""
+    """Return the group's protocol name, or the member's preferred one if the group has not selected any."""
     return classic_group.protocol_name or (member.protocols[0][0] if member.protocols else None)

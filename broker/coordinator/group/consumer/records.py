@@ -1,8 +1,10 @@
 """Serialization and replay of consumer group records in `__consumer_offsets`.
 
-A member has three records: metadata, target assignment and current assignment. A group has two: its epoch with the
-metadata hash, and the assignment epoch. Each resolved regex has one. Kafka validates the order of tombstones, which
-must be current assignment, target assignment, member metadata and finally the group epoch.
+A member has three records: metadata, target assignment and current assignment. A group has one record for the group
+epoch and metadata hash, one for the assignment epoch, and one for each resolved regex.
+
+When Kafka loads the log, it requires tombstones in this order: current assignment, target assignment, member metadata,
+group epoch. This module writes them in that order, so that Kafka can load the same log.
 
 Mirrors Kafka's GroupCoordinatorRecordHelpers and GroupMetadataManager.replay.
 """
@@ -56,9 +58,9 @@ _SCHEMAS: tuple[tuple[Any, Any], ...] = (
     (ConsumerGroupCurrentMemberAssignmentKey, ConsumerGroupCurrentMemberAssignmentValue),
     (ConsumerGroupRegularExpressionKey, ConsumerGroupRegularExpressionValue),
 )
-_BY_TYPE: Mapping[int, tuple[Any, Any]] = {key.RECORD_TYPE: (key, value) for key, value in _SCHEMAS}
+_SCHEMAS_BY_RECORD_TYPE: Mapping[int, tuple[Any, Any]] = {key.RECORD_TYPE: (key, value) for key, value in _SCHEMAS}
 
-CONSUMER_GROUP_TYPES = frozenset(_BY_TYPE)
+CONSUMER_GROUP_RECORD_TYPES = frozenset(_SCHEMAS_BY_RECORD_TYPE)
 """The record types that belong to consumer groups."""
 
 
@@ -71,7 +73,7 @@ class ParsedTargetAssignment(NamedTuple):
 
 
 class ParsedCurrentAssignment(NamedTuple):
-    """A deserialized current assignment record. Only the epochs, state and partitions of `member` apply."""
+    """A deserialized current assignment record. Replay uses only the epochs, state and partitions of `member`."""
 
     group_id: str
     member: ConsumerGroupMember
@@ -93,7 +95,7 @@ ParsedConsumerRecord = ParsedTargetAssignment | ParsedCurrentAssignment | Parsed
 
 def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
     """Build the record for a member's client details and subscription."""
-    classic = member.classic
+    classic_info = member.classic_info
     value = ConsumerGroupMemberMetadataValue(
         instance_id=member.instance_id,
         rack_id=member.rack_id,
@@ -104,10 +106,12 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> Coordi
         rebalance_timeout_ms=member.rebalance_timeout_ms,
         server_assignor=member.server_assignor,
         classic_member_metadata=None
-        if classic is None
+        if classic_info is None
         else ClassicMemberMetadata(
-            session_timeout_ms=classic.session_timeout_ms,
-            supported_protocols=[ClassicProtocol(name=name, metadata=metadata) for name, metadata in classic.protocols],
+            session_timeout_ms=classic_info.session_timeout_ms,
+            supported_protocols=[
+                ClassicProtocol(name=name, metadata=metadata) for name, metadata in classic_info.protocols
+            ],
         ),
     )
     return _record(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id), value)
@@ -179,12 +183,13 @@ def member_tombstones(group_id: str, member_id: str) -> Iterator[CoordinatorReco
     yield _tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
 
 
-def group_tombstones(
+def consumer_group_tombstones(
     group: ConsumerGroup, id_replacement: tuple[str, str] | None = None
 ) -> Iterator[CoordinatorRecord]:
     """Yield the tombstones for a group and its members.
 
-    `id_replacement` is the (old, new) member id of a static member that the preceding records replaced.
+    If earlier records in the same write replace a static member, `group` still has the old member id. Pass (old id, new
+    id) as `id_replacement`, so that the tombstones delete the new id.
     """
     group_id = group.group_id
     member_ids = [
@@ -237,7 +242,7 @@ def _to_topic_partitions(assigned: AssignmentWithEpochs) -> list[TopicPartitions
 
 def with_metadata(member: ConsumerGroupMember, value: ConsumerGroupMemberMetadataValue) -> ConsumerGroupMember:
     """Return the member updated from a member metadata record."""
-    classic = value.classic_member_metadata
+    classic_metadata = value.classic_member_metadata
     return member._replace(
         instance_id=value.instance_id,
         rack_id=value.rack_id,
@@ -247,11 +252,11 @@ def with_metadata(member: ConsumerGroupMember, value: ConsumerGroupMemberMetadat
         topic_regex=value.subscribed_topic_regex,
         rebalance_timeout_ms=value.rebalance_timeout_ms,
         server_assignor=value.server_assignor,
-        classic=None
-        if classic is None
+        classic_info=None
+        if classic_metadata is None
         else ClassicMemberInfo(
-            classic.session_timeout_ms,
-            tuple((protocol.name, protocol.metadata) for protocol in classic.supported_protocols),
+            classic_metadata.session_timeout_ms,
+            tuple((protocol.name, protocol.metadata) for protocol in classic_metadata.supported_protocols),
         ),
     )
 
@@ -280,7 +285,10 @@ def parse_resolved_regex(value: ConsumerGroupRegularExpressionValue) -> Resolved
 
 
 def _from_topic_partitions(entries: Iterable[TopicPartitions], member_epoch: int) -> AssignmentWithEpochs:
-    """Read partitions and their epochs, using the member epoch for records written before Kafka 4.3."""
+    """Read partitions and their assignment epochs.
+
+    Records written before Kafka 4.3 have no assignment epochs, so the member epoch is used instead.
+    """
     assigned: dict[bytes, dict[int, int]] = {}
     for entry in entries:
         epochs = entry.assignment_epochs
@@ -311,7 +319,7 @@ class ConsumerGroupReplayer:
 
     def apply(self, record_type: int, record: CoordinatorRecord) -> None:
         """Decode and apply a consumer group record, raising ProtocolError if it is malformed."""
-        key_type, value_type = _BY_TYPE[record_type]
+        key_type, value_type = _SCHEMAS_BY_RECORD_TYPE[record_type]
         key = decode_key(record.key, (key_type,))
         value = None if record.value is None else decode_versioned(value_type, record.value)[0]
         if value is not None or key.group_id in self._groups:
@@ -358,7 +366,7 @@ class ConsumerGroupReplayer:
         group.metadata_hash = value.metadata_hash
 
     def _replay_partition_metadata(self, group: ConsumerGroup, key: Any, value: object) -> None:
-        group.has_partition_metadata_record = value is not None
+        group.has_legacy_partition_metadata = value is not None
 
     def _replay_member_metadata(
         self, group: ConsumerGroup, key: ConsumerGroupMemberMetadataKey, value: ConsumerGroupMemberMetadataValue | None

@@ -1,11 +1,10 @@
 """Resolution of regex subscriptions to topic names.
 
-Matching runs in an executor. The result is submitted as a command, which stores it and bumps the group epoch if the
-topics changed. A heartbeat triggers a refresh if a regex is new, topics were created or the refresh interval has
-elapsed. Each group runs one refresh at a time, at most every ten seconds.
+A heartbeat starts a resolution if a regex is new, topics were created or the refresh interval has elapsed. Each group
+runs one resolution at a time, at most once every ten seconds.
 
-A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
-runtime runs on a shard, one at a time; it returns the records to write and a response.
+Matching runs in an executor. The result is then queued like a request on the group's shard (the in-memory state for one
+partition of `__consumer_offsets`). The shard stores it and bumps the group epoch if the matched topics changed.
 
 Mirrors Kafka's TopicRegexResolver and GroupMetadataManager.maybeUpdateRegularExpressions and
 handleRegularExpressionsResult. See also docs/design/adr/0010-re2-for-client-patterns.md.
@@ -53,10 +52,10 @@ class RegexChange(Enum):
     """Effect of a heartbeat on the member's subscribed regex."""
 
     NONE = 0
-    UNRESOLVED = 1
+    CHANGED_UNRESOLVED = 1
     """The regex changed and has not been resolved yet."""
-    RESOLVED = 2
-    """The regex changed and its topics are already known."""
+    CHANGED_RESOLVED = 2
+    """The regex was removed, or changed to one whose topics are already known."""
 
 
 class TopicRegexResolver:
@@ -78,66 +77,73 @@ class TopicRegexResolver:
     def update_subscription(
         self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, records: list[CoordinatorRecord]
     ) -> RegexChange:
-        """Apply a member's regex change and start a refresh if one is due.
+        """Apply a member's regex change and start a resolution if one is due.
 
         Raises:
             InvalidRegularExpression: The new regex does not compile.
         """
         change = RegexChange.NONE
-        is_new = False
+        is_new_regex = False
         if old.topic_regex != new.topic_regex:
-            change, is_new = self._apply_regex_change(group, old.topic_regex, new.topic_regex, records)
-        if is_new or group.regex_counts:
-            self._resolve_if_due(group, old, new, is_new=is_new)
+            change, is_new_regex = self._apply_regex_change(group, old.topic_regex, new.topic_regex, records)
+        if is_new_regex or group.regex_counts:
+            self._resolve_if_due(group, old, new, is_new_regex=is_new_regex)
         return change
 
     def _apply_regex_change(
-        self, group: ConsumerGroup, old: str | None, new: str | None, records: list[CoordinatorRecord]
+        self, group: ConsumerGroup, old_regex: str | None, new_regex: str | None, records: list[CoordinatorRecord]
     ) -> tuple[RegexChange, bool]:
-        if old and group.regex_counts[old] == 1:
-            records.append(regex_tombstone(group.group_id, old))
-        if not new:
-            return (RegexChange.RESOLVED if old else RegexChange.UNRESOLVED), False
-        if not group.regex_counts[new]:
-            compile_topic_regex(new)
-            return RegexChange.UNRESOLVED, True
-        return (RegexChange.RESOLVED if new in group.resolved_regexes else RegexChange.UNRESOLVED), False
+        """Delete the old regex if no other member uses it, and validate the new one.
+
+        Returns:
+            The kind of change, and whether this is the first member to use the new regex.
+        """
+        if old_regex and group.regex_counts[old_regex] == 1:
+            records.append(regex_tombstone(group.group_id, old_regex))
+        if not new_regex:
+            return (RegexChange.CHANGED_RESOLVED if old_regex else RegexChange.CHANGED_UNRESOLVED), False
+        if not group.regex_counts[new_regex]:
+            compile_topic_regex(new_regex)
+            return RegexChange.CHANGED_UNRESOLVED, True
+        return (
+            RegexChange.CHANGED_RESOLVED if new_regex in group.resolved_regexes else RegexChange.CHANGED_UNRESOLVED
+        ), False
 
     def _resolve_if_due(
-        self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, *, is_new: bool
+        self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, *, is_new_regex: bool
     ) -> None:
         if group.group_id in self._resolving_group_ids:
             return
-        expressions = group.regex_counts.copy()
-        expressions.subtract([old.topic_regex] if old.topic_regex else [])
-        expressions.update([new.topic_regex] if new.topic_regex else [])
-        subscribed = frozenset(expression for expression, count in expressions.items() if count > 0)
-        last = next(iter(group.resolved_regexes.values()), None)
-        age_ms = None if last is None else self._context.now_ms() - last.timestamp_ms
-        if not subscribed or (age_ms is not None and 0 <= age_ms <= REFRESH_MIN_INTERVAL_MS):
+        regex_counts = group.regex_counts.copy()
+        regex_counts.subtract([old.topic_regex] if old.topic_regex else [])
+        regex_counts.update([new.topic_regex] if new.topic_regex else [])
+        subscribed_regexes = frozenset(expression for expression, count in regex_counts.items() if count > 0)
+        last_resolution = next(iter(group.resolved_regexes.values()), None)
+        age_ms = None if last_resolution is None else self._context.now_ms() - last_resolution.timestamp_ms
+        if not subscribed_regexes or (age_ms is not None and 0 <= age_ms <= REFRESH_MIN_INTERVAL_MS):
             return
         if (
-            is_new
-            or last is None
+            is_new_regex
+            or last_resolution is None
             or age_ms is None
-            or len(subscribed) != len(group.resolved_regexes)
-            or last.version < self._context.last_topic_creation_offset
+            or len(subscribed_regexes) != len(group.resolved_regexes)
+            or last_resolution.version < self._context.last_topic_creation_offset
             or not 0 <= age_ms <= self._context.config.regex_refresh_interval_ms
         ):
             self._resolving_group_ids.add(group.group_id)
-            self._spawn(f"regexes-{group.group_id}", self._resolve(group.group_id, subscribed))
+            self._spawn(f"regexes-{group.group_id}", self._resolve(group.group_id, subscribed_regexes))
 
     async def _resolve(self, group_id: str, expressions: Iterable[str]) -> None:
         image = self._context.image()
         topics = tuple(image.topics_by_name)
-        version, now_ms = self._context.metadata_offset(), self._context.now_ms()
+        metadata_offset, now_ms = self._context.metadata_offset(), self._context.now_ms()
 
         def compute() -> list[CoordinatorRecord]:
             matches = match_topics(expressions, topics)
             # Warm the hash cache here, so that the event loop does not have to.
             self._context.topic_hashes.group_hash(frozenset().union(*matches.values()), image)
             return [
-                regex_record(group_id, expression, ResolvedRegex(matched, version, now_ms))
+                regex_record(group_id, expression, ResolvedRegex(matched, metadata_offset, now_ms))
                 for expression, matched in matches.items()
             ]
 
@@ -148,29 +154,33 @@ class TopicRegexResolver:
             return
         finally:
             self._resolving_group_ids.discard(group_id)
-        self._submit(lambda: self.store(group_id, records))
+        self._submit(lambda: self.store_resolved_regexes(group_id, records))
 
-    def store(self, group_id: str, resolved: Sequence[CoordinatorRecord]) -> CoordinatorResult[None]:
+    def store_resolved_regexes(
+        self, group_id: str, regex_records: Sequence[CoordinatorRecord]
+    ) -> CoordinatorResult[None]:
         """Store resolved regexes, skipping any that no member subscribes to anymore."""
         group = self._groups.get(group_id)
         if group is None:
             return CoordinatorResult(None)
         records: list[CoordinatorRecord] = []
         has_changed = False
-        merged = dict(group.resolved_regexes)
-        for record in resolved:
-            _, expression, matched = record.parsed
+        updated_regexes = dict(group.resolved_regexes)
+        for record in regex_records:
+            _, expression, resolved_regex = record.parsed
             if not group.regex_counts[expression]:
                 continue
-            has_changed |= merged.get(expression, EMPTY_RESOLVED_REGEX).topics != matched.topics
-            merged[expression] = matched
+            has_changed |= updated_regexes.get(expression, EMPTY_RESOLVED_REGEX).topics != resolved_regex.topics
+            updated_regexes[expression] = resolved_regex
             records.append(record)
-        topics = group.subscribed_topic_names.union(*(merged[r].topics for r in group.regex_counts if r in merged))
+        topics = group.subscribed_topic_names.union(
+            *(updated_regexes[r].topics for r in group.regex_counts if r in updated_regexes)
+        )
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         if has_changed or metadata_hash != group.metadata_hash:
             epoch = group.epoch + 1
             self._context.stats.rebalances["consumer"] += 1
             records.append(group_epoch_record(group_id, epoch, metadata_hash))
-            group.refreshed_epoch = epoch
+            group.metadata_refresh_epoch = epoch
             logger.info("bumped group epoch group=%s epoch=%d", group_id, epoch)
         return CoordinatorResult(None, records)

@@ -17,7 +17,7 @@ JOIN_GROUP_MEMBER_EPOCH = 0
 
 
 class ConsumerHeartbeatRequest(NamedTuple):
-    """A ConsumerGroupHeartbeat request. None means unchanged since the previous heartbeat."""
+    """A ConsumerGroupHeartbeat request. A field is None if it is unchanged since the previous heartbeat."""
 
     group_id: str
     member_id: str
@@ -28,7 +28,7 @@ class ConsumerHeartbeatRequest(NamedTuple):
     topic_names: frozenset[str] | None = None
     topic_regex: str | None = None
     server_assignor: str | None = None
-    owned: MemberAssignment | None = None
+    owned_partitions: MemberAssignment | None = None
     client_id: str = ""
     client_host: str = ""
 
@@ -38,8 +38,8 @@ class ConsumerHeartbeatRequest(NamedTuple):
 
         A member sends all of them when it joins and after an error or a lost response.
         """
-        is_subscribing = self.topic_names is not None or self.topic_regex is not None
-        return self.rebalance_timeout_ms is not None and is_subscribing and self.owned is not None
+        has_subscription = self.topic_names is not None or self.topic_regex is not None
+        return self.rebalance_timeout_ms is not None and has_subscription and self.owned_partitions is not None
 
 
 class ConsumerHeartbeatResult(NamedTuple):
@@ -61,7 +61,7 @@ def validate_heartbeat(
     Args:
         request: The heartbeat.
         assignors: Names of the enabled server-side assignors.
-        requires_member_id: True since v1, in which clients generate their own member ids.
+        requires_member_id: True for v1 and later, where clients generate their own member ids.
 
     Raises:
         InvalidRequest: A field is missing or invalid.
@@ -75,7 +75,7 @@ def validate_heartbeat(
     if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
         if request.rebalance_timeout_ms is None:
             raise InvalidRequest("RebalanceTimeoutMs must be provided in first request.")
-        if request.owned is None or request.owned:
+        if request.owned_partitions is None or request.owned_partitions:
             raise InvalidRequest("TopicPartitions must be empty when (re-)joining.")
         if request.topic_names is None and request.topic_regex is None:
             raise InvalidRequest(

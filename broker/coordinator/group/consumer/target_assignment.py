@@ -1,11 +1,10 @@
-"""Target assignment computation: inline for small groups, in an executor for large ones.
+"""Target assignment computation: on the event loop for small groups, in an executor for large ones.
 
-An executor result is submitted as a command and stored with the group epoch it was computed for. Members that joined in
-the meantime are not included, but they bumped the group epoch, so the next heartbeat triggers another assignment.
-Members follow the previous target until the new one is stored.
+A result from the executor is queued like a request on the group's shard (the in-memory state for one partition of
+`__consumer_offsets`). Members follow the previous target until the shard stores the new one.
 
-A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
-runtime runs on a shard, one at a time; it returns the records to write and a response.
+The result does not cover members that joined during the computation. Those joins raised the group epoch above the epoch
+that is stored with the result, so a later heartbeat starts another computation.
 
 See Kafka's TargetAssignmentBuilder and group.consumer.assignor.offload.enable.
 """
@@ -33,7 +32,7 @@ logger = logging.getLogger(__name__)
 ASSIGNORS: Mapping[str, Assignor] = {"uniform": assign_uniform, "range": assign_range}
 
 MAX_INLINE_COST = 4_000
-"""Assignments with a higher estimated cost, roughly in microseconds, run in an executor."""
+"""A job whose estimated cost exceeds this runs in an executor. One unit is roughly a microsecond."""
 TOPIC_COST = 20
 """Cost of one topic, relative to a cost of 1 per partition or member."""
 
@@ -50,7 +49,7 @@ class AssignmentJob(NamedTuple):
     """The immutable inputs of one assignment computation."""
 
     group_id: str
-    epoch: int
+    group_epoch: int
     assignor: str
     members: Sequence[AssignmentMemberSpec]
     partition_counts: Mapping[bytes, int]
@@ -67,7 +66,7 @@ class AssignmentJob(NamedTuple):
         records = {
             member.member_id: target_assignment_record(self.group_id, member.member_id, targets[member.member_id])
             for member in self.members
-            if not member.has_target or targets[member.member_id] != member.previous_target
+            if not member.has_stored_target or targets[member.member_id] != member.previous_target
         }
         return TargetAssignmentResult(targets, records)
 
@@ -88,45 +87,47 @@ class TargetAssignmentManager:
         self._submit = submit
         self._computing_group_ids: set[str] = set()
 
-    def is_running(self, group_id: str) -> bool:
+    def is_computing(self, group_id: str) -> bool:
         """Return whether the group's assignment is being computed in an executor."""
         return group_id in self._computing_group_ids
 
     def assign_or_offload(
         self, job: AssignmentJob, records: list[CoordinatorRecord]
     ) -> Mapping[str, MemberAssignment] | None:
-        """Return the new targets and append their records, or offload a large job and return None."""
+        """Compute the targets now and append their records, or start a large job in an executor and return None."""
         if job.cost > MAX_INLINE_COST:
             self._computing_group_ids.add(job.group_id)
-            self._spawn(f"assign-{job.group_id}", self._compute(job))
+            self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job))
             return None
         result = job.compute()
         records.extend(result.records.values())
-        records.append(self._epoch_record(job, len(result.records)))
+        records.append(self._log_and_build_epoch_record(job, len(result.records)))
         return result.targets
 
-    async def _compute(self, job: AssignmentJob) -> None:
+    async def _compute_in_executor(self, job: AssignmentJob) -> None:
         try:
             result: TargetAssignmentResult = await self._context.run_in_executor(job.compute)
         except Exception:  # The next heartbeat retries the computation.
-            logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.epoch)
+            logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.group_epoch)
             self._computing_group_ids.discard(job.group_id)
             return
-        self._submit(lambda: self.store(job, result))
+        self._submit(lambda: self.store_result(job, result))
 
-    def store(self, job: AssignmentJob, result: TargetAssignmentResult) -> CoordinatorResult[None]:
+    def store_result(self, job: AssignmentJob, result: TargetAssignmentResult) -> CoordinatorResult[None]:
         """Store the targets of members that are still in the group, unless the result is outdated."""
         self._computing_group_ids.discard(job.group_id)
         group = self._groups.get(job.group_id)
-        if group is None or not group.assignment_epoch < job.epoch <= group.epoch:
+        if group is None or not group.assignment_epoch < job.group_epoch <= group.epoch:
             return CoordinatorResult(None)
-        instances = {member.instance_id: member.member_id for member in job.members if member.instance_id is not None}
+        member_id_by_instance_id = {
+            member.instance_id: member.member_id for member in job.members if member.instance_id is not None
+        }
         records: list[CoordinatorRecord] = []
         has_assigned_member = False
         for member in group.members.values():
             original_member_id = member.member_id
             if original_member_id not in result.targets and member.instance_id is not None:
-                original_member_id = instances.get(member.instance_id, original_member_id)
+                original_member_id = member_id_by_instance_id.get(member.instance_id, original_member_id)
             target = result.targets.get(original_member_id)
             has_assigned_member |= target is not None
             record = result.records.get(member.member_id)
@@ -137,12 +138,12 @@ class TargetAssignmentManager:
                 records.append(target_assignment_record(group.group_id, member.member_id, target or EMPTY_ASSIGNMENT))
         if not has_assigned_member:
             return CoordinatorResult(None)
-        records.append(self._epoch_record(job, len(records)))
+        records.append(self._log_and_build_epoch_record(job, len(records)))
         return CoordinatorResult(None, records)
 
-    def _epoch_record(self, job: AssignmentJob, changed_count: int) -> CoordinatorRecord:
+    def _log_and_build_epoch_record(self, job: AssignmentJob, changed_count: int) -> CoordinatorRecord:
         logger.info(
             "computed target assignment group=%s epoch=%d assignor=%s members=%d changed_members=%d",
-            job.group_id, job.epoch, job.assignor, len(job.members), changed_count,
+            job.group_id, job.group_epoch, job.assignor, len(job.members), changed_count,
         )  # fmt: skip
-        return assignment_epoch_record(job.group_id, job.epoch, self._context.now_ms())
+        return assignment_epoch_record(job.group_id, job.group_epoch, self._context.now_ms())

@@ -1,15 +1,13 @@
 """Consumer group member timeouts. They restart when the coordinator loads the group.
 
-A member is fenced when one of these expires:
+A member is fenced (removed from the group) when one of these expires:
 
-- session: it sent no heartbeat within the session timeout.
-- rebalance: it did not revoke its partitions within its rebalance timeout.
+- session: the member sent no heartbeat within the session timeout.
+- rebalance: the member did not revoke its partitions within its rebalance timeout.
 - join, sync: a classic member did not rejoin or sync within its rebalance timeout.
 
-A timer never modifies the group directly. It submits a command that rechecks the member.
-
-A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
-runtime runs on a shard, one at a time; it returns the records to write and a response.
+A timer never modifies the group directly. It queues the removal like a request on the group's shard (the in-memory
+state for one partition of `__consumer_offsets`). The removal is skipped if the member has left by then.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, Sub
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 
 FenceCallback = Callable[[str, str, str, int | None], CoordinatorResult[None]]
-"""Takes the group id, member id, reason and expected member epoch (None for any)."""
+"""Removes a member. Takes the group id, member id, reason and expected member epoch (None for any)."""
 
 _SESSION_TIMEOUT_REASON = "session timeout expired"
 _REBALANCE_TIMEOUT_REASON = "failed to revoke partitions within the rebalance timeout"
@@ -33,12 +31,12 @@ _SYNC_TIMEOUT_REASON = "failed to sync within the rebalance timeout"
 class _MemberTimerSet:
     """The timers of one member, each created on first use."""
 
-    __slots__ = ("join", "rebalance", "rebalance_epoch", "session", "sync")
+    __slots__ = ("join", "member_epoch_at_rebalance", "rebalance", "session", "sync")
 
     def __init__(self, session: Timer) -> None:
         self.session = session
         self.rebalance: Timer | None = None
-        self.rebalance_epoch = 0
+        self.member_epoch_at_rebalance = 0
         self.join: Timer | None = None
         self.sync: Timer | None = None
 
@@ -47,7 +45,7 @@ class MemberTimers:
     """Manages the timeouts of all consumer group members in one shard."""
 
     def __init__(self, timers: TimerQueue, submit: SubmitCommand, fence: FenceCallback) -> None:
-        self._timers = timers
+        self._timer_queue = timers
         self._submit = submit
         self._fence = fence
         self._timers_by_member: dict[tuple[str, str], _MemberTimerSet] = {}
@@ -60,10 +58,10 @@ class MemberTimers:
         """Start the timeout for a member to revoke its partitions."""
         member_timers = self._get_or_create(group_id, member.member_id)
         if member_timers.rebalance is None:
-            member_timers.rebalance = self._timers.create_timer(
-                partial(self._expire_rebalance, group_id, member.member_id)
+            member_timers.rebalance = self._timer_queue.create_timer(
+                partial(self._on_rebalance_timeout, group_id, member.member_id)
             )
-        member_timers.rebalance_epoch = member.epoch
+        member_timers.member_epoch_at_rebalance = member.epoch
         member_timers.rebalance.start(member.rebalance_timeout_ms)
 
     def cancel_rebalance_timeout(self, group_id: str, member_id: str) -> None:
@@ -116,10 +114,12 @@ class MemberTimers:
         return member_timers
 
     def _create_fence_timer(self, group_id: str, member_id: str, reason: str) -> Timer:
-        return self._timers.create_timer(partial(self._submit, partial(self._fence, group_id, member_id, reason, None)))
+        return self._timer_queue.create_timer(
+            partial(self._submit, partial(self._fence, group_id, member_id, reason, None))
+        )
 
-    def _expire_rebalance(self, group_id: str, member_id: str) -> None:
+    def _on_rebalance_timeout(self, group_id: str, member_id: str) -> None:
         member_timers = self._timers_by_member.get((group_id, member_id))
         if member_timers is not None:
-            epoch = member_timers.rebalance_epoch
+            epoch = member_timers.member_epoch_at_rebalance
             self._submit(partial(self._fence, group_id, member_id, _REBALANCE_TIMEOUT_REASON, epoch))

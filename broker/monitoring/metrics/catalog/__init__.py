@@ -1,6 +1,8 @@
-"""Definitions of all exported metrics, by family. The reference docs and tests are derived from them.
+"""Definitions of all exported metrics. The reference docs and tests are derived from them.
 
-Label cardinality is bounded by the API names, listeners, hosted topics and the limits on client series.
+There is one module per naming scheme (`MetricFamily`). The number of series is bounded: label values either come from
+the broker (API names, listeners, hosted topics) or, if clients choose them (client ids, group ids), are limited in
+number.
 """
 
 from __future__ import annotations

@@ -21,10 +21,10 @@ REJECTED_FRAMES = _metric(
     MetricType.COUNTER,
     "Request frames rejected for an unknown API, unsupported version or malformed header",
 )
-DIR_LOGS = _metric(
+DIR_LOG_COUNT = _metric(
     "odradek_log_dir_logs", MetricType.GAUGE, "Logs in the log directory, including future logs", ("dir",)
 )
-DIR_SIZE = _metric(
+DIR_SIZE_BYTES = _metric(
     "odradek_log_dir_size_bytes",
     MetricType.GAUGE,
     "Total size of the log segments in the log directory, including future logs",
@@ -36,13 +36,13 @@ DIR_CORDONED = _metric(
     "1 if the log directory is cordoned (accepts no new partitions), otherwise 0",
     ("dir",),
 )
-DIR_TOTAL = _metric(
+DIR_TOTAL_BYTES = _metric(
     "odradek_log_dir_total_bytes",
     MetricType.GAUGE,
     "Capacity of the log directory's file system, sampled every 2 s",
     ("dir",),
 )
-DIR_USABLE = _metric(
+DIR_USABLE_BYTES = _metric(
     "odradek_log_dir_usable_bytes",
     MetricType.GAUGE,
     "Space available to the broker on the log directory's file system, sampled every 2 s",
@@ -68,7 +68,8 @@ DIRECT_WRITE_SECONDS = _metric(
 WRITEBACK_SECONDS = _metric(
     "odradek_log_writeback_seconds",
     MetricType.HISTOGRAM,
-    "Duration of the background fdatasync (writeback) after every odradek.log.writeback.window.bytes appended",
+    "Duration of background fdatasync calls (writebacks); one starts each time a log has grown by "
+    "odradek.log.writeback.window.bytes",
 )
 WRITEBACKS_RUNNING = _metric(
     "odradek_log_writebacks_running", MetricType.GAUGE, "Background fdatasync calls (writebacks) in progress"
@@ -88,7 +89,7 @@ PAGE_CACHE_BYTES = _metric(
     MetricType.GAUGE,
     "Flushed log bytes kept in the page cache; limited by odradek.log.page.cache.budget.bytes",
 )
-PAGE_CACHE_DROPPED = _metric(
+PAGE_CACHE_DROPPED_BYTES = _metric(
     "odradek_log_page_cache_dropped_bytes",
     MetricType.COUNTER,
     "Bytes that the broker asked the kernel to evict from the page cache",
@@ -113,7 +114,7 @@ TRANSACTIONS_TIMED_OUT = _metric(
 COORDINATOR_PARTITIONS = _metric(
     "odradek_coordinator_partitions",
     MetricType.GAUGE,
-    "Coordinator partitions by state: loading, active or failed",
+    "Coordinator partitions (of __consumer_offsets or __transaction_state) by state: loading, active or failed",
     ("coordinator", "state"),
 )
 _COORDINATOR_LABELS = ("coordinator",)
@@ -171,24 +172,24 @@ DELETED_BYTES = _metric(
     "Record batch bytes deleted by retention, by reason",
     ("reason",),
 )
-RETENTION_SECONDS = _metric(
+RETENTION_RUN_SECONDS = _metric(
     "odradek_log_retention_run_seconds", MetricType.GAUGE, "Time taken by the last retention pass over all logs"
 )
 CLEANER_RUNNING = _metric("odradek_log_cleaner_running", MetricType.GAUGE, "Cleaner passes in progress")
-CLEANING_READ_BYTES = _metric(
+CLEANER_CURRENT_PASS_READ_BYTES = _metric(
     "odradek_log_cleaning_read_bytes",
     MetricType.GAUGE,
     "Bytes read so far by the current cleaner pass, for building the offset map and for copying",
     ("topic", "partition"),
 )
-CLEANING_REMAINING_BYTES = _metric(
+CLEANER_CURRENT_PASS_REMAINING_BYTES = _metric(
     "odradek_log_cleaning_left_bytes",
     MetricType.GAUGE,
     "Bytes remaining to be read by the current cleaner pass",
     ("topic", "partition"),
 )
 CLEANER_WAITING = _metric("odradek_log_cleaner_waiting", MetricType.GAUGE, "Logs queued for cleaning")
-CLEANER_OLDEST_WAITING = _metric(
+CLEANER_LONGEST_WAIT_SECONDS = _metric(
     "odradek_log_cleaner_oldest_waiting_seconds",
     MetricType.GAUGE,
     "Longest current wait among the logs queued for cleaning",
@@ -217,7 +218,7 @@ MOVES_COMPLETED = _metric("odradek_log_dir_moves_completed", MetricType.COUNTER,
 MOVES_COPIED_BYTES = _metric(
     "odradek_log_dir_moves_copied_bytes", MetricType.COUNTER, "Bytes copied by log directory moves"
 )
-MOVES_LIMIT = _metric(
+MOVES_THROTTLE_RATE = _metric(
     "odradek_log_dir_moves_limit_bytes_per_second",
     MetricType.GAUGE,
     "Throttle rate shared by all log directory moves; 9223372036854775807 means unlimited",
@@ -243,7 +244,8 @@ MOVE_REMAINING_SECONDS = _metric(
 CLIENT_METRIC = _metric(
     "odradek_client_metric",
     MetricType.GAUGE,
-    "Latest value of a metric pushed by a client (KIP-714), or the running total of a delta sum; limited to "
+    "Latest value of a metric pushed by a client (KIP-714); if the client pushes deltas, their running total. "
+    "Limited to "
     "2,000 series",
     ("client_instance_id", "client_id", "metric", "attributes"),
 )
@@ -260,9 +262,9 @@ _QUOTA_LABELS = ("kind", "user", "client_id")
 QUOTA_USAGE = _metric(
     "odradek_quota_level",
     MetricType.GAUGE,
-    "Current usage (not the configured limit) in bytes per second or percent of broker time; for controller "
-    "mutations, the remaining partition "
-    "mutations. Limited to the 200 most throttled entities per quota type",
+    "Current usage of the quota: bytes per second for produce and fetch quotas, and percent of broker time for "
+    "request quotas. For controller mutation quotas, the number of partition mutations still allowed. Limited to the "
+    "200 most throttled entities per quota type",
     _QUOTA_LABELS,
 )
 QUOTA_LIMIT = _metric(
@@ -283,7 +285,7 @@ QUOTA_ENTITIES = _metric(
 CONNECTION_THROTTLE_SECONDS = _metric(
     "odradek_connection_throttle_seconds",
     MetricType.COUNTER,
-    "Total time that new connections were throttled; the cause label names the connection rate limit",
+    "Total time that new connections were throttled; the cause label shows which connection rate limit was exceeded",
     ("listener", "cause"),
 )
 
@@ -333,7 +335,7 @@ REQUEST_WAIT_SECONDS = _metric(
     "Time that delayed requests waited for data, a flush or other group members",
     ("request",),
 )
-NETWORK_ERRORS = _metric(
+RESPONSE_ERRORS = _metric(
     "odradek_network_errors",
     MetricType.COUNTER,
     "Error codes returned to clients, by API and code; a response can contain several",
@@ -355,7 +357,7 @@ RECEIVE_BUFFER_BYTES = _metric(
 UNSENT_BYTES = _metric(
     "odradek_network_unsent_bytes",
     MetricType.GAUGE,
-    "Response bytes not yet written to sockets, including file regions",
+    "Response bytes not yet written to sockets, including record data to be sent directly from segment files",
 )
 BUILD_INFO = _metric(
     "odradek_build_info",
@@ -366,7 +368,7 @@ BUILD_INFO = _metric(
 LOOP_LAG = _metric(
     "odradek_event_loop_lag_seconds", MetricType.HISTOGRAM, "Event loop timer delay, sampled ten times per second"
 )
-LOOP_BUSY = _metric(
+LOOP_BUSY_RATIO = _metric(
     "odradek_event_loop_busy_ratio",
     MetricType.GAUGE,
     "CPU utilization of the event loop thread, as a one-minute moving average",
@@ -396,7 +398,7 @@ DELIVERY_WATERMARK = _metric(
 DELIVERY_PENDING_RECORDS = _metric(
     "odradek_delivery_pending_records",
     MetricType.GAUGE,
-    "Offsets between the delivery watermark and the log end offset of a partition with scheduled delivery",
+    "Number of offsets between the delivery watermark and the log end offset of a partition with scheduled delivery",
     _PARTITION_LABELS,
 )
 DELIVERY_NEXT_DUE_TIMESTAMP = _metric(
@@ -424,19 +426,20 @@ _GROUP_LABELS = ("consumergroup",)
 GROUP_LAG_SECONDS = _metric(
     "odradek_consumer_group_lag_seconds",
     MetricType.GAUGE,
-    "Age of the oldest record that the group has not committed; 0 if the group is caught up",
+    "Age of the oldest record at or after the group's committed offset; 0 if the group is caught up",
     ("consumergroup", "topic", "partition"),
 )
 GROUP_MAX_LAG_SECONDS = _metric(
     "odradek_consumer_group_max_lag_seconds",
     MetricType.GAUGE,
-    "Maximum odradek_consumer_group_lag_seconds of the group, including partitions whose series are omitted",
+    "Maximum odradek_consumer_group_lag_seconds of the group, including partitions not exported because of the "
+    "series limit",
     _GROUP_LABELS,
 )
 GROUP_MAX_LAG = _metric(
     "odradek_consumer_group_max_lag",
     MetricType.GAUGE,
-    "Maximum kafka_consumergroup_lag of the group, including partitions whose series are omitted",
+    "Maximum kafka_consumergroup_lag of the group, including partitions not exported because of the series limit",
     _GROUP_LABELS,
 )
 GROUP_STATE = _metric(
@@ -454,7 +457,7 @@ GROUP_EPOCH = _metric(
 GROUP_LAST_COMMIT = _metric(
     "odradek_consumer_group_last_commit_timestamp_seconds",
     MetricType.GAUGE,
-    "Unix time of the group's most recent retained offset commit",
+    "Unix time of the group's most recent offset commit, ignoring expired and deleted offsets",
     _GROUP_LABELS,
 )
 GROUP_OMITTED_SERIES = _metric(

@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 
 class MetricFamily(Enum):
-    """A set of metrics with a common naming scheme, which `odradek.metrics.families` enables as a whole."""
+    """A set of metrics with a common naming scheme, which `odradek.metrics.families` enables as a whole.
+
+    This is unrelated to the Prometheus term "metric family", which means all series of one metric.
+    """
 
     ODRADEK = "odradek"
     JMX = "jmx"

@@ -1,4 +1,4 @@
-"""Metrics named as the JMX exporter names Kafka's MBeans, for compatibility with public dashboards."""
+"""Metrics with the names that the Prometheus JMX exporter gives to Kafka's MBeans, so that public dashboards work."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ LEADERS = _metric("kafka_server_replicamanager_leadercount", MetricType.GAUGE, "
 OFFLINE_REPLICAS = _metric(
     "kafka_server_replicamanager_offlinereplicacount", MetricType.GAUGE, "Partitions whose log directory has failed"
 )
-OFFLINE_DIRS = _metric("kafka_log_logmanager_offlinelogdirectorycount", MetricType.GAUGE, "Offline log directories")
+OFFLINE_DIR_COUNT = _metric(
+    "kafka_log_logmanager_offlinelogdirectorycount", MetricType.GAUGE, "Offline log directories"
+)
 DIR_OFFLINE = _metric(
     "kafka_log_logmanager_logdirectoryoffline",
     MetricType.GAUGE,
@@ -42,10 +44,10 @@ FETCH_SESSION_PARTITIONS = _metric(
 FETCH_SESSION_EVICTIONS = _metric(
     "kafka_server_fetchsessioncache_incrementalfetchsessionevictions", MetricType.COUNTER, "Fetch sessions evicted"
 )
-GROUPS = _metric(
+GROUPS_BY_STATE = _metric(
     "kafka_coordinator_group_groupmetadatamanager_numgroups", MetricType.GAUGE, "Groups by state", ("state",)
 )
-GROUP_COUNT = _metric(
+GROUPS_BY_PROTOCOL_AND_STATE = _metric(
     "kafka_server_groupcoordinatormetrics_group_count",
     MetricType.GAUGE,
     "Groups by protocol and state",
@@ -90,7 +92,8 @@ CLEANER_DEAD_THREADS = _metric(
 CLEANER_RECOPY_PERCENT = _metric(
     "kafka_log_logcleaner_cleaner_recopy_percent",
     MetricType.GAUGE,
-    "Bytes written as a percentage of bytes read for copying in the last cleaner pass; 100 if nothing was removed",
+    "Size of the segments rewritten by the last cleaner pass, as a percentage of their original size; 100 if nothing "
+    "was removed",
 )
 CLEANER_MAX_CLEAN_SECONDS = _metric(
     "kafka_log_logcleaner_max_clean_time_secs", MetricType.GAUGE, "Duration of the last cleaner pass in seconds"
@@ -118,7 +121,7 @@ CLEANER_SINCE_LAST_RUN = _metric(
 UNCLEANABLE_PARTITIONS = _metric(
     "kafka_log_logcleanermanager_uncleanable_partitions_count",
     MetricType.GAUGE,
-    "Partitions that the log cleaner skips because their data caused a failure",
+    "Partitions that the log cleaner skips because an earlier attempt to clean them failed on their data",
     ("logDirectory",),
 )
 UNCLEANABLE_BYTES = _metric(
@@ -332,14 +335,16 @@ ACTIVE_BROKERS = _metric(
 FENCED_BROKERS = _metric(
     "kafka_controller_kafkacontroller_fencedbrokercount", MetricType.GAUGE, "Registered brokers that are fenced"
 )
-TOPICS = _metric("kafka_controller_kafkacontroller_globaltopiccount", MetricType.GAUGE, "Topics in the cluster")
-ALL_PARTITIONS = _metric(
+GLOBAL_TOPIC_COUNT = _metric(
+    "kafka_controller_kafkacontroller_globaltopiccount", MetricType.GAUGE, "Topics in the cluster"
+)
+GLOBAL_PARTITION_COUNT = _metric(
     "kafka_controller_kafkacontroller_globalpartitioncount", MetricType.GAUGE, "Partitions in the cluster"
 )
 OFFLINE_PARTITIONS = _metric(
     "kafka_controller_kafkacontroller_offlinepartitionscount", MetricType.GAUGE, "Partitions without a leader"
 )
-PREFERRED_IMBALANCE = _metric(
+PREFERRED_REPLICA_IMBALANCE = _metric(
     "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
     MetricType.GAUGE,
     "Partitions whose leader is not the preferred replica",
@@ -349,7 +354,7 @@ METADATA_ERRORS = _metric(
     MetricType.GAUGE,
     "Always 0: the broker shuts down on a metadata error",
 )
-CONTROLLER_OFFSET = _metric(
+LAST_COMMITTED_METADATA_OFFSET = _metric(
     "kafka_controller_kafkacontroller_lastcommittedrecordoffset", MetricType.GAUGE, "Last offset of the metadata log"
 )
 _SINGLE_BROKER_HELP = "Always 0: not applicable to a single broker"

@@ -68,7 +68,8 @@ GROUP_OFFSET_SUM = _metric(
 GROUP_LAG = _metric(
     "kafka_consumergroup_lag",
     MetricType.GAUGE,
-    "End offset minus committed offset; -1 if there is no commit, and negative if the commit is beyond the end",
+    "End offset minus committed offset; -1 if nothing is committed, and negative if the committed offset exceeds the "
+    "end offset",
     _GROUP_PARTITION_LABELS,
 )
 GROUP_LAG_SUM = _metric(

@@ -25,7 +25,7 @@ from odradek.protocol.errors import ProtocolError
 
 CommittedOffsets = Mapping[str, Mapping[int, CommittedOffset]]
 
-MAX_MEMBERS = 50
+MAX_SHOWN_MEMBERS = 50
 """Members shown per group. A group can have thousands of members, each with thousands of partitions."""
 MAX_SHOWN_TOPICS = 20
 """Topics shown per assignment."""
@@ -34,7 +34,8 @@ MAX_SHOWN_PARTITIONS = 20
 MAX_ASSIGNMENT_BYTES = 16_384
 """Largest classic protocol assignment that is parsed for display.
 
-The group leader, a client, chooses the size, and parsing blocks the event loop for about 0.1 ms per KiB.
+An assignment is written by a client (the group leader), so it can be very large. Parsing it blocks the event loop for
+about 0.1 ms per KiB.
 """
 LOADING_REASON = "the group coordinator is loading"
 
@@ -45,7 +46,7 @@ async def read_groups(components: MonitoredComponents) -> tuple[list[GroupRow], 
     Returns:
         The rows and an empty string, or no rows and the reason that groups cannot be listed.
     """
-    coordinators = components.coordinators()
+    coordinators = components.get_coordinators()
     assert coordinators is not None
     if coordinators.groups.count_partitions()["loading"]:
         return [], LOADING_REASON
@@ -61,29 +62,29 @@ async def read_groups(components: MonitoredComponents) -> tuple[list[GroupRow], 
 
 
 async def _build_group_row(
-    group: AnyGroup, committed: CommittedOffsets, partitions: PartitionManager, time_slice: TimeSlice
+    group: AnyGroup, committed_offsets: CommittedOffsets, partitions: PartitionManager, time_slice: TimeSlice
 ) -> GroupRow:
-    lag = count = 0
-    await time_slice.tick()
-    for topic, offsets in list(committed.items()):
-        count += len(offsets)
+    lag = partition_count = 0
+    await time_slice.count_item_and_maybe_yield()
+    for topic, offsets in list(committed_offsets.items()):
+        partition_count += len(offsets)
         for index, commit in list(offsets.items()):
             lag += compute_lag(partitions.find((topic, index)), commit) or 0
-            await time_slice.tick()
+            await time_slice.count_item_and_maybe_yield()
     return GroupRow(
         group_id=group.group_id,
         group_type=group.group_type,
         state=group.state.value,
         member_count=len(group.members),
-        partition_count=count,
+        partition_count=partition_count,
         lag=lag,
     )
 
 
-def compute_lag(partition: Partition | None, committed: CommittedOffset) -> int | None:
-    """Return the offset lag (negative for a commit beyond the end), or None unless this broker is the leader."""
+def compute_lag(partition: Partition | None, commit: CommittedOffset) -> int | None:
+    """Return the end offset minus the committed offset, or None unless this broker leads the partition."""
     end_offset = visible_end_offset(partition)
-    return None if end_offset is None else end_offset - committed.offset
+    return None if end_offset is None else end_offset - commit.offset
 
 
 async def read_group(components: MonitoredComponents, group_id: str) -> GroupDetail | None:
@@ -94,18 +95,18 @@ async def read_group(components: MonitoredComponents, group_id: str) -> GroupDet
         group_id: The group to describe.
 
     Returns:
-        The group with up to MAX_MEMBERS members and all its offsets, or None if it does not exist or the coordinators
-        have not started.
+        The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist or the
+        coordinators have not started.
 
     Raises:
         CoordinatorError: The group coordinator is still loading.
     """
-    coordinators = components.coordinators()
+    coordinators = components.get_coordinators()
     if coordinators is None:
         return None
     try:
         group = coordinators.groups.get_group(group_id)
-        committed = coordinators.groups.committed_offsets(group_id)
+        committed_offsets = coordinators.groups.committed_offsets(group_id)
     except GroupIdNotFound:
         return None
     time_slice, partitions = TimeSlice(components.clock.monotonic_ns), components.partitions
@@ -113,44 +114,48 @@ async def read_group(components: MonitoredComponents, group_id: str) -> GroupDet
         ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
     )
     members = await _read_members(group, coordinators.image, time_slice)
-    offsets = []
-    for topic, topic_offsets in sorted(committed.items()):
+    offset_rows = []
+    for topic, topic_offsets in sorted(committed_offsets.items()):
         for index, commit in sorted(topic_offsets.items()):
-            offsets.append(_build_offset_row(topic, index, commit, partitions.find((topic, index))))
-            await time_slice.tick()
-    row = await _build_group_row(group, committed, partitions, time_slice)
+            offset_rows.append(_build_offset_row(topic, index, commit, partitions.find((topic, index))))
+            await time_slice.count_item_and_maybe_yield()
+    group_row = await _build_group_row(group, committed_offsets, partitions, time_slice)
     return GroupDetail(
-        broker=read_broker_summary(components), group=row, protocol=protocol, members=members, offsets=tuple(offsets)
+        broker=read_broker_summary(components),
+        group=group_row,
+        protocol=protocol,
+        members=members,
+        offsets=tuple(offset_rows),
     )
 
 
-def _build_offset_row(topic: str, index: int, committed: CommittedOffset, partition: Partition | None) -> OffsetRow:
+def _build_offset_row(topic: str, index: int, commit: CommittedOffset, partition: Partition | None) -> OffsetRow:
     return OffsetRow(
         topic=topic,
         partition=index,
-        committed_offset=committed.offset,
+        committed_offset=commit.offset,
         end_offset=visible_end_offset(partition),
-        lag=compute_lag(partition, committed),
+        lag=compute_lag(partition, commit),
     )
 
 
 async def _read_members(group: AnyGroup, image: MetadataImage, time_slice: TimeSlice) -> tuple[MemberRow, ...]:
     rows = []
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
-    for member in list(islice(members, MAX_MEMBERS)):
+    for member in list(islice(members, MAX_SHOWN_MEMBERS)):
         if isinstance(member, ConsumerGroupMember):
-            instance_id, assigned = member.instance_id, _format_consumer_assignment(member.assigned, image)
+            instance_id, assignment_lines = member.instance_id, _format_consumer_assignment(member.assigned, image)
         else:
             instance_id = member.group_instance_id
             is_consumer = member.protocol_type == CONSUMER_PROTOCOL_TYPE
-            assigned = _format_classic_assignment(member.assignment) if is_consumer else ()
+            assignment_lines = _format_classic_assignment(member.assignment) if is_consumer else ()
         rows.append(
             MemberRow(
                 member_id=member.member_id,
                 instance_id=instance_id,
                 client_id=member.client_id,
                 client_host=member.client_host,
-                assignment=assigned,
+                assignment=assignment_lines,
             )
         )
         await time_slice.maybe_yield()
@@ -168,8 +173,10 @@ def _format_classic_assignment(data: bytes) -> tuple[str, ...]:
 
 
 def _format_consumer_assignment(assigned: Mapping[bytes, Collection[int]], image: MetadataImage) -> tuple[str, ...]:
-    topics = image.topics_by_id
-    return _format_assignment([(topics[topic].name, indexes) for topic, indexes in assigned.items() if topic in topics])
+    topics_by_id = image.topics_by_id
+    return _format_assignment(
+        [(topics_by_id[topic_id].name, indexes) for topic_id, indexes in assigned.items() if topic_id in topics_by_id]
+    )
 
 
 def _format_assignment(assigned: Sequence[tuple[str, Collection[int]]]) -> tuple[str, ...]:

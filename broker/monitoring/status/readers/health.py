@@ -13,8 +13,8 @@ from odradek.broker.monitoring.status.model import BrokerHealth, BrokerInfo, Bro
 
 MAX_LISTED_ISSUES = 5
 """Issues of one type that are listed individually. The rest are summarized."""
-RECENT_SAMPLES = 12
-"""One minute of samples."""
+SAMPLES_PER_MINUTE = 12
+"""The number of traffic samples that cover the last minute."""
 LOW_DISK_SPACE_RATIO = 0.1
 
 
@@ -34,13 +34,13 @@ def read_broker_summary(components: MonitoredComponents) -> BrokerSummary:
         now_ms=components.clock.now_ms(),
     )
     issues = sorted(_find_issues(components), key=lambda issue: issue.level is not HealthLevel.ERROR)
-    return BrokerSummary(info=info, health=BrokerHealth(phase=components.lifecycle.current, issues=tuple(issues)))
+    return BrokerSummary(info=info, health=BrokerHealth(phase=components.lifecycle.current_phase, issues=tuple(issues)))
 
 
 def _find_issues(components: MonitoredComponents) -> Iterator[HealthIssue]:
     yield from _check_log_dirs(components)
     yield from _check_partitions(components)
-    coordinators = components.coordinators()
+    coordinators = components.get_coordinators()
     if coordinators is not None:
         yield from _check_coordinators(coordinators)
     yield from _check_log_dir_moves(components)
@@ -96,9 +96,9 @@ def _check_log_dir_moves(components: MonitoredComponents) -> Iterator[HealthIssu
 
 def _check_cleaner(components: MonitoredComponents) -> Iterator[HealthIssue]:
     cleaner = components.cleaner
-    if cleaner.is_failing:
+    if cleaner.has_last_scan_failed:
         yield HealthIssue(HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log.")
-    uncleanable = list(cleaner.failure_tracker.uncleanable)
+    uncleanable = list(cleaner.failure_tracker.uncleanable_entries)
     for entry in uncleanable[:MAX_LISTED_ISSUES]:
         yield HealthIssue(HealthLevel.WARNING, f"{entry.log.tp} cannot be compacted: {entry.reason}")
     yield from _summarize_unlisted(len(uncleanable), "logs cannot be compacted")
@@ -115,23 +115,25 @@ def _check_scheduled_delivery(components: MonitoredComponents) -> Iterator[Healt
 
 
 def _check_performance(components: MonitoredComponents) -> Iterator[HealthIssue]:
-    stalled_count = components.durability.writeback.paused_count
-    if stalled_count:
-        yield HealthIssue(
-            HealthLevel.WARNING, f"Slow disk writes are delaying producers on {pluralize(stalled_count, 'partition')}."
-        )
-    recent = list(components.sampler.history)[-RECENT_SAMPLES:]
-    if any(sample.failures for sample in recent):
-        yield HealthIssue(HealthLevel.WARNING, "Requests failed in the last minute; see the broker log.")
-    stall_count = sum(sample.stall_count for sample in recent)
-    if stall_count:
-        limit = f"more than {STALL_THRESHOLD_SECONDS:g} seconds"
+    paused_partition_count = components.durability.writeback_scheduler.paused_count
+    if paused_partition_count:
         yield HealthIssue(
             HealthLevel.WARNING,
-            f"The event loop stalled for {limit} {pluralize(stall_count, 'time')} in the last minute.",
+            f"Slow disk writes are delaying producers on {pluralize(paused_partition_count, 'partition')}.",
+        )
+    recent_samples = list(components.sampler.history)[-SAMPLES_PER_MINUTE:]
+    if any(sample.failures for sample in recent_samples):
+        yield HealthIssue(HealthLevel.WARNING, "Requests failed in the last minute; see the broker log.")
+    stall_count = sum(sample.stall_count for sample in recent_samples)
+    if stall_count:
+        threshold_text = f"more than {STALL_THRESHOLD_SECONDS:g} seconds"
+        yield HealthIssue(
+            HealthLevel.WARNING,
+            f"The event loop stalled for {threshold_text} {pluralize(stall_count, 'time')} in the last minute.",
         )
 
 
-def _summarize_unlisted(count: int, description: str) -> Iterator[HealthIssue]:
-    if count > MAX_LISTED_ISSUES:
-        yield HealthIssue(HealthLevel.WARNING, f"{count - MAX_LISTED_ISSUES:,} more {description}.")
+def _summarize_unlisted(total_count: int, description: str) -> Iterator[HealthIssue]:
+    """Yield one warning, such as "3 more moves are stalled.", for the issues beyond MAX_LISTED_ISSUES."""
+    if total_count > MAX_LISTED_ISSUES:
+        yield HealthIssue(HealthLevel.WARNING, f"{total_count - MAX_LISTED_ISSUES:,} more {description}.")

@@ -12,7 +12,7 @@ from collections import Counter
 
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.status.model import DeliverySummary, LogDirRow, PartitionRow, ResourceSummary, TopicRow
+from odradek.broker.monitoring.status.model import DeliverySummary, Inventory, LogDirRow, PartitionRow, TopicRow
 from odradek.broker.monitoring.status.readers.groups import read_groups
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import DeliveryStats
@@ -27,17 +27,21 @@ class DeliverySummaryBuilder:
         self._next_due_ms: int | None = None
 
     def add(self, partition: Partition) -> int | None:
-        """Add a partition to the totals and return its pending offset count, or None if it is not scheduled."""
+        """Add a partition to the totals.
+
+        Returns:
+            The partition's number of pending offsets, or None if it does not use scheduled delivery.
+        """
         delivery = partition.delivery
         if delivery is None:
             return None
-        pending, due_ms = delivery.unreleased_count, delivery.due_ms
+        pending_count, due_ms = delivery.unreleased_offset_count, delivery.due_ms
         self._partition_count += 1
-        self._pending_partition_count += pending > 0
-        self._pending_count += pending
+        self._pending_partition_count += pending_count > 0
+        self._pending_count += pending_count
         if due_ms is not None and (self._next_due_ms is None or due_ms < self._next_due_ms):
             self._next_due_ms = due_ms
-        return pending
+        return pending_count
 
     def build(self, stats: DeliveryStats) -> DeliverySummary | None:
         """Return the totals, or None if no partition uses scheduled delivery."""
@@ -55,88 +59,90 @@ class DeliverySummaryBuilder:
         )
 
 
-async def read_resource_summary(components: MonitoredComponents) -> ResourceSummary:
+async def read_inventory(components: MonitoredComponents) -> Inventory:
     """List all topics, groups and log directories. During startup, only log directories are listed."""
-    coordinators = components.coordinators()
+    coordinators = components.get_coordinators()
     if coordinators is None:
-        return ResourceSummary(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(components, None, None))
-    log_counts: Counter[str] = Counter()
-    log_bytes: Counter[str] = Counter()
-    delivery_summary = DeliverySummaryBuilder()
-    topics = await _read_topics(components, coordinators.image, log_counts, log_bytes, delivery_summary)
-    for move in components.log_dir_moves.active_moves():  # a future log uses space in its target directory
-        log_counts[move.destination.path] += 1
-        log_bytes[move.destination.path] += move.completed_bytes
-    groups, reason = await read_groups(components)
-    dirs = _read_log_dirs(components, log_counts, log_bytes)
-    return ResourceSummary(
+        return Inventory(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(components, None, None))
+    log_counts_by_dir: Counter[str] = Counter()
+    log_bytes_by_dir: Counter[str] = Counter()
+    delivery_summary_builder = DeliverySummaryBuilder()
+    topics = await _read_topics(
+        components, coordinators.image, log_counts_by_dir, log_bytes_by_dir, delivery_summary_builder
+    )
+    for move in components.log_dir_moves.active_moves():  # a future log uses space in the destination directory
+        log_counts_by_dir[move.destination.path] += 1
+        log_bytes_by_dir[move.destination.path] += move.future_log_bytes
+    groups, groups_error = await read_groups(components)
+    dirs = _read_log_dirs(components, log_counts_by_dir, log_bytes_by_dir)
+    return Inventory(
         topics=tuple(topics),
         groups=tuple(groups),
-        groups_error=reason,
+        groups_error=groups_error,
         log_dirs=dirs,
-        scheduled_delivery=delivery_summary.build(components.stats.deliveries),
+        scheduled_delivery=delivery_summary_builder.build(components.stats.deliveries),
     )
 
 
 async def _read_topics(
     components: MonitoredComponents,
     image: MetadataImage,
-    log_counts: Counter[str],
-    log_bytes: Counter[str],
-    delivery_summary: DeliverySummaryBuilder,
+    log_counts_by_dir: Counter[str],
+    log_bytes_by_dir: Counter[str],
+    delivery_summary_builder: DeliverySummaryBuilder,
 ) -> list[TopicRow]:
-    """Build the topic rows, accumulating per-directory and scheduled delivery totals along the way."""
+    """Build the topic rows. Also add each partition to the two counters and to `delivery_summary_builder`."""
     rows = []
     time_slice = TimeSlice(components.clock.monotonic_ns)
     for topic in tuple(image.topics_by_name.values()):
-        offline = segments = size = records = 0
-        pending: int | None = None
+        offline_count = segment_count = topic_size_bytes = record_count = 0
+        pending_count: int | None = None
         for index in range(len(topic.partitions)):
-            await time_slice.tick()
+            await time_slice.count_item_and_maybe_yield()
             partition = components.partitions.find((topic.name, index))
             if partition is None:
-                offline += 1
+                offline_count += 1
                 continue
             log = partition.log
-            log_size = log.size_bytes
+            log_size_bytes = log.size_bytes
             log_dir = os.path.dirname(log.path)
-            log_counts[log_dir] += 1
-            log_bytes[log_dir] += log_size
-            size += log_size
-            segments += log.segment_count
-            records += log.high_watermark - log.log_start_offset
-            if (partition_pending := delivery_summary.add(partition)) is not None:
-                pending = (pending or 0) + partition_pending
+            log_counts_by_dir[log_dir] += 1
+            log_bytes_by_dir[log_dir] += log_size_bytes
+            topic_size_bytes += log_size_bytes
+            segment_count += log.segment_count
+            record_count += log.high_watermark - log.log_start_offset
+            if (partition_pending_count := delivery_summary_builder.add(partition)) is not None:
+                pending_count = (pending_count or 0) + partition_pending_count
         rates = components.sampler.topic_rates(topic.name)
         rows.append(
             TopicRow(
                 name=topic.name,
                 partition_count=len(topic.partitions),
-                offline_count=offline,
-                segment_count=segments,
-                size_bytes=size,
-                record_count=records,
+                offline_count=offline_count,
+                segment_count=segment_count,
+                size_bytes=topic_size_bytes,
+                record_count=record_count,
                 records_in=rates.records_in if rates else None,
                 bytes_in=rates.bytes_in if rates else None,
                 bytes_out=rates.bytes_out if rates else None,
-                pending_count=pending,
+                pending_count=pending_count,
             )
         )
     return rows
 
 
 def _read_log_dirs(
-    components: MonitoredComponents, log_counts: Counter[str] | None, log_bytes: Counter[str] | None
+    components: MonitoredComponents, log_counts_by_dir: Counter[str] | None, log_bytes_by_dir: Counter[str] | None
 ) -> tuple[LogDirRow, ...]:
     log_manager, disk_space_by_dir = components.log_manager, components.log_dir_monitor.disk_space
     return tuple(
         LogDirRow(
             path=log_dir.path,
             is_online=log_dir.is_online,
-            is_cordoned=log_dir.path in log_manager.cordoned,
+            is_cordoned=log_dir.path in log_manager.cordoned_paths,
             offline_reason=str(log_dir.failure or ""),
-            log_count=log_counts[log_dir.path] if log_counts is not None and log_dir.is_online else None,
-            size_bytes=log_bytes[log_dir.path] if log_bytes is not None and log_dir.is_online else None,
+            log_count=log_counts_by_dir[log_dir.path] if log_counts_by_dir is not None and log_dir.is_online else None,
+            size_bytes=log_bytes_by_dir[log_dir.path] if log_bytes_by_dir is not None and log_dir.is_online else None,
             total_bytes=space.total_bytes if (space := disk_space_by_dir.get(log_dir)) is not None else None,
             usable_bytes=space.usable_bytes if space is not None else None,
         )
@@ -144,7 +150,7 @@ def _read_log_dirs(
     )
 
 
-async def read_topic(components: MonitoredComponents, name: str) -> tuple[PartitionRow, ...] | None:
+async def read_topic_partitions(components: MonitoredComponents, name: str) -> tuple[PartitionRow, ...] | None:
     """List a topic's partitions.
 
     Args:
@@ -154,14 +160,14 @@ async def read_topic(components: MonitoredComponents, name: str) -> tuple[Partit
     Returns:
         One row per partition, or None if the topic does not exist or the broker is still starting.
     """
-    coordinators = components.coordinators()
+    coordinators = components.get_coordinators()
     topic = coordinators.image.topics_by_name.get(name) if coordinators is not None else None
     if topic is None:
         return None
     time_slice = TimeSlice(components.clock.monotonic_ns)
     rows = []
     for index, partition_image in enumerate(topic.partitions):
-        await time_slice.tick()
+        await time_slice.count_item_and_maybe_yield()
         rows.append(_build_partition_row(components, name, index, partition_image))
     return tuple(rows)
 
@@ -183,6 +189,6 @@ def _build_partition_row(
         log_end_offset=log.log_end_offset,
         segment_count=log.segment_count,
         size_bytes=log.size_bytes,
-        pending_count=None if delivery is None else delivery.unreleased_count,
+        pending_count=None if delivery is None else delivery.unreleased_offset_count,
         next_due_ms=None if delivery is None else delivery.due_ms,
     )

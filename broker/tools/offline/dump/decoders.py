@@ -1,7 +1,7 @@
 """Decoders that convert record keys and values into printable form.
 
-A decoder returns a (key, value) pair whose elements are None, bytes, str or JSON-serializable. As in Kafka's
-DumpLogSegments, a corrupt record yields an error message in their place.
+A decoder returns a (key, value) pair whose elements are None, bytes, str or JSON-serializable. For a corrupt record,
+one element is an error message and the other is None, as in Kafka's DumpLogSegments.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DecodedKeyValue = tuple[Any, Any]
 RecordDecoder = Callable[[Record], DecodedKeyValue]
 
 TOMBSTONE_LABEL = "<DELETE>"
-_EMBEDDED_PROTOCOL = "consumer"
+_CONSUMER_PROTOCOL_TYPE = "consumer"
 _WORD_START = re.compile(r"(?<!^)(?=[A-Z])")
 
 
@@ -101,7 +101,7 @@ def _coordinator_record_to_json(record: Record, types: dict[int, tuple[type, typ
     if value is None:
         return key_json, TOMBSTONE_LABEL
     data = to_json(value, version)
-    if isinstance(value, GroupMetadataValue) and value.protocol_type == _EMBEDDED_PROTOCOL:
+    if isinstance(value, GroupMetadataValue) and value.protocol_type == _CONSUMER_PROTOCOL_TYPE:
         for member, member_json in zip(value.members, data["members"], strict=True):
             _decode_embedded_field(member_json, "subscription", ConsumerProtocolSubscription, member.subscription)
             _decode_embedded_field(member_json, "assignment", ConsumerProtocolAssignment, member.assignment)
@@ -127,7 +127,7 @@ def cluster_metadata_decoder(record: Record) -> DecodedKeyValue:
     return None, {"type": name, "version": version, "data": to_json(message, version)}
 
 
-def decode_control(message_type: Any, data: bytes) -> dict[str, Any]:
+def decode_kraft_control_value(message_type: Any, data: bytes) -> dict[str, Any]:
     """Return the value of a KRaft control record as a JSON object.
 
     Args:

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from struct import Struct
 from typing import Any, NamedTuple
 
-from odradek.broker.tools.offline.dump.decoders import RecordDecoder, decode_control
+from odradek.broker.tools.offline.dump.decoders import RecordDecoder, decode_kraft_control_value
 from odradek.broker.tools.offline.dump.printers import DecodedControlRecord, DecodedRecord, DumpPrinter, OptionalLong
 from odradek.broker.tools.offline.readers import (
     KRAFT_CONTROL_TYPES,
     LOOKUP_BUFFER_BYTES,
     MAX_BUFFERED_BYTES,
-    SNAPSHOT_NAME_PATTERN,
+    METADATA_SNAPSHOT_NAME_PATTERN,
     TXN_MARKER_TYPES,
     BatchFileReader,
     FileBatch,
@@ -54,22 +54,29 @@ from odradek.storage.segment.names import (
 )
 from odradek.storage.segment.txn_index import ENTRY as TXN_ENTRY
 
-OFFSET_CHECKPOINTS = (
+OFFSET_CHECKPOINT_NAMES = (
     RECOVERY_POINT_CHECKPOINT,
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
     CLEANER_CHECKPOINT,
 )
 _JSON_FILES = (QUORUM_STATE, CLEAN_SHUTDOWN_FILE)
-METADATA_FILE_NAMES = (*OFFSET_CHECKPOINTS, LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, META_PROPERTIES, *_JSON_FILES)
+TEXT_FILE_NAMES = (*OFFSET_CHECKPOINT_NAMES, LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, META_PROPERTIES, *_JSON_FILES)
 
-CHECKPOINT_SUFFIX = ".checkpoint"
+KRAFT_SNAPSHOT_SUFFIX = ".checkpoint"
 BOOTSTRAP_SNAPSHOT = "bootstrap.checkpoint"
 _BASE_OFFSET_PATTERN = re.compile(r"(\d{1,19})\.|(0\d{19})\.")
 
 
 class IndexDumper:
-    """Dumps indexes and collects mismatches with the log, using the same checks as Kafka's tool."""
+    """Dumps indexes and collects mismatches with the log, using the same checks as Kafka's tool.
+
+    Args:
+        fs: File system.
+        printer: Output format.
+        sanity_only: Whether to check only each index's size and last entry (--index-sanity-check).
+        verify_only: Whether to compare the entries with the log without printing them (--verify-index-only).
+    """
 
     def __init__(self, fs: FileSystem, printer: DumpPrinter, *, sanity_only: bool, verify_only: bool) -> None:
         self._fs = fs
@@ -83,19 +90,19 @@ class IndexDumper:
 
     def dump_offset_index(self, path: str, base_offset: int) -> bool:
         """Dump a `.index` file. Return False if it is corrupt; raise OSError if it is unreadable."""
-        entries, is_truncated = self._read_entries(path, OFFSET_ENTRY)
+        entries, has_partial_entry = self._read_entries(path, OFFSET_ENTRY)
         if not entries:
             self._printer.print_note(f"{path} is empty.", {"entries": 0})
-            return not is_truncated
+            return not has_partial_entry
         if self._sanity_only:
             return self._report_sanity_check(
-                path, is_truncated, entries[-1][0] < 0, "the last offset is below the base offset"
+                path, has_partial_entry, entries[-1][0] < 0, "the last offset is below the base offset"
             )
-        log_path = self._log_path(path, base_offset)
+        log_path = self._find_log_file(path, base_offset)
         is_readable = True
         for entry_index, (relative_offset, position) in enumerate(entries):
             if not relative_offset and entry_index:
-                break  # zero padding left by a crash
+                break  # the rest is preallocated space, which is zero-filled
             offset = base_offset + relative_offset
             batch = self._read_batch_at(log_path, position)
             if batch is None:
@@ -109,13 +116,13 @@ class IndexDumper:
 
     def dump_time_index(self, path: str, base_offset: int) -> bool:
         """Dump a `.timeindex` file. Return False if the sanity check fails; raise OSError if unreadable."""
-        entries, is_truncated = self._read_entries(path, TIME_ENTRY)
+        entries, has_partial_entry = self._read_entries(path, TIME_ENTRY)
         if self._sanity_only:
             is_invalid = bool(entries) and (entries[-1][0] < entries[0][0] or entries[-1][1] < 0)
             return self._report_sanity_check(
-                path, is_truncated, is_invalid, "the last entry is below the first one or the base offset"
+                path, has_partial_entry, is_invalid, "the last entry is below the first one or the base offset"
             )
-        log_path = self._log_path(path, base_offset)
+        log_path = self._find_log_file(path, base_offset)
         index_path = os.path.join(os.path.dirname(path), segment_file_name(base_offset, INDEX_SUFFIX))
         offset_index_entries = self._read_entries(index_path, OFFSET_ENTRY)[0] if self._fs.exists(index_path) else []
         previous_timestamp = NO_TIMESTAMP
@@ -136,23 +143,28 @@ class IndexDumper:
 
     def dump_txn_index(self, path: str) -> bool:
         """Dump a `.txnindex` file. Return False if it is truncated; raise OSError if it is unreadable."""
-        entries, is_truncated = self._read_entries(path, TXN_ENTRY)
+        entries, has_partial_entry = self._read_entries(path, TXN_ENTRY)
         names = ("version", "producerId", "firstOffset", "lastOffset", "lastStableOffset")
         for entry in entries:
             self._printer.print_entry(dict(zip(names, entry, strict=True)))
-        if is_truncated:
+        if has_partial_entry:
             self._printer.print_error(f"{path}: the last entry is truncated")
-        return not is_truncated
+        return not has_partial_entry
 
     def format_mismatches(self) -> Sequence[str]:
         """Return the error lines for all collected mismatches."""
         lines: list[str] = []
         for path, pairs in self._offset_mismatches.items():
             lines.append(f"Mismatches in :{path}")
-            lines += [f"  Index offset: {index}, log offset: {log}" for index, log in sorted(pairs, reverse=True)]
+            lines += [
+                f"  Index offset: {index_value}, log offset: {log_value}"
+                for index_value, log_value in sorted(pairs, reverse=True)
+            ]
         for path, pairs in self._timestamp_mismatches.items():
             lines.append(f"Found timestamp mismatch in :{path}")
-            lines += [f"  Index timestamp: {index}, log timestamp: {log}" for index, log in pairs]
+            lines += [
+                f"  Index timestamp: {index_value}, log timestamp: {log_value}" for index_value, log_value in pairs
+            ]
         for path, pairs in self._out_of_order_timestamps.items():
             lines.append(f"Found out of order timestamp in :{path}")
             lines += [
@@ -160,25 +172,30 @@ class IndexDumper:
             ]
         for path, pairs in self._missing_offsets.items():
             lines.append(f"The following indexed offsets are not found in :{path}")
-            lines += [f"Indexed offset: {index}, found log offset: {log}" for index, log in pairs]
+            lines += [
+                f"Indexed offset: {index_value}, found log offset: {log_value}" for index_value, log_value in pairs
+            ]
         return lines
 
-    def _report_sanity_check(self, path: str, is_truncated: bool, is_invalid: bool, reason: str) -> bool:
-        if is_truncated or is_invalid:
+    def _report_sanity_check(self, path: str, has_partial_entry: bool, is_invalid: bool, reason: str) -> bool:
+        if has_partial_entry or is_invalid:
             self._printer.print_error(
-                f"{path}: {'size is not a multiple of the entry size' if is_truncated else reason}"
+                f"{path}: {'size is not a multiple of the entry size' if has_partial_entry else reason}"
             )
             return False
         self._printer.print_note(f"{path} passed sanity check.", {"passed": True})
         return True
 
-    def _read_entries(self, path: str, entry: Struct) -> tuple[list[tuple[int, ...]], bool]:
-        """Read a whole index (a few MiB at most). Return its entries and whether a partial one follows."""
+    def _read_entries(self, path: str, entry_struct: Struct) -> tuple[list[tuple[int, ...]], bool]:
+        """Read a whole index. Return its complete entries and whether the file ends with a partial entry."""
         data = self._fs.read_file(path)
-        aligned_size = len(data) - len(data) % entry.size
-        return list(entry.iter_unpack(data[:aligned_size])), aligned_size != len(data)
+        aligned_size = len(data) - len(data) % entry_struct.size
+        return list(entry_struct.iter_unpack(data[:aligned_size])), aligned_size != len(data)
 
-    def _log_path(self, path: str, base_offset: int) -> str | None:
+    def _find_log_file(self, path: str, base_offset: int) -> str | None:
+        """Return the path of the `.log` file that belongs to an index. If it is missing, print an error and return
+        None.
+        """
         log_path = os.path.join(os.path.dirname(path), segment_file_name(base_offset, LOG_SUFFIX))
         if self._fs.exists(log_path):
             return log_path
@@ -249,9 +266,9 @@ class SegmentDumper:
         self._decoder = decoder
         self._max_bytes = max_bytes
         # Pairs of non-consecutive record offsets, by file path.
-        self.gaps: dict[str, list[tuple[int, int]]] = {}
+        self.offset_gaps: dict[str, list[tuple[int, int]]] = {}
 
-    def dump(self, path: str, name: str) -> bool:
+    def dump(self, path: str, file_name: str) -> bool:
         """Dump a file. Return False if part of it cannot be parsed; raise OSError on I/O errors."""
         reader = BatchFileReader(self._fs, path, end=self._max_bytes)
         last_offset: int | None = None
@@ -263,18 +280,22 @@ class SegmentDumper:
                     for decoded in self._iter_decoded_records(batch):
                         offset = decoded.record.offset
                         if last_offset is not None and offset != last_offset + 1:
-                            self.gaps.setdefault(path, []).append((last_offset, offset))
+                            self.offset_gaps.setdefault(path, []).append((last_offset, offset))
                         last_offset = offset
                         self._printer.print_record(decoded)
                 except (RecordsError, ProtocolError) as error:
                     is_readable = False
                     self._printer.print_error(f"{path}: the batch at position {batch.position} cannot be read: {error}")
             self._on_progress(batch.header.size_bytes)
-        trailing = reader.size - reader.end_position
-        if trailing and self._max_bytes is None:
-            fields = {"invalidBytes": trailing, "validBytes": reader.end_position, "reason": reader.corruption_reason}
-            self._printer.print_note(f"Found {trailing} invalid bytes at the end of {name}", fields)
-            if not reader.is_truncated:
+        trailing_bytes = reader.file_size - reader.end_position
+        if trailing_bytes and self._max_bytes is None:
+            fields = {
+                "invalidBytes": trailing_bytes,
+                "validBytes": reader.end_position,
+                "reason": reader.corruption_reason,
+            }
+            self._printer.print_note(f"Found {trailing_bytes} invalid bytes at the end of {file_name}", fields)
+            if not reader.has_incomplete_batch:
                 is_readable = False
                 self._printer.print_error(
                     f"{path}: no batch at position {reader.end_position}: {reader.corruption_reason}"
@@ -287,7 +308,7 @@ class SegmentDumper:
             raise RecordsError(f"batch of {header.size_bytes} bytes is too large to load")
         if header.magic < MAGIC_V2:
             for message in decode_legacy_messages(bytes(batch.data)):
-                yield self._decode_record(batch, message.record, None, crc=message.crc, is_valid=message.is_valid)
+                yield self._decode_record(batch, message.record, None, crc=message.crc, is_crc_valid=message.is_valid)
             return
         for record in iter_records(batch.data, 0, header, max_size=MAX_BUFFERED_BYTES):
             yield self._decode_record(batch, record, _decode_control_record(record) if header.is_control else None)
@@ -299,12 +320,12 @@ class SegmentDumper:
         control: DecodedControlRecord | None,
         *,
         crc: int | None = None,
-        is_valid: bool = True,
+        is_crc_valid: bool = True,
     ) -> DecodedRecord:
         if self._decoder is None or batch.header.is_control:
-            return DecodedRecord(batch.header, record, crc, is_valid, control)
+            return DecodedRecord(batch.header, record, crc, is_crc_valid, control)
         key, payload = self._decoder(record)
-        return DecodedRecord(batch.header, record, crc, is_valid, control, True, key, payload)
+        return DecodedRecord(batch.header, record, crc, is_crc_valid, control, True, key, payload)
 
 
 def _decode_control_record(record: Record) -> DecodedControlRecord:
@@ -317,7 +338,7 @@ def _decode_control_record(record: Record) -> DecodedControlRecord:
     if control_type not in KRAFT_CONTROL_TYPES:
         return DecodedControlRecord(f"controlType: UNKNOWN({control_type})", "", {"controlType": control_type})
     label, name, message_type = KRAFT_CONTROL_TYPES[control_type]
-    decoded = decode_control(message_type, value)
+    decoded = decode_kraft_control_value(message_type, value)
     return DecodedControlRecord(label, decoded, {name: decoded})
 
 
@@ -362,10 +383,10 @@ def dump_producer_snapshot(fs: FileSystem, printer: DumpPrinter, path: str) -> b
     return True
 
 
-def dump_metadata_file(fs: FileSystem, printer: DumpPrinter, path: str) -> bool:
-    """Dump a checkpoint or properties file. Return False if it is malformed."""
+def dump_text_file(fs: FileSystem, printer: DumpPrinter, path: str) -> bool:
+    """Dump one of the files in TEXT_FILE_NAMES, such as an offset checkpoint. Return False if it is malformed."""
     try:
-        for fields in _read_metadata_entries(fs, path):
+        for fields in _read_text_file_entries(fs, path):
             printer.print_entry(fields)
     except (CorruptCheckpoint, ValueError) as error:
         printer.print_error(str(error) if isinstance(error, CorruptCheckpoint) else f"{path}: {error}")
@@ -373,9 +394,9 @@ def dump_metadata_file(fs: FileSystem, printer: DumpPrinter, path: str) -> bool:
     return True
 
 
-def _read_metadata_entries(fs: FileSystem, path: str) -> list[Mapping[str, Any]]:
+def _read_text_file_entries(fs: FileSystem, path: str) -> list[Mapping[str, Any]]:
     directory, name = os.path.split(path)
-    if name in OFFSET_CHECKPOINTS:
+    if name in OFFSET_CHECKPOINT_NAMES:
         return [
             {"topic": tp.topic, "partition": tp.partition, "offset": offset}
             for tp, offset in read_offsets(fs, path).items()
@@ -421,7 +442,7 @@ class FileDumper:
         self._fs = fs
         self._printer = printer
         deep_iteration = options.deep_iteration or options.decoder is not None
-        self._segments = SegmentDumper(
+        self._segment_dumper = SegmentDumper(
             fs,
             printer,
             on_progress,
@@ -429,7 +450,7 @@ class FileDumper:
             decoder=options.decoder,
             max_bytes=options.max_bytes,
         )
-        self._indexes = IndexDumper(
+        self._index_dumper = IndexDumper(
             fs, printer, sanity_only=options.index_sanity_check, verify_only=options.verify_index_only
         )
 
@@ -445,13 +466,17 @@ class FileDumper:
 
     def finish(self) -> None:
         """Report the collected index mismatches and offset gaps."""
-        for line in (*self._indexes.format_mismatches(), *format_offset_gaps(self._segments.gaps)):
+        for line in (*self._index_dumper.format_mismatches(), *format_offset_gaps(self._segment_dumper.offset_gaps)):
             self._printer.print_error(line)
 
     def _dump(self, path: str) -> bool:
         name = os.path.basename(path)
         base_name = next(
-            (name.removesuffix(state_suffix) for state_suffix in TEMPORARY_SUFFIXES if name.endswith(state_suffix)),
+            (
+                name.removesuffix(temporary_suffix)
+                for temporary_suffix in TEMPORARY_SUFFIXES
+                if name.endswith(temporary_suffix)
+            ),
             name,
         )
         suffix = os.path.splitext(base_name)[1]
@@ -462,31 +487,31 @@ class FileDumper:
             return False
         if suffix == LOG_SUFFIX:
             self._printer.begin_file(path, "log", {} if base_offset is None else {"start": base_offset})
-            return self._segments.dump(path, name)
-        if suffix == CHECKPOINT_SUFFIX:
-            self._begin_snapshot(path, name)
-            return self._segments.dump(path, name)
+            return self._segment_dumper.dump(path, name)
+        if suffix == KRAFT_SNAPSHOT_SUFFIX:
+            self._begin_kraft_snapshot(path, name)
+            return self._segment_dumper.dump(path, name)
         if suffix == INDEX_SUFFIX:
             self._printer.begin_file(path, "index", {})
-            return self._indexes.dump_offset_index(path, base_offset or 0)
+            return self._index_dumper.dump_offset_index(path, base_offset or 0)
         if suffix == TIME_INDEX_SUFFIX:
             self._printer.begin_file(path, "timeindex", {})
-            return self._indexes.dump_time_index(path, base_offset or 0)
+            return self._index_dumper.dump_time_index(path, base_offset or 0)
         if suffix == SNAPSHOT_SUFFIX:
             self._printer.begin_file(path, "producers", {})
             return dump_producer_snapshot(self._fs, self._printer, path)
         if suffix == TXN_INDEX_SUFFIX:
             self._printer.begin_file(path, "txnindex", {})
-            return self._indexes.dump_txn_index(path)
-        if name in METADATA_FILE_NAMES:
+            return self._index_dumper.dump_txn_index(path)
+        if name in TEXT_FILE_NAMES:
             self._printer.begin_file(path, name, {})
-            return dump_metadata_file(self._fs, self._printer, path)
+            return dump_text_file(self._fs, self._printer, path)
         self._printer.begin_file(path, "unknown", {})
         self._printer.print_error(f"Ignoring unknown file {path}")
         return True
 
-    def _begin_snapshot(self, path: str, name: str) -> None:
-        match = SNAPSHOT_NAME_PATTERN.fullmatch(name)
+    def _begin_kraft_snapshot(self, path: str, name: str) -> None:
+        match = METADATA_SNAPSHOT_NAME_PATTERN.fullmatch(name)
         if name == BOOTSTRAP_SNAPSHOT:
             self._printer.begin_file(path, "bootstrap snapshot", {})
         else:
@@ -513,6 +538,6 @@ def dump_files(
         Whether every file could be read completely.
     """
     dumper = FileDumper(fs, printer, options, on_progress)
-    is_readable = [dumper.dump(path) for path in paths]
+    succeeded_per_file = [dumper.dump(path) for path in paths]
     dumper.finish()
-    return all(is_readable)
+    return all(succeeded_per_file)

@@ -17,7 +17,7 @@ from odradek.protocol.codec.primitives import BYTES, UUID, ArrayType, WireType
 from odradek.protocol.codec.schema import FieldSpec, field_specs
 from odradek.protocol.uuids import format_uuid
 
-_ESCAPE = re.compile(r"\\(?:u00[0-9a-f]{2}|.)")
+_ESCAPE_PATTERN = re.compile(r"\\(?:u00[0-9a-f]{2}|.)")
 _DECIMAL_NOTATION_MIN, _DECIMAL_NOTATION_MAX = 1e-3, 1e7
 
 
@@ -64,7 +64,7 @@ def serialize_json(value: Any) -> str:
         case bool():
             return "true" if value else "false"
         case str():
-            return _ESCAPE.sub(_uppercase_hex, encode_basestring(value))
+            return _ESCAPE_PATTERN.sub(_uppercase_hex, encode_basestring(value))
         case float():
             return format_java_double(value)
         case dict():
@@ -81,7 +81,10 @@ def _uppercase_hex(escape: re.Match[str]) -> str:
 
 
 def format_java_double(value: float) -> str:
-    """Format like Java's Double.toString, which uses scientific notation outside [1e-3, 1e7)."""
+    """Format like Java's Double.toString, which uses scientific notation outside [1e-3, 1e7).
+
+    NaN and the infinities are returned in double quotes, because JSON has no such numbers.
+    """
     if math.isnan(value) or math.isinf(value):
         return f'"{"NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"}"'
     if value == 0 or _DECIMAL_NOTATION_MIN <= abs(value) < _DECIMAL_NOTATION_MAX:

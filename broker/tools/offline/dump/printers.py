@@ -25,11 +25,11 @@ from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.record import Record
 
 _CODEC_NAMES = {int(codec): codec.name.lower() for codec in CompressionType}
-_JAVA_ERROR_HANDLER = "odradek.java"
-_SURROGATE_LEAD = 0xED
+_JAVA_DECODE_ERROR_HANDLER = "odradek.java"
+_SURROGATE_FIRST_BYTE = 0xED
 _HEADINGS = {"log": "Log starting offset: {start}", "snapshot": "Snapshot end offset: {end}, epoch: {epoch}"}
 
-_encode = JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_encode_json = JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 class OptionalLong(NamedTuple):
@@ -50,15 +50,18 @@ class DecodedControlRecord(NamedTuple):
 
 
 class DecodedRecord(NamedTuple):
-    """A record with its batch header and decoded contents."""
+    """A record with its batch header and decoded contents.
+
+    `key` and `payload` are the decoded key and value. They are set only if `has_decoded_content` is true.
+    """
 
     header: BatchHeader
     record: Record
     crc: int | None = None
-    """Per-message CRC. This and `is_valid` apply only to legacy messages."""
-    is_valid: bool = True
+    """Per-message CRC. `crc` and `is_crc_valid` apply only to message formats v0 and v1."""
+    is_crc_valid: bool = True
     control: DecodedControlRecord | None = None
-    has_content: bool = False
+    has_decoded_content: bool = False
     key: Any = None
     payload: Any = None
 
@@ -83,7 +86,7 @@ class DumpPrinter(Protocol):
         ...
 
     def print_note(self, text: str, fields: Mapping[str, Any]) -> None:
-        """Print a message about the whole file, given both as text and as equivalent fields."""
+        """Print a message about the whole file. Text output uses `text`, and JSON output uses `fields`."""
         ...
 
     def print_error(self, text: str) -> None:
@@ -118,13 +121,13 @@ def record_sequence(header: BatchHeader, offset: int) -> int:
 def decode_utf8_like_java(data: bytes) -> str:
     """Decode UTF-8, replacing malformed input. As in Java, an encoded surrogate becomes one U+FFFD."""
     # Python's much faster "replace" handler differs from Java only for surrogates.
-    return data.decode("utf-8", _JAVA_ERROR_HANDLER if _SURROGATE_LEAD in data else "replace")
+    return data.decode("utf-8", _JAVA_DECODE_ERROR_HANDLER if _SURROGATE_FIRST_BYTE in data else "replace")
 
 
 def _replace_malformed(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeDecodeError)
     start, data = error.start, error.object
-    if data[start] != _SURROGATE_LEAD or not 0xA0 <= _byte_at(data, start + 1) <= 0xBF:
+    if data[start] != _SURROGATE_FIRST_BYTE or not 0xA0 <= _byte_at(data, start + 1) <= 0xBF:
         return "\ufffd", error.end
     return "\ufffd", start + (3 if 0x80 <= _byte_at(data, start + 2) <= 0xBF else 2)
 
@@ -133,7 +136,7 @@ def _byte_at(data: bytes, index: int) -> int:
     return data[index] if index < len(data) else -1
 
 
-codecs.register_error(_JAVA_ERROR_HANDLER, _replace_malformed)
+codecs.register_error(_JAVA_DECODE_ERROR_HANDLER, _replace_malformed)
 
 
 class TextPrinter:
@@ -147,7 +150,7 @@ class TextPrinter:
 
     def __init__(self, out: TextIO, errors: TextIO, *, skip_record_metadata: bool = False) -> None:
         self._write = out.write
-        self._errors = errors
+        self._error_stream = errors
         self._skip_record_metadata = skip_record_metadata
         self._timestamp_type = ""  # set by print_batch
 
@@ -178,7 +181,7 @@ class TextPrinter:
         self._write(
             f"{prefix} position: {batch.position} {self._timestamp_type}: {header.max_timestamp} "
             f"size: {header.size_bytes} magic: {header.magic} compresscodec: {codec_name(header)} crc: {header.crc} "
-            f"isvalid: {_format_bool(batch.is_valid)}\n"
+            f"isvalid: {_format_bool(batch.is_crc_valid)}\n"
         )
 
     def print_record(self, decoded: DecodedRecord) -> None:
@@ -196,7 +199,7 @@ class TextPrinter:
                 names = ",".join([name for name, _ in headers]) if headers else ""
                 parts.append(f"sequence: {record_sequence(header, record.offset)} headerKeys: [{names}]")
             elif decoded.crc is not None:
-                parts.append(f"isValid: {_format_bool(decoded.is_valid)} crc: {decoded.crc}")
+                parts.append(f"isValid: {_format_bool(decoded.is_crc_valid)} crc: {decoded.crc}")
             if decoded.control is not None:
                 parts.append(f"{decoded.control.label}{_format_value(decoded.control.value)}")
         if decoded.key is not None:
@@ -215,7 +218,7 @@ class TextPrinter:
 
     def print_error(self, text: str) -> None:
         """Print a message to the error stream."""
-        self._errors.write(f"{text}\n")
+        self._error_stream.write(f"{text}\n")
 
 
 def _format_bool(value: bool) -> str:
@@ -241,7 +244,7 @@ class JsonPrinter:
 
     def __init__(self, out: TextIO, errors: TextIO) -> None:
         self._write = out.write
-        self._errors = errors
+        self._error_stream = errors
         self._path = ""
 
     def begin_file(self, path: str, kind: str, fields: Mapping[str, Any]) -> None:
@@ -277,7 +280,7 @@ class JsonPrinter:
             "magic": header.magic,
             "compression": codec_name(header),
             "crc": header.crc,
-            "isValid": batch.is_valid,
+            "isValid": batch.is_crc_valid,
         }
         self._print("batch", fields)
 
@@ -295,10 +298,10 @@ class JsonPrinter:
             fields["sequence"] = record_sequence(header, record.offset)
             fields["headers"] = [{"key": name, **_content_fields("value", value)} for name, value in record.headers]
         elif decoded.crc is not None:
-            fields |= {"isValid": decoded.is_valid, "crc": decoded.crc}
+            fields |= {"isValid": decoded.is_crc_valid, "crc": decoded.crc}
         if decoded.control is not None:
             fields |= decoded.control.fields
-        if decoded.has_content:
+        if decoded.has_decoded_content:
             fields |= {**_content_fields("key", decoded.key), **_content_fields("value", decoded.payload)}
         self._print("record", fields)
 
@@ -312,11 +315,11 @@ class JsonPrinter:
 
     def print_error(self, text: str) -> None:
         """Print a message to the error stream."""
-        self._errors.write(f"{text}\n")
+        self._error_stream.write(f"{text}\n")
 
-    def _print(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _print(self, line_type: str, fields: Mapping[str, Any]) -> None:
         values = {name: value.value if isinstance(value, OptionalLong) else value for name, value in fields.items()}
-        self._write(_encode({"file": self._path, "type": kind, **values}) + "\n")
+        self._write(_encode_json({"file": self._path, "type": line_type, **values}) + "\n")
 
 
 def _content_fields(name: str, value: Any) -> dict[str, Any]:

@@ -1,1 +1,4 @@
-"""Read-only integrity checks that cross-check all redundant information in log directories."""
+"""Read-only integrity checks of log directories.
+
+Besides checking CRCs, they compare indexes, producer snapshots and checkpoints with the logs that they describe.
+"""

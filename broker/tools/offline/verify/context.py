@@ -8,10 +8,10 @@ from typing import NamedTuple
 from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC
 from odradek.storage.types import TopicPartition
 
-GROUP_TOPIC = "__consumer_offsets"
-TRANSACTION_TOPIC = "__transaction_state"
-SHARE_TOPIC = "__share_group_state"
-COMPACTED_TOPICS = (GROUP_TOPIC, TRANSACTION_TOPIC, SHARE_TOPIC)
+CONSUMER_OFFSETS_TOPIC = "__consumer_offsets"
+TRANSACTION_STATE_TOPIC = "__transaction_state"
+SHARE_GROUP_STATE_TOPIC = "__share_group_state"
+COMPACTED_TOPICS = (CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, SHARE_GROUP_STATE_TOPIC)
 
 
 class LogContentType(Enum):
@@ -24,8 +24,8 @@ class LogContentType(Enum):
 
 
 _CONTENT_TYPE_BY_TOPIC = {
-    GROUP_TOPIC: LogContentType.GROUP_COORDINATOR,
-    TRANSACTION_TOPIC: LogContentType.TRANSACTION_COORDINATOR,
+    CONSUMER_OFFSETS_TOPIC: LogContentType.GROUP_COORDINATOR,
+    TRANSACTION_STATE_TOPIC: LogContentType.TRANSACTION_COORDINATOR,
     CLUSTER_METADATA_TOPIC: LogContentType.METADATA,
 }
 
@@ -42,7 +42,7 @@ class LogCheckContext(NamedTuple):
     log_start_offset: int = 0
     """Offsets below this are logically deleted, even if they are still on disk."""
     may_have_gaps: bool = False
-    """Whether the log is or was compacted."""
+    """Whether gaps between offsets are expected, because the log may have been compacted."""
     topic_id: bytes | None = None
     """Topic id from the cluster metadata, or None if unknown."""
 
@@ -55,7 +55,7 @@ class LogCheckContext(NamedTuple):
         """Return whether corruption at an offset is explained by a crash and repaired by recovery."""
         return not self.had_clean_shutdown and offset >= self.recovery_point
 
-    def will_rebuild_indexes(self, next_base_offset: int | None) -> bool:
+    def will_repair_indexes(self, next_base_offset: int | None) -> bool:
         """Return whether log recovery at the next startup repairs a segment's indexes.
 
         After an unclean shutdown, recovery rebuilds the indexes of a segment that extends past the recovery point. If
@@ -76,7 +76,7 @@ class LogCheckResult(NamedTuple):
     end_offset: int = 0
     is_corrupt: bool = False
     """If true, `end_offset` is unreliable."""
-    segments: int = 0
-    batches: int = 0
-    records: int = 0
+    segment_count: int = 0
+    batch_count: int = 0
+    record_count: int = 0
     size_bytes: int = 0

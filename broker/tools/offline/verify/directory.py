@@ -1,7 +1,8 @@
 """Checks of a log directory's meta.properties, clean shutdown marker and checkpoints.
 
-Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
-crash that log recovery repairs at the next startup. Findings about meta.properties have the kind "identity".
+A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
+with the severity "note", and all others with the severity "fault". Findings about meta.properties have the kind
+"identity".
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import NamedTuple
 from odradek import _platform
 from odradek.broker.tools.offline.verify.context import LogCheckResult
 from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.metadata import check_snapshot
+from odradek.broker.tools.offline.verify.metadata import check_metadata_snapshot
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets
 from odradek.storage.checkpoints.metadata_files import MetaProperties, read_meta_properties
 from odradek.storage.env.fs import FileSystem
@@ -34,7 +35,12 @@ from odradek.storage.segment.names import (
 )
 from odradek.storage.types import TopicPartition
 
-_CHECKPOINTS = (RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, LOG_START_CHECKPOINT, CLEANER_CHECKPOINT)
+_OFFSET_CHECKPOINT_NAMES = (
+    RECOVERY_POINT_CHECKPOINT,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    CLEANER_CHECKPOINT,
+)
 _BOOTSTRAP_SNAPSHOT = "bootstrap.checkpoint"
 _INACTIVE_DIR_SUFFIXES = (DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX)
 _CHECKPOINT_DESCRIPTIONS = {
@@ -55,11 +61,11 @@ class DiscoveredLog(NamedTuple):
 
 
 class LogDirContents(NamedTuple):
-    """A log directory's metadata files and partition directories."""
+    """A log directory's meta.properties, offset checkpoints (by file name) and partition directories."""
 
     path: str
     had_clean_shutdown: bool
-    properties: MetaProperties | None
+    meta_properties: MetaProperties | None
     checkpoints: dict[str, dict[TopicPartition, int]]
     logs: list[DiscoveredLog]
 
@@ -83,9 +89,12 @@ def is_partition_dir(fs: FileSystem, path: str) -> bool:
     return parsed is not None and any(entry.name.endswith(LOG_SUFFIX) for entry in fs.list_dir(path))
 
 
-def read_directory(fs: FileSystem, path: str, findings: FindingCollector) -> LogDirContents:
-    """Read a log directory's metadata files and list its logs. Raise OSError if listing fails."""
-    checkpoints = {name: _read_checkpoint(fs, os.path.join(path, name), findings) for name in _CHECKPOINTS}
+def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDirContents:
+    """Read and check the files at the top level of a log directory, and list its logs.
+
+    Problems with individual files are added to `findings`. Raises OSError if the directory cannot be listed.
+    """
+    checkpoints = {name: _read_checkpoint(fs, os.path.join(path, name), findings) for name in _OFFSET_CHECKPOINT_NAMES}
     logs = []
     for entry in fs.list_dir(path):
         full_path = os.path.join(path, entry.name)
@@ -98,14 +107,14 @@ def read_directory(fs: FileSystem, path: str, findings: FindingCollector) -> Log
         elif entry.name.endswith(TMP_SUFFIX):
             findings.add_note("leftover", full_path, "temporary file from an interrupted write")
         elif entry.name == _BOOTSTRAP_SNAPSHOT:
-            _check_bootstrap(fs, full_path, findings)
+            _check_bootstrap_snapshot(fs, full_path, findings)
     properties = _read_properties(fs, path, findings, has_logs=bool(logs))
     return LogDirContents(path, _check_clean_shutdown_file(fs, path, findings), properties, checkpoints, logs)
 
 
-def _check_bootstrap(fs: FileSystem, path: str, findings: FindingCollector) -> None:
+def _check_bootstrap_snapshot(fs: FileSystem, path: str, findings: FindingCollector) -> None:
     try:
-        check_snapshot(fs, path, findings, require_header_and_footer=False)
+        check_metadata_snapshot(fs, path, findings, require_header_and_footer=False)
     except OSError as error:
         findings.add_io_error(path, error)
 
@@ -114,7 +123,7 @@ def _read_checkpoint(fs: FileSystem, path: str, findings: FindingCollector) -> d
     try:
         return read_offsets(fs, path)
     except CorruptCheckpoint as error:
-        findings.add_fault("checkpoint", path, error.reason)
+        findings.add_problem("checkpoint", path, error.reason)
     except OSError as error:
         findings.add_io_error(path, error)
     return {}
@@ -125,17 +134,18 @@ def _read_properties(fs: FileSystem, path: str, findings: FindingCollector, *, h
     try:
         properties = read_meta_properties(fs, path)
     except CorruptCheckpoint as error:
-        findings.add_fault("identity", full_path, error.reason)
+        findings.add_problem("identity", full_path, error.reason)
         return None
     except OSError as error:
         findings.add_io_error(full_path, error)
         return None
     if properties is None and has_logs:
-        findings.add_fault("identity", full_path, "file is missing, so the cluster and node ids are unknown")
+        findings.add_problem("identity", full_path, "file is missing, so the cluster and node ids are unknown")
     return properties
 
 
 def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingCollector) -> bool:
+    """Return whether the clean shutdown file exists, and report a fault if it is malformed."""
     full_path = os.path.join(path, CLEAN_SHUTDOWN_FILE)
     try:
         content = fs.read_file(full_path)
@@ -146,36 +156,38 @@ def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingColle
         return True
     try:
         if content.strip() and not isinstance(json.loads(content), dict):
-            findings.add_fault("clean-shutdown", full_path, "not a JSON object")
+            findings.add_problem("clean-shutdown", full_path, "not a JSON object")
     except (ValueError, RecursionError) as error:
-        findings.add_fault("clean-shutdown", full_path, f"invalid JSON: {error}")
+        findings.add_problem("clean-shutdown", full_path, f"invalid JSON: {error}")
     return True
 
 
 def check_meta_properties(directories: Iterable[LogDirContents], findings: FindingCollector) -> None:
     """Check that all directories have the same cluster and node ids and distinct directory ids."""
     first: tuple[str, MetaProperties] | None = None
-    seen: dict[bytes, str] = {}
+    path_by_directory_id: dict[bytes, str] = {}
     for directory in directories:
-        properties = directory.properties
+        properties = directory.meta_properties
         if properties is None:
             continue
         path = os.path.join(directory.path, META_PROPERTIES)
         if first is None:
             first = path, properties
         elif properties.cluster_id != first[1].cluster_id:
-            findings.add_fault(
+            findings.add_problem(
                 "identity", path, f"cluster.id is {properties.cluster_id}, but {first[0]} has {first[1].cluster_id}"
             )
         elif properties.node_id != first[1].node_id:
-            findings.add_fault(
+            findings.add_problem(
                 "identity", path, f"node.id is {properties.node_id}, but {first[0]} has {first[1].node_id}"
             )
         if properties.directory_id is None:
             continue
-        if properties.directory_id in seen:
-            findings.add_fault("identity", path, f"same directory.id as {seen[properties.directory_id]}")
-        seen.setdefault(properties.directory_id, path)
+        if properties.directory_id in path_by_directory_id:
+            findings.add_problem(
+                "identity", path, f"same directory.id as {path_by_directory_id[properties.directory_id]}"
+            )
+        path_by_directory_id.setdefault(properties.directory_id, path)
 
 
 def check_checkpoint_offsets(
@@ -186,19 +198,19 @@ def check_checkpoint_offsets(
     all_topics_checked: bool,
 ) -> None:
     """Compare the checkpoints of a directory with the logs in it."""
-    present = {log.tp for log in directory.logs}
+    existing_partitions = {log.tp for log in directory.logs}
     for name, offsets in directory.checkpoints.items():
         path = os.path.join(directory.path, name)
         for tp, offset in offsets.items():
             result = results.get(tp)
             description = f"{tp.topic}-{tp.partition}: " + _CHECKPOINT_DESCRIPTIONS[name].format(offset=offset)
             if offset < 0:
-                findings.add_fault("checkpoint-offset", path, description)
+                findings.add_problem("checkpoint-offset", path, description)
             elif result is None:
-                if all_topics_checked and tp not in present:
+                if all_topics_checked and tp not in existing_partitions:
                     findings.add_note("checkpoint-unknown", path, f"{description}, but there is no such log")
             elif offset > result.end_offset and not result.is_corrupt:
                 # Data below the recovery point must exist even after an unclean shutdown.
                 is_recoverable = not directory.had_clean_shutdown and name != RECOVERY_POINT_CHECKPOINT
                 description += f", but the log ends at {result.end_offset}"
-                findings.add_fault("checkpoint-offset", path, description, is_recoverable=is_recoverable)
+                findings.add_problem("checkpoint-offset", path, description, is_recoverable=is_recoverable)

@@ -1,7 +1,9 @@
 """Verification findings and their effect on broker startup.
 
-A finding is either a fault or a note. A fault is real corruption, which even a crash cannot explain. A note is
-harmless: either a result of an unclean shutdown that recovery repairs, or a leftover file that startup removes.
+A finding has one of two severities. A "fault" is corrupt or inconsistent data that a crash cannot explain. A "note" is
+harmless, such as a partial write that log recovery repairs or a leftover file that startup removes.
+
+A finding's kind, such as "batch-crc", names the check that failed.
 """
 
 from __future__ import annotations
@@ -18,9 +20,10 @@ _LAST_ENTRY_ONLY = "only the last entry is checked after a clean shutdown"
 
 STARTUP_EFFECTS: dict[str, str] = {
     # Batches.
-    "batch-crc": f"{_NOT_CHECKED}, so consumers fail here; truncated here after an unclean shutdown",
-    "batch-structure": f"{_NOT_CHECKED}, so later data is unreadable; truncated here after an unclean shutdown",
-    "batch-torn": f"{_NOT_CHECKED}, so new data is appended after it; truncated here after an unclean shutdown",
+    "batch-crc": f"{_NOT_CHECKED}, so consumers fail at this batch; log recovery would truncate the log here",
+    "batch-structure": f"{_NOT_CHECKED}, so later data is unreadable; log recovery would truncate the log here",
+    "batch-torn": f"{_NOT_CHECKED}, so new data is appended after the partial batch; log recovery would truncate the "
+    f"log here",
     "batch-offsets": f"{_NOT_CHECKED}; consumers see duplicate or missing offsets",
     "batch-epoch": f"{_NOT_CHECKED}; OffsetForLeaderEpoch returns a wrong offset",
     "records": f"{_NOT_CHECKED}; consumers fail at this batch",
@@ -30,7 +33,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "record-decode": "replay of this topic fails or skips the record",
     "producer-sequence": f"{_NOT_CHECKED}; the producer's records are duplicated or missing",
     "producer-epoch": f"{_NOT_CHECKED}; the log contains writes from a fenced producer",
-    "unused-space": "truncated",
+    "unused-space": "the trailing zeros are removed",
     # Segments.
     "segment-gap": f"{_NOT_CHECKED}; the records are lost, unless they had not been flushed before a crash",
     "segment-overlap": f"{_NOT_CHECKED}; lookups return either of two batches with the same offset",
@@ -39,7 +42,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "index-size": "rebuilt from the log",
     "index-order": f"{_LAST_ENTRY_ONLY}; lookups return wrong results",
     "index-position": f"{_LAST_ENTRY_ONLY}; lookups read from the middle of a batch",
-    "index-offset": f"{_LAST_ENTRY_ONLY}; lookups miss their batch",
+    "index-offset": f"{_LAST_ENTRY_ONLY}; offset lookups may skip the requested batch",
     "index-missing": "rebuilt from the log",
     "timeindex-size": "rebuilt from the log",
     "timeindex-order": f"{_LAST_ENTRY_ONLY}; timestamp lookups return wrong results",
@@ -66,7 +69,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "leftover": "removed, or the interrupted operation is completed",
     "unreadable": "the broker takes the directory offline",
 }
-"""Effect on the next broker startup, by finding kind."""
+"""What the next broker startup does about a finding, by kind. The text is printed after "on startup:"."""
 
 _TRUNCATED = "recovery truncates the log here"
 _REBUILT = "rebuilt during recovery"
@@ -76,7 +79,7 @@ RECOVERY_EFFECTS: dict[str, str] = {
     **dict.fromkeys((kind for kind in STARTUP_EFFECTS if kind.startswith(("index-", "timeindex-"))), _REBUILT),
     "segment-overlap": _TRUNCATED,
 }
-"""Recovery action by finding kind, for findings that an unclean shutdown explains."""
+"""Texts that replace those of STARTUP_EFFECTS for a note, whose cause log recovery repairs."""
 
 
 class Finding(NamedTuple):
@@ -120,10 +123,18 @@ class FindingCollector:
         self._findings: list[Finding] = []
         self._counts: Counter[tuple[bool, str, str]] = Counter()
 
-    def add_fault(
+    def add_problem(
         self, kind: str, path: str, description: str, position: int | None = None, *, is_recoverable: bool = False
     ) -> None:
-        """Record a fault, or a note if `is_recoverable` indicates that an unclean shutdown explains it."""
+        """Record a problem as a note if `is_recoverable` is true, and as a fault otherwise.
+
+        Args:
+            kind: A key of STARTUP_EFFECTS.
+            path: The affected file or directory.
+            description: What is wrong.
+            position: Byte position in the file, or None if the problem concerns the whole file.
+            is_recoverable: Whether a crash explains the problem and the next startup repairs it.
+        """
         key = (not is_recoverable, kind, path)
         self._counts[key] += 1
         if self._counts[key] <= MAX_FINDINGS_PER_KIND:
@@ -131,11 +142,11 @@ class FindingCollector:
 
     def add_note(self, kind: str, path: str, description: str, position: int | None = None) -> None:
         """Record a harmless finding."""
-        self.add_fault(kind, path, description, position, is_recoverable=True)
+        self.add_problem(kind, path, description, position, is_recoverable=True)
 
     def add_io_error(self, path: str, error: OSError) -> None:
         """Record a fault for an unreadable file or directory."""
-        self.add_fault("unreadable", error.filename or path, str(error.strerror))
+        self.add_problem("unreadable", error.filename or path, str(error.strerror))
 
     def extend(self, findings: Iterable[Finding]) -> None:
         """Add the findings of another collector."""

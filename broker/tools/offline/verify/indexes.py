@@ -15,8 +15,8 @@ from odradek.protocol.records.batch import NO_TIMESTAMP, BatchHeader
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 
 
-class IndexCheckInput(NamedTuple):
-    """An index file's contents, and flags that say which defects an unclean shutdown would explain."""
+class IndexToCheck(NamedTuple):
+    """An index file to check, and the collector that receives the findings."""
 
     path: str
     base_offset: int
@@ -25,41 +25,46 @@ class IndexCheckInput(NamedTuple):
     may_be_preallocated: bool
     """True for the active segment after an unclean shutdown."""
     is_recoverable: bool
-    """Whether recovery will rebuild the index."""
+    """Whether log recovery will repair the index, which makes any problem in it harmless."""
 
 
-def read_entries(source: IndexCheckInput, entry: Struct, kind: str) -> list[tuple[int, ...]]:
+def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix: str) -> list[tuple[int, ...]]:
     """Return the index entries, reporting an invalid file size or unexpected trailing zeros."""
-    data = source.data
-    trailing_bytes = len(data) % entry.size
+    data = index.data
+    trailing_bytes = len(data) % entry_struct.size
     if trailing_bytes:
-        description = f"size {len(data)} is not a multiple of {entry.size}"
-        source.findings.add_fault(
-            f"{kind}-size", source.path, description, len(data) - trailing_bytes, is_recoverable=source.is_recoverable
+        description = f"size {len(data)} is not a multiple of {entry_struct.size}"
+        index.findings.add_problem(
+            f"{finding_kind_prefix}-size",
+            index.path,
+            description,
+            len(data) - trailing_bytes,
+            is_recoverable=index.is_recoverable,
         )
     aligned_size = len(data) - trailing_bytes
     used_size = len(data[:aligned_size].rstrip(b"\0"))
-    used_size += -used_size % entry.size
+    used_size += -used_size % entry_struct.size
     if aligned_size > used_size:
-        if not source.may_be_preallocated:
+        if not index.may_be_preallocated:
             description = f"{aligned_size - used_size} unexpected trailing zero bytes"
-            source.findings.add_fault(
-                f"{kind}-size", source.path, description, used_size, is_recoverable=source.is_recoverable
+            index.findings.add_problem(
+                f"{finding_kind_prefix}-size", index.path, description, used_size, is_recoverable=index.is_recoverable
             )
         aligned_size = used_size
-    return list(entry.iter_unpack(data[:aligned_size]))
+    return list(entry_struct.iter_unpack(data[:aligned_size]))
 
 
 class OffsetIndexChecker:
     """Checks a `.index` file."""
 
-    def __init__(self, source: IndexCheckInput) -> None:
-        self._source = source
-        entries = read_entries(source, OFFSET_ENTRY, "index")
-        self._entries = [(source.base_offset + relative_offset, position) for relative_offset, position in entries]
+    def __init__(self, index: IndexToCheck) -> None:
+        self._index = index
+        entries = read_entries(index, OFFSET_ENTRY, "index")
+        self._entries = [(index.base_offset + relative_offset, position) for relative_offset, position in entries]
         self._next_entry_index = 0
-        # An entry whose position the scan has reached, but not yet its offset. Older Kafka versions wrote one entry per
-        # append, with the position of the first batch and the last offset of the last batch.
+        # The scan has reached this entry's position but not yet its offset. The two can be in different batches: for an
+        # append of several batches, older Kafka versions wrote one entry with the position of the first batch and the
+        # last offset of the last batch.
         self._pending_entry: tuple[int, int] | None = None
         self._is_ordered = self._check_order()
 
@@ -91,7 +96,7 @@ class OffsetIndexChecker:
             )
             self._next_entry_index += 1
         if self._next_entry_index < len(entries) and entries[self._next_entry_index][1] == position:
-            self._close_pending_entry()
+            self._fail_unmatched_pending_entry()
             self._pending_entry = entries[self._next_entry_index]
             self._next_entry_index += 1
         if self._pending_entry is not None and header.last_offset >= self._pending_entry[0]:
@@ -99,19 +104,20 @@ class OffsetIndexChecker:
                 self._report_pending_entry(f"the batch there ends at offset {header.last_offset}")
             self._pending_entry = None
 
-    def finish(self, end: int) -> None:
-        """Report entries that matched no batch. `end` is the end position of the last batch."""
+    def finish(self, end_position: int) -> None:
+        """Report entries that matched no batch. `end_position` is where the segment's last batch ends."""
         if self._is_ordered:
-            self._close_pending_entry()
+            self._fail_unmatched_pending_entry()
             for entry_index in range(self._next_entry_index, len(self._entries)):
                 offset, position = self._entries[entry_index]
                 self._report(
                     "index-position",
                     entry_index,
-                    f"position {position} of offset {offset} matches no batch; the last one ends at position {end}",
+                    f"position {position} of offset {offset} matches no batch; the last one ends at position "
+                    f"{end_position}",
                 )
 
-    def _close_pending_entry(self) -> None:
+    def _fail_unmatched_pending_entry(self) -> None:
         if self._pending_entry is not None:
             self._report_pending_entry("no batch ends at that offset")
             self._pending_entry = None
@@ -122,19 +128,19 @@ class OffsetIndexChecker:
         self._report("index-offset", self._next_entry_index - 1, f"offset {offset} at position {position}: {detail}")
 
     def _report(self, kind: str, entry_index: int, description: str) -> None:
-        source = self._source
-        source.findings.add_fault(
-            kind, source.path, description, entry_index * OFFSET_ENTRY.size, is_recoverable=source.is_recoverable
+        index = self._index
+        index.findings.add_problem(
+            kind, index.path, description, entry_index * OFFSET_ENTRY.size, is_recoverable=index.is_recoverable
         )
 
 
 class TimeIndexChecker:
     """Checks a `.timeindex` file."""
 
-    def __init__(self, source: IndexCheckInput) -> None:
-        self._source = source
-        entries = read_entries(source, TIME_ENTRY, "timeindex")
-        self._entries = [(timestamp, source.base_offset + relative_offset) for timestamp, relative_offset in entries]
+    def __init__(self, index: IndexToCheck) -> None:
+        self._index = index
+        entries = read_entries(index, TIME_ENTRY, "timeindex")
+        self._entries = [(timestamp, index.base_offset + relative_offset) for timestamp, relative_offset in entries]
         self._next_entry_index = 0
         self._max_timestamp = NO_TIMESTAMP
         self._is_ordered = self._check_order()
@@ -172,7 +178,7 @@ class TimeIndexChecker:
         self._max_timestamp = max_timestamp
 
     def finish(self) -> None:
-        """Report entries beyond the last batch and a missing final entry."""
+        """Report entries beyond the last batch, and check that the segment's largest timestamp is indexed."""
         if not self._is_ordered:
             return
         for entry_index in range(self._next_entry_index, len(self._entries)):
@@ -183,14 +189,14 @@ class TimeIndexChecker:
                 f"timestamp {timestamp} at offset {offset}: no batch contains that offset",
             )
         last_timestamp = self._entries[-1][0] if self._entries else NO_TIMESTAMP
-        if last_timestamp < self._max_timestamp and not self._source.may_be_preallocated:
+        if last_timestamp < self._max_timestamp and not self._index.may_be_preallocated:
             description = (
                 f"last indexed timestamp is {last_timestamp}, but the segment's largest is {self._max_timestamp}"
             )
             self._report("timeindex-incomplete", len(self._entries), description)
 
     def _report(self, kind: str, entry_index: int, description: str) -> None:
-        source = self._source
-        source.findings.add_fault(
-            kind, source.path, description, entry_index * TIME_ENTRY.size, is_recoverable=source.is_recoverable
+        index = self._index
+        index.findings.add_problem(
+            kind, index.path, description, entry_index * TIME_ENTRY.size, is_recoverable=index.is_recoverable
         )

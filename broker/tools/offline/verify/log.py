@@ -2,9 +2,8 @@
 
 Each batch is compared with the indexes, the producer state and the leader epoch checkpoint.
 
-Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
-crash that log recovery repairs at the next startup. A fault that is added with `is_recoverable=True` is reported as a
-note.
+A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
+with the severity "note", and all others with the severity "fault".
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import NamedTuple
 from odradek.broker.tools.offline.readers import BatchFileReader, FileBatch
 from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCheckResult, LogContentType
 from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.indexes import IndexCheckInput, OffsetIndexChecker, TimeIndexChecker
+from odradek.broker.tools.offline.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
 from odradek.broker.tools.offline.verify.producers import ProducerStateChecker
 from odradek.broker.tools.offline.verify.records import RecordChecker
 from odradek.protocol.records.batch import MAGIC_V2, BatchHeader
@@ -57,7 +56,7 @@ class LeaderEpochChecker:
             entries = read_leader_epochs(fs, self._path)
         except CorruptCheckpoint as error:
             self._is_readable = False
-            findings.add_fault("leader-epochs", self._path, error.reason)
+            findings.add_problem("leader-epochs", self._path, error.reason)
             return
         self._epochs = [epoch for epoch, _ in entries]
         self._start_offsets = [start for _, start in entries]
@@ -73,21 +72,21 @@ class LeaderEpochChecker:
                 description = (
                     f"leader epoch decreases from {self._last_epoch} to {epoch} at offset {header.base_offset}"
                 )
-                self._findings.add_fault("batch-epoch", path, description, position)
+                self._findings.add_problem("batch-epoch", path, description, position)
             elif self._last_epoch < 0 and self._is_readable:
                 description = f"no entries, but the log contains epoch {epoch}"
                 self._findings.add_note("leader-epochs", self._path, description)
             self._last_epoch = max(epoch, self._last_epoch)
             return
         entry_index = bisect_right(self._start_offsets, header.base_offset) - 1
-        # Records before the first checkpoint entry are logically deleted. The checkpoint no longer has their epoch, but
-        # it cannot be higher than the epoch of the first entry.
+        # Records before the first checkpoint entry are below the log start offset. Their epoch is no longer in the
+        # checkpoint, so check only that it is not higher than the first entry's epoch.
         checkpoint_epoch = self._epochs[max(entry_index, 0)]
         if checkpoint_epoch != epoch if entry_index >= 0 else epoch > checkpoint_epoch:
             description = (
                 f"epoch {epoch} at offset {header.base_offset}, but {LEADER_EPOCH_CHECKPOINT} has {checkpoint_epoch}"
             )
-            self._findings.add_fault("batch-epoch", path, description, position, is_recoverable=is_recoverable)
+            self._findings.add_problem("batch-epoch", path, description, position, is_recoverable=is_recoverable)
 
     def finish(self, end_offset: int) -> None:
         """Report an epoch that starts after the log end offset."""
@@ -95,7 +94,7 @@ class LeaderEpochChecker:
             description = (
                 f"epoch {self._epochs[-1]} begins at {self._start_offsets[-1]}, but the log ends at {end_offset}"
             )
-            self._findings.add_fault(
+            self._findings.add_problem(
                 "leader-epochs", self._path, description, is_recoverable=not self._context.had_clean_shutdown
             )
 
@@ -103,7 +102,7 @@ class LeaderEpochChecker:
 class OffsetGap(NamedTuple):
     """Offsets that are missing before a batch, or between two segments."""
 
-    kind: str
+    finding_kind: str
     path: str
     position: int
     expected_offset: int
@@ -111,10 +110,10 @@ class OffsetGap(NamedTuple):
 
 
 class _PendingBatch(NamedTuple):
-    """A batch whose remaining checks are postponed until the next batch has been read.
+    """A batch whose index, producer and leader epoch checks wait until the next batch has been read.
 
-    The CRC does not cover the base offset, so a corrupt base offset may only show up when the next batch does not
-    follow it.
+    The CRC does not cover the base offset. If corruption made the base offset too large, it looks like an ordinary
+    offset gap until the next batch turns out to have a lower offset.
     """
 
     position: int
@@ -132,25 +131,26 @@ class LogScanState:
         fs: FileSystem,
         context: LogCheckContext,
         findings: FindingCollector,
-        producers: ProducerStateChecker,
-        epochs: LeaderEpochChecker,
+        producer_checker: ProducerStateChecker,
+        epoch_checker: LeaderEpochChecker,
         on_progress: Callable[[int], None],
     ) -> None:
         self.fs = fs
         self.context = context
         self.findings = findings
-        self.producers = producers
-        self.epochs = epochs
+        self.producer_checker = producer_checker
+        self.epoch_checker = epoch_checker
         self.on_progress = on_progress
         self.next_offset = 0
         self.gaps: list[OffsetGap] = []
-        # If true, offset gaps are not reported. Also set when a batch has fewer records than offsets.
+        # If true, offset gaps are not reported. A batch with fewer records than offsets also sets this flag, because
+        # only compaction creates such a batch.
         self.was_compacted = context.may_have_gaps
         self.is_corrupt = False
-        self.batches = self.records = self.size_bytes = 0
-        # Decoded records, collected only for the metadata log.
-        self.messages: list[tuple[int, object]] = []
-        self.collect_messages = False
+        self.batch_count = self.record_count = self.size_bytes = 0
+        # (offset, decoded record) pairs, collected only for the metadata log.
+        self.metadata_records: list[tuple[int, object]] = []
+        self.collect_metadata_records = False
 
 
 class SegmentChecker:
@@ -161,64 +161,64 @@ class SegmentChecker:
         state: LogScanState,
         path: str,
         base_offset: int,
-        offset_index: OffsetIndexChecker | None,
-        time_index: TimeIndexChecker | None,
+        offset_index_checker: OffsetIndexChecker | None,
+        time_index_checker: TimeIndexChecker | None,
     ) -> None:
         self._state = state
         self._path = path
         self._base_offset = base_offset
-        self._offset_index = offset_index
-        self._time_index = time_index
-        self._records = RecordChecker(path, state.context.content_type, state.findings)
+        self._offset_index_checker = offset_index_checker
+        self._time_index_checker = time_index_checker
+        self._record_checker = RecordChecker(path, state.context.content_type, state.findings)
         self._is_corrupt = False
-        self._pending: _PendingBatch | None = None
+        self._pending_batch: _PendingBatch | None = None
 
     def run(self) -> None:
         """Check the segment, raising OSError if it cannot be read."""
         state = self._state
         reader = BatchFileReader(state.fs, self._path)
-        state.size_bytes += reader.size
+        state.size_bytes += reader.file_size
         for batch in reader:
             state.on_progress(batch.header.size_bytes)
-            state.batches += 1
+            state.batch_count += 1
             if not self._check_batch(batch):
                 return  # recovery truncates the log here, so the rest is irrelevant
         self._process_pending_batch()
-        if reader.end_position < reader.size:
+        if reader.end_position < reader.file_size:
             self._check_trailing_bytes(reader)
         if not self._is_corrupt:
-            if self._offset_index is not None:
-                self._offset_index.finish(reader.end_position)
-            if self._time_index is not None:
-                self._time_index.finish()
+            if self._offset_index_checker is not None:
+                self._offset_index_checker.finish(reader.end_position)
+            if self._time_index_checker is not None:
+                self._time_index_checker.finish()
 
     def _check_batch(self, batch: FileBatch) -> bool:
         """Check a batch. Return False if recovery would truncate the log at it."""
         state, header = self._state, batch.header
-        if not batch.is_valid:
+        if not batch.is_crc_valid:
             self._process_pending_batch()
             is_recoverable = self._is_recoverable() and state.context.content_type is not LogContentType.METADATA
-            state.findings.add_fault(
+            state.findings.add_problem(
                 "batch-crc", self._path, "CRC mismatch", batch.position, is_recoverable=is_recoverable
             )
             self._mark_corrupt()
             if 0 <= header.last_offset - state.next_offset <= MAX_RELATIVE_OFFSET:
-                state.next_offset = header.next_offset  # the header may be corrupt, but this offset is in range
+                state.next_offset = header.next_offset  # the header may be corrupt, but this offset is plausible
             return not is_recoverable
-        expected = state.next_offset
+        expected_offset = state.next_offset
         if not self._check_offsets(batch.position, header):
             return True
         if header.magic >= MAGIC_V2:
-            expected = self._record_gap(batch.position, header)
+            expected_offset = self._track_offset_gap(batch.position, header)
         self._process_pending_batch()
-        count = self._records.check(batch)
+        count = self._record_checker.check(batch)
         if count is None:
             self._mark_corrupt()
         else:
-            state.records += count
-        if state.collect_messages:
-            state.messages += self._records.messages
-        self._pending = _PendingBatch(batch.position, header, self._records.marker, expected)
+            state.record_count += count
+        if state.collect_metadata_records:
+            state.metadata_records += self._record_checker.metadata_records
+        self._pending_batch = _PendingBatch(batch.position, header, self._record_checker.marker, expected_offset)
         state.next_offset = header.next_offset
         return True
 
@@ -227,21 +227,21 @@ class SegmentChecker:
 
     def _check_offsets(self, position: int, header: BatchHeader) -> bool:
         """Check a batch's offsets. Return False if they are invalid and the batch must be skipped."""
-        state, pending = self._state, self._pending
+        state, pending = self._state, self._pending_batch
         # A compressed legacy message stores only its last offset.
         first_offset = header.base_offset if header.magic >= MAGIC_V2 else header.last_offset
         is_in_range = header.base_offset <= header.last_offset <= self._base_offset + MAX_RELATIVE_OFFSET
         if is_in_range and first_offset >= state.next_offset:
             return True
         if is_in_range and pending is not None and pending.expected_offset <= first_offset:
-            # This batch is consistent with the one before the pending batch, so the pending batch is wrong.
+            # This batch correctly follows the pending batch's predecessor, so the pending batch has the corrupt offset.
             description = (
                 f"offset {pending.header.base_offset} is out of order between {pending.expected_offset} and "
                 f"{first_offset}"
             )
             self._report_invalid_offsets(pending.position, description)
             state.gaps = [gap for gap in state.gaps if (gap.path, gap.position) != (self._path, pending.position)]
-            self._pending = None
+            self._pending_batch = None
             state.next_offset = first_offset
             return True
         description = f"expected offset {state.next_offset}, found {header.base_offset} to {header.last_offset}"
@@ -249,62 +249,65 @@ class SegmentChecker:
         return False
 
     def _report_invalid_offsets(self, position: int, description: str) -> None:
-        self._state.findings.add_fault(
+        self._state.findings.add_problem(
             "batch-offsets", self._path, description, position, is_recoverable=self._is_recoverable()
         )
         self._mark_corrupt()
 
-    def _record_gap(self, position: int, header: BatchHeader) -> int:
-        """Record any offset gap before a batch and return the expected base offset."""
+    def _track_offset_gap(self, position: int, header: BatchHeader) -> int:
+        """Add any offset gap before a batch to `state.gaps`. Return the base offset that the batch would have without a
+        gap.
+        """
         state = self._state
-        expected = state.next_offset
+        expected_offset = state.next_offset
         if header.record_count < header.last_offset_delta + 1:
             state.was_compacted = True
-        if header.base_offset > expected and not state.is_corrupt:
-            state.gaps.append(OffsetGap("batch-offsets", self._path, position, expected, header.base_offset))
-        return expected
+        if header.base_offset > expected_offset and not state.is_corrupt:
+            state.gaps.append(OffsetGap("batch-offsets", self._path, position, expected_offset, header.base_offset))
+        return expected_offset
 
     def _process_pending_batch(self) -> None:
         """Pass the pending batch to the index, producer and leader epoch checkers."""
-        state, pending = self._state, self._pending
-        self._pending = None
+        state, pending = self._state, self._pending_batch
+        self._pending_batch = None
         if pending is None:
             return
         position, header, marker, _ = pending
         if not self._is_corrupt:
-            if self._offset_index is not None:
-                self._offset_index.check_batch(position, header)
-            if self._time_index is not None:
-                self._time_index.check_batch(header)
-        state.producers.check_snapshot_at(header.base_offset)
-        state.producers.check_batch(self._path, position, header, marker)
-        state.epochs.check_batch(self._path, position, header)
+            if self._offset_index_checker is not None:
+                self._offset_index_checker.check_batch(position, header)
+            if self._time_index_checker is not None:
+                self._time_index_checker.check_batch(header)
+        state.producer_checker.check_snapshot_at(header.base_offset)
+        state.producer_checker.check_batch(self._path, position, header, marker)
+        state.epoch_checker.check_batch(self._path, position, header)
 
     def _mark_corrupt(self) -> None:
         self._is_corrupt = self._state.is_corrupt = True
-        self._state.producers.is_replayed_state_valid = False
+        self._state.producer_checker.is_replayed_state_valid = False
 
     def _check_trailing_bytes(self, reader: BatchFileReader) -> None:
         state = self._state
-        trailing_bytes = reader.size - reader.end_position
+        trailing_bytes = reader.file_size - reader.end_position
         state.on_progress(trailing_bytes)
         if reader.has_only_trailing_zeros(state.fs):
-            # A preallocated segment that was still active, or whose truncation was not flushed.
+            # After a crash, a segment can still have its preallocated space: either the segment was active, or it was
+            # trimmed but its new size had not been flushed.
             is_recoverable = not state.context.had_clean_shutdown
             description = f"{trailing_bytes} bytes of zeros follow the last batch"
-            state.findings.add_fault(
+            state.findings.add_problem(
                 "unused-space", self._path, description, reader.end_position, is_recoverable=is_recoverable
             )
             return
-        kind = "batch-torn" if reader.is_truncated else "batch-structure"
+        kind = "batch-torn" if reader.has_incomplete_batch else "batch-structure"
         description = f"{reader.corruption_reason}; {trailing_bytes} bytes cannot be read"
         is_recoverable = self._is_recoverable()
-        state.findings.add_fault(kind, self._path, description, reader.end_position, is_recoverable=is_recoverable)
+        state.findings.add_problem(kind, self._path, description, reader.end_position, is_recoverable=is_recoverable)
         self._mark_corrupt()
 
 
 class LogChecker:
-    """Checks one log. For the metadata log, `messages` receives the decoded records."""
+    """Checks one log. For the metadata log, `run` also stores the decoded records in `metadata_records`."""
 
     def __init__(
         self, fs: FileSystem, context: LogCheckContext, findings: FindingCollector, on_progress: Callable[[int], None]
@@ -313,8 +316,10 @@ class LogChecker:
         self._context = context
         self._findings = findings
         self._on_progress = on_progress
-        self._files: dict[str, set[int]] = {suffix: set() for suffix in (*SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX)}
-        self.messages: list[tuple[int, object]] = []
+        self._offsets_by_extension: dict[str, set[int]] = {
+            suffix: set() for suffix in (*SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX)
+        }
+        self.metadata_records: list[tuple[int, object]] = []
 
     def run(self) -> LogCheckResult:
         """Check the log. I/O errors are recorded as faults instead of being raised."""
@@ -326,29 +331,34 @@ class LogChecker:
 
     def _run(self) -> LogCheckResult:
         context, findings = self._context, self._findings
-        self._list_files()
+        self._scan_directory()
         self._check_topic_id()
-        base_offsets = sorted(self._files[LOG_SUFFIX])
+        base_offsets = sorted(self._offsets_by_extension[LOG_SUFFIX])
         self._check_orphaned_indexes(base_offsets)
-        snapshots = sorted(self._files[SNAPSHOT_SUFFIX])
-        producers = ProducerStateChecker(self._fs, context, findings, snapshots)
+        snapshot_offsets = sorted(self._offsets_by_extension[SNAPSHOT_SUFFIX])
+        producer_checker = ProducerStateChecker(self._fs, context, findings, snapshot_offsets)
         state = LogScanState(
-            self._fs, context, findings, producers, LeaderEpochChecker(self._fs, context, findings), self._on_progress
+            self._fs,
+            context,
+            findings,
+            producer_checker,
+            LeaderEpochChecker(self._fs, context, findings),
+            self._on_progress,
         )
-        state.collect_messages = context.content_type is LogContentType.METADATA
+        state.collect_metadata_records = context.content_type is LogContentType.METADATA
         if base_offsets:
             state.next_offset = base_offsets[0]
-            producers.begin(base_offsets[0])
+            producer_checker.load_initial_state(base_offsets[0])
         for next_index, base_offset in enumerate(base_offsets, 1):
             self._check_segment(
                 state, base_offset, base_offsets[next_index] if next_index < len(base_offsets) else None
             )
-        producers.check_snapshot_at(state.next_offset)
+        producer_checker.check_snapshot_at(state.next_offset)
         if not state.is_corrupt:
-            producers.finish(state.next_offset)
-            state.epochs.finish(state.next_offset)
+            producer_checker.finish(state.next_offset)
+            state.epoch_checker.finish(state.next_offset)
         self._report_gaps(state)
-        self.messages = state.messages
+        self.metadata_records = state.metadata_records
         return LogCheckResult(
             context.tp,
             context.directory,
@@ -356,12 +366,12 @@ class LogChecker:
             state.next_offset,
             state.is_corrupt,
             len(base_offsets),
-            state.batches,
-            state.records,
+            state.batch_count,
+            state.record_count,
             state.size_bytes,
         )
 
-    def _list_files(self) -> None:
+    def _scan_directory(self) -> None:
         leftovers: Counter[str] = Counter()
         for entry in self._fs.list_dir(self._context.directory):
             parsed = parse_segment_file(entry.name)
@@ -370,7 +380,7 @@ class LogChecker:
             if parsed.suffix:
                 leftovers[parsed.suffix] += 1
             else:
-                self._files[parsed.extension].add(parsed.base_offset)
+                self._offsets_by_extension[parsed.extension].add(parsed.base_offset)
         for suffix, count in leftovers.items():
             self._findings.add_note("leftover", self._context.directory, f"{count} leftover {suffix} files")
 
@@ -382,21 +392,21 @@ class LogChecker:
         try:
             topic_id = read_partition_metadata(self._fs, self._context.directory)
         except CorruptCheckpoint as error:
-            self._findings.add_fault("partition-metadata", path, error.reason)
+            self._findings.add_problem("partition-metadata", path, error.reason)
             return
         expected_id = self._context.topic_id
         if topic_id == ZERO_UUID:
-            self._findings.add_fault("partition-metadata", path, "topic id is not set")
+            self._findings.add_problem("partition-metadata", path, "topic id is not set")
         elif topic_id is not None and expected_id is not None and topic_id != expected_id:
             description = f"topic id {format_uuid(topic_id)}, but the cluster metadata has {format_uuid(expected_id)}"
-            self._findings.add_fault("partition-metadata", path, description)
+            self._findings.add_problem("partition-metadata", path, description)
 
     def _check_orphaned_indexes(self, base_offsets: list[int]) -> None:
         for suffix in (INDEX_SUFFIX, TIME_INDEX_SUFFIX, TXN_INDEX_SUFFIX):
-            for base_offset in sorted(self._files[suffix].difference(base_offsets)):
+            for base_offset in sorted(self._offsets_by_extension[suffix].difference(base_offsets)):
                 path = self._path(base_offset, suffix)
                 is_recoverable = not self._context.had_clean_shutdown
-                self._findings.add_fault(
+                self._findings.add_problem(
                     "segment-missing", path, "no matching .log file", is_recoverable=is_recoverable
                 )
 
@@ -406,39 +416,43 @@ class LogChecker:
         if is_overlapping:
             description = f"starts at {base_offset}, but the previous segment ends at {state.next_offset}"
             is_recoverable = self._context.is_recoverable(base_offset)
-            self._findings.add_fault("segment-overlap", path, description, is_recoverable=is_recoverable)
+            self._findings.add_problem("segment-overlap", path, description, is_recoverable=is_recoverable)
             state.is_corrupt = True
-            state.producers.is_replayed_state_valid = False
-        elif base_offset > state.next_offset and not state.is_corrupt and state.batches:
+            state.producer_checker.is_replayed_state_valid = False
+        elif base_offset > state.next_offset and not state.is_corrupt and state.batch_count:
             state.gaps.append(OffsetGap("segment-gap", path, 0, state.next_offset, base_offset))
         state.next_offset = base_offset
-        state.producers.check_snapshot_at(base_offset)
-        offset_index, time_index = (None, None) if is_overlapping else self._load_indexes(base_offset, next_base_offset)
-        SegmentChecker(state, path, base_offset, offset_index, time_index).run()
+        state.producer_checker.check_snapshot_at(base_offset)
+        offset_index_checker, time_index_checker = (
+            (None, None) if is_overlapping else self._create_index_checkers(base_offset, next_base_offset)
+        )
+        SegmentChecker(state, path, base_offset, offset_index_checker, time_index_checker).run()
         txn_path = self._path(base_offset, TXN_INDEX_SUFFIX)
-        data = self._fs.read_file(txn_path) if base_offset in self._files[TXN_INDEX_SUFFIX] else None
-        is_recoverable = self._context.will_rebuild_indexes(next_base_offset)
-        state.producers.check_txn_index(txn_path, base_offset, state.next_offset, data, is_recoverable=is_recoverable)
+        data = self._fs.read_file(txn_path) if base_offset in self._offsets_by_extension[TXN_INDEX_SUFFIX] else None
+        is_recoverable = self._context.will_repair_indexes(next_base_offset)
+        state.producer_checker.check_txn_index(
+            txn_path, base_offset, state.next_offset, data, is_recoverable=is_recoverable
+        )
 
-    def _load_indexes(
+    def _create_index_checkers(
         self, base_offset: int, next_base_offset: int | None
     ) -> tuple[OffsetIndexChecker | None, TimeIndexChecker | None]:
         """Return checkers for a segment's offset and time indexes, or None for a missing index."""
         context = self._context
-        is_recoverable = context.will_rebuild_indexes(next_base_offset)
+        is_recoverable = context.will_repair_indexes(next_base_offset)
         may_be_preallocated = not context.had_clean_shutdown and next_base_offset is None
-        sources: list[IndexCheckInput | None] = []
+        indexes: list[IndexToCheck | None] = []
         for suffix, kind in ((INDEX_SUFFIX, "index"), (TIME_INDEX_SUFFIX, "timeindex")):
             path = self._path(base_offset, suffix)
-            if base_offset in self._files[suffix]:
+            if base_offset in self._offsets_by_extension[suffix]:
                 data = self._fs.read_file(path)
-                sources.append(
-                    IndexCheckInput(path, base_offset, data, self._findings, may_be_preallocated, is_recoverable)
+                indexes.append(
+                    IndexToCheck(path, base_offset, data, self._findings, may_be_preallocated, is_recoverable)
                 )
             else:
-                sources.append(None)
-                self._findings.add_fault(f"{kind}-missing", path, "file is missing", is_recoverable=is_recoverable)
-        index, timeindex = sources
+                indexes.append(None)
+                self._findings.add_problem(f"{kind}-missing", path, "file is missing", is_recoverable=is_recoverable)
+        index, timeindex = indexes
         return (
             None if index is None else OffsetIndexChecker(index),
             None if timeindex is None else TimeIndexChecker(timeindex),
@@ -449,8 +463,11 @@ class LogChecker:
             return
         for gap in state.gaps:
             description = f"offsets {gap.expected_offset} to {gap.actual_offset - 1} are missing"
-            # Some of the deleted segments below the log start offset may reappear after a crash.
+            # A gap below the log start offset is harmless. A crash can undo the deletion of an old segment while the
+            # segment after it stays deleted.
             is_recoverable = (
                 self._context.is_recoverable(gap.expected_offset) or gap.actual_offset <= self._context.log_start_offset
             )
-            self._findings.add_fault(gap.kind, gap.path, description, gap.position, is_recoverable=is_recoverable)
+            self._findings.add_problem(
+                gap.finding_kind, gap.path, description, gap.position, is_recoverable=is_recoverable
+            )

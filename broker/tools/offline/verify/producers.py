@@ -1,11 +1,11 @@
 """Checks producer snapshots and transaction indexes against the batches of a log.
 
 Every batch is replayed into a `ProducerStateManager`, as in the broker. The initial state comes from the snapshot at
-the first segment's base offset, which covers data removed by retention. Without that snapshot, earlier producer state
-is unknown.
+the first segment's base offset, which reflects the batches that retention has deleted. If there is no such snapshot,
+the replay starts with no producers.
 
-Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
-crash that log recovery repairs at the next startup.
+A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
+with the severity "note", and all others with the severity "fault".
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from odradek.storage.producers.snapshot import decode_snapshot, snapshot_path
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.txn_index import ENTRY, VERSION
 
-_UNUSED_TIME_MS = 0
+_PLACEHOLDER_NOW_MS = 0
 
 
 class _AbortMarker(NamedTuple):
@@ -36,17 +36,17 @@ class ProducerStateChecker:
     """Replays and checks the producer state of one log."""
 
     def __init__(
-        self, fs: FileSystem, context: LogCheckContext, findings: FindingCollector, snapshots: list[int]
+        self, fs: FileSystem, context: LogCheckContext, findings: FindingCollector, snapshot_offsets: list[int]
     ) -> None:
         self._fs = fs
         self._context = context
         self._findings = findings
-        self._state = ProducerStateManager(context.tp)
-        self._snapshots = {offset: self._read_snapshot(offset) for offset in snapshots}
-        self._start_offset = 0
-        self._first_retained_offset = 0
-        # Abort markers of the segment that is being read, by their offsets.
-        self._aborted: dict[int, _AbortMarker] = {}
+        self._replayed_state = ProducerStateManager(context.tp)
+        self._unchecked_snapshots = {offset: self._read_snapshot(offset) for offset in snapshot_offsets}
+        self._first_segment_base_offset = 0
+        self._log_start_offset = 0
+        # Abort markers found so far in the current segment, by marker offset.
+        self._abort_markers: dict[int, _AbortMarker] = {}
         # Set to False once the log is known to be corrupt. The replayed state is then incomplete, and comparing against
         # it would only report consequences of the same corruption.
         self.is_replayed_state_valid = True
@@ -56,46 +56,54 @@ class ProducerStateChecker:
         try:
             return decode_snapshot(self._fs.read_file(path))
         except CorruptSnapshot as error:
-            # Snapshots are not fsynced; a corrupt one only forces a replay.
-            self._findings.add_fault("snapshot", path, str(error), is_recoverable=not self._context.had_clean_shutdown)
+            # A crash can corrupt a snapshot that was not fsynced yet. The broker then rebuilds the state from the log.
+            self._findings.add_problem(
+                "snapshot", path, str(error), is_recoverable=not self._context.had_clean_shutdown
+            )
             return None
 
-    def begin(self, start_offset: int) -> None:
-        """Initialize the state from the snapshot at the start offset, if there is one."""
-        self._start_offset = start_offset
-        self._first_retained_offset = max(start_offset, self._context.log_start_offset)
-        self._state.load(self._snapshots.get(start_offset) or (), offset=start_offset, now_ms=_UNUSED_TIME_MS)
+    def load_initial_state(self, first_segment_base_offset: int) -> None:
+        """Load the snapshot at the first segment's base offset, if there is one."""
+        self._first_segment_base_offset = first_segment_base_offset
+        self._log_start_offset = max(first_segment_base_offset, self._context.log_start_offset)
+        self._replayed_state.load(
+            self._unchecked_snapshots.get(first_segment_base_offset) or (),
+            offset=first_segment_base_offset,
+            now_ms=_PLACEHOLDER_NOW_MS,
+        )
 
     def check_batch(self, path: str, position: int, header: BatchHeader, marker: EndTxnMarker | None) -> None:
         """Check and replay the next batch. `marker` is set for transaction control batches."""
         if header.producer_id < 0:
             return
-        entry = self._state.producers.get(header.producer_id)
+        entry = self._replayed_state.producers.get(header.producer_id)
         if entry is not None and self.is_replayed_state_valid:
-            self._check_order(path, position, header, entry)
+            self._check_epoch_and_sequence(path, position, header, entry)
         if marker is not None and marker.is_abort:
             first_offset = entry.current_txn_first_offset if entry is not None else -1
-            self._aborted[header.base_offset] = _AbortMarker(
+            self._abort_markers[header.base_offset] = _AbortMarker(
                 header.producer_id, first_offset if first_offset >= 0 else None
             )
-        self._state.append(header, marker)
+        self._replayed_state.append(header, marker)
 
-    def _check_order(self, path: str, position: int, header: BatchHeader, entry: ProducerStateEntry) -> None:
+    def _check_epoch_and_sequence(
+        self, path: str, position: int, header: BatchHeader, entry: ProducerStateEntry
+    ) -> None:
         producer = f"producer {header.producer_id}"
         if header.producer_epoch < entry.producer_epoch:
             description = f"{producer} epoch decreases from {entry.producer_epoch} to {header.producer_epoch}"
-            self._findings.add_fault("producer-epoch", path, description, position)
+            self._findings.add_problem("producer-epoch", path, description, position)
             return
         continues_sequence = (
             entry.batches and header.producer_epoch == entry.producer_epoch and header.base_sequence > 0
         )
         if header.is_control or not continues_sequence:
-            return  # old clients restart at sequence 0 after their producer state is lost
-        expected = (entry.last_sequence + 1) & MAX_SEQUENCE
-        if header.base_sequence < expected:
+            return  # sequence 0 is always accepted, because old clients restart there after UNKNOWN_PRODUCER_ID
+        expected_sequence = (entry.last_sequence + 1) & MAX_SEQUENCE
+        if header.base_sequence < expected_sequence:
             description = f"{producer} repeats sequence {header.base_sequence} after {entry.last_sequence}"
-            self._findings.add_fault("producer-sequence", path, description, position)
-        elif header.base_sequence > expected and not self._context.may_have_gaps:
+            self._findings.add_problem("producer-sequence", path, description, position)
+        elif header.base_sequence > expected_sequence and not self._context.may_have_gaps:
             description = f"{producer} skips to sequence {header.base_sequence} after {entry.last_sequence}"
             self._findings.add_note("producer-sequence", path, description, position)
 
@@ -103,8 +111,8 @@ class ProducerStateChecker:
 
     def check_snapshot_at(self, offset: int) -> None:
         """Compare the replayed state with the snapshot at this offset, if there is one."""
-        entries = self._snapshots.pop(offset, None)
-        if entries is None or offset == self._start_offset or not self.is_replayed_state_valid:
+        entries = self._unchecked_snapshots.pop(offset, None)
+        if entries is None or offset == self._first_segment_base_offset or not self.is_replayed_state_valid:
             return
         path = snapshot_path(self._context.directory, offset)
         snapshot_entries = {entry.producer_id: entry for entry in entries}
@@ -112,51 +120,50 @@ class ProducerStateChecker:
             self._check_snapshot_entry(path, offset, entry)
         if self._context.may_have_gaps:
             return  # compaction may have removed the marker that ended a transaction
-        for producer_id, replayed in self._state.producers.items():
-            if replayed.current_txn_first_offset >= self._first_retained_offset and producer_id not in snapshot_entries:
+        for producer_id, replayed in self._replayed_state.producers.items():
+            if replayed.current_txn_first_offset >= self._log_start_offset and producer_id not in snapshot_entries:
                 description = (
                     f"producer {producer_id} is missing, but has an open transaction at "
                     f"{replayed.current_txn_first_offset}"
                 )
-                self._report(path, offset, description)
+                self._report_snapshot_mismatch(path, offset, description)
 
     def _check_snapshot_entry(self, path: str, offset: int, entry: ProducerStateEntry) -> None:
         producer = f"producer {entry.producer_id}"
         if entry.last_offset >= offset or entry.current_txn_first_offset >= offset:
-            self._report(
+            self._report_snapshot_mismatch(
                 path,
                 offset,
                 f"{producer} has offset {max(entry.last_offset, entry.current_txn_first_offset)}, which is not below "
                 f"the snapshot offset",
             )
             return
-        if entry.last_offset < self._start_offset or self._context.may_have_gaps:
-            return  # the entry's batch may have been removed
-        replayed = self._state.producers.get(entry.producer_id)
+        if entry.last_offset < self._first_segment_base_offset or self._context.may_have_gaps:
+            return  # retention or compaction may have removed the producer's last batch
+        replayed = self._replayed_state.producers.get(entry.producer_id)
         snapshot_state = _comparable_state(entry)
         log_state = None if replayed is None else _comparable_state(replayed)
-        if (
-            replayed is not None
-            and min(snapshot_state[-1], replayed.current_txn_first_offset) < self._first_retained_offset
-        ):
+        if replayed is not None and min(snapshot_state[-1], replayed.current_txn_first_offset) < self._log_start_offset:
             # Ignore the transaction's first offset, because its first batch may have been deleted.
             snapshot_state, log_state = snapshot_state[:-1], _comparable_state(replayed)[:-1]
         if log_state != snapshot_state:
             legend = "(epoch, last sequence, last offset, transaction first offset)"
-            self._report(path, offset, f"{producer} has state {snapshot_state}, but the log has {log_state} {legend}")
+            self._report_snapshot_mismatch(
+                path, offset, f"{producer} has state {snapshot_state}, but the log has {log_state} {legend}"
+            )
 
-    def _report(self, path: str, offset: int, description: str) -> None:
-        self._findings.add_fault(
+    def _report_snapshot_mismatch(self, path: str, offset: int, description: str) -> None:
+        self._findings.add_problem(
             "snapshot-state", path, description, is_recoverable=not self._context.had_clean_shutdown
         )
 
     def finish(self, end_offset: int) -> None:
         """Report snapshots beyond the log end offset."""
-        for offset in self._snapshots:
+        for offset in self._unchecked_snapshots:
             if offset > end_offset and self.is_replayed_state_valid:
                 path = snapshot_path(self._context.directory, offset)
                 description = f"snapshot offset is {offset}, but the log ends at {end_offset}"
-                self._findings.add_fault(
+                self._findings.add_problem(
                     "snapshot", path, description, is_recoverable=not self._context.had_clean_shutdown
                 )
 
@@ -166,12 +173,12 @@ class ProducerStateChecker:
         self, path: str, base_offset: int, end_offset: int, data: bytes | None, *, is_recoverable: bool
     ) -> None:
         """Check a segment's `.txnindex` against its abort markers. `data` is None if there is no file."""
-        aborted, self._aborted = self._aborted, {}
+        abort_markers, self._abort_markers = self._abort_markers, {}
         trailing_bytes = len(data or b"") % ENTRY.size
         if trailing_bytes:
             description = f"size {len(data or b'')} is not a multiple of {ENTRY.size}"
-            is_recoverable = not self._context.had_clean_shutdown  # recovery rebuilds it for any segment
-            self._findings.add_fault(
+            is_recoverable = not self._context.had_clean_shutdown  # rebuilt even below the recovery point
+            self._findings.add_problem(
                 "txnindex", path, description, len(data or b"") - trailing_bytes, is_recoverable=is_recoverable
             )
             return
@@ -189,31 +196,34 @@ class ProducerStateChecker:
             ):
                 problem = "is out of order or outside of its segment"
             elif self.is_replayed_state_valid and not self._context.may_have_gaps:
-                problem = self._compare_aborted(aborted.pop(last_offset, None), producer_id, first_offset)
+                problem = self._describe_marker_mismatch(
+                    abort_markers.pop(last_offset, None), producer_id, first_offset
+                )
             previous_offset = last_offset
             if problem:
                 description = f"transaction {first_offset} to {last_offset} of producer {producer_id} {problem}"
-                self._findings.add_fault(
+                self._findings.add_problem(
                     "txnindex", path, description, entry_index * ENTRY.size, is_recoverable=is_recoverable
                 )
                 return
         if self.is_replayed_state_valid and not self._context.may_have_gaps:
-            for offset, abort_marker in aborted.items():
-                if abort_marker.first_offset is not None and abort_marker.first_offset >= self._first_retained_offset:
+            for offset, abort_marker in abort_markers.items():
+                if abort_marker.first_offset is not None and abort_marker.first_offset >= self._log_start_offset:
                     description = (
                         f"missing aborted transaction {abort_marker.first_offset} to {offset} of producer "
                         f"{abort_marker.producer_id}"
                     )
-                    self._findings.add_fault("txnindex", path, description, is_recoverable=is_recoverable)
+                    self._findings.add_problem("txnindex", path, description, is_recoverable=is_recoverable)
 
-    def _compare_aborted(self, abort_marker: _AbortMarker | None, producer_id: int, first_offset: int) -> str:
+    def _describe_marker_mismatch(self, abort_marker: _AbortMarker | None, producer_id: int, first_offset: int) -> str:
+        """Return how a transaction index entry differs from its abort marker, or an empty string if they match."""
         if abort_marker is None or abort_marker.producer_id != producer_id:
             return "has no matching abort marker"
         txn_first_offset = abort_marker.first_offset
         if (
             txn_first_offset is not None
             and txn_first_offset != first_offset
-            and min(txn_first_offset, first_offset) >= self._first_retained_offset
+            and min(txn_first_offset, first_offset) >= self._log_start_offset
         ):
             return f"actually began at offset {txn_first_offset}"
         return ""

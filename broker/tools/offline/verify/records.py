@@ -1,14 +1,10 @@
-"""Checks the records in a batch, including control records and internal topic records.
-
-Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
-crash that log recovery repairs at the next startup.
-"""
+"""Checks the records in a batch, including control records and internal topic records."""
 
 from __future__ import annotations
 
 from odradek.broker.tools.offline.dump.decoders import (
-    decode_control,
     decode_coordinator_record,
+    decode_kraft_control_value,
     group_record_types,
     transaction_record_types,
 )
@@ -34,32 +30,33 @@ class RecordChecker:
         self._path = path
         self._content_type = content_type
         self._findings = findings
-        # The transaction marker and decoded metadata records of the most recently checked batch.
+        # Results for the most recently checked batch: its transaction marker and, in the metadata log, its (offset,
+        # decoded record) pairs. A KRaft control record is represented by its ControlRecordType.
         self.marker: EndTxnMarker | None = None
-        self.messages: list[tuple[int, object]] = []
+        self.metadata_records: list[tuple[int, object]] = []
 
     def check(self, batch: FileBatch) -> int | None:
         """Check a batch with a valid CRC. Return its record count, or None if it is unreadable."""
         self.marker = None
-        self.messages = []
+        self.metadata_records = []
         if batch.data is None:
             self._findings.add_note("records", self._path, "batch is too large to check its records", batch.position)
             return batch.header.record_count
         try:
             if batch.header.magic < MAGIC_V2:
                 return len(decode_legacy_records(bytes(batch.data)))
-            return self._check(batch, batch.data)
+            return self._check_v2_batch(batch, batch.data)
         except RecordsError as error:
-            self._findings.add_fault("records", self._path, str(error), batch.position)
+            self._findings.add_problem("records", self._path, str(error), batch.position)
         return None
 
-    def _check(self, batch: FileBatch, data: memoryview) -> int | None:
+    def _check_v2_batch(self, batch: FileBatch, data: memoryview) -> int | None:
         header = batch.header
         if not 0 <= header.record_count <= header.last_offset_delta + 1:
             description = (
                 f"invalid record count {header.record_count} for a batch of {header.last_offset_delta + 1} offsets"
             )
-            self._findings.add_fault("records-count", self._path, description, batch.position)
+            self._findings.add_problem("records-count", self._path, description, batch.position)
             return None
         records_data = read_uncompressed_records(data, 0, header, max_size=MAX_BUFFERED_BYTES)
         is_contiguous = header.record_count == header.last_offset_delta + 1
@@ -75,7 +72,7 @@ class RecordChecker:
                     f"a record has offset {record.offset} after {previous_offset}, in a batch ending at "
                     f"{header.last_offset}"
                 )
-                self._findings.add_fault("records", self._path, description, batch.position)
+                self._findings.add_problem("records", self._path, description, batch.position)
                 return None
             previous_offset = record.offset
         if records:
@@ -84,44 +81,46 @@ class RecordChecker:
             if not self._check_control(batch.position, header, records):
                 return None
         elif self._content_type is not LogContentType.USER_DATA:
-            self._decode(batch.position, records)
+            self._decode_internal_records(batch.position, records)
         return len(records)
 
     def _check_max_timestamp(self, batch: FileBatch, max_timestamp: int) -> None:
         header = batch.header
         if header.timestamp_type is TimestampType.CREATE_TIME and max_timestamp > header.max_timestamp:
             description = f"record timestamp {max_timestamp} exceeds the batch's max timestamp {header.max_timestamp}"
-            self._findings.add_fault("record-times", self._path, description, batch.position)
+            self._findings.add_problem("record-times", self._path, description, batch.position)
 
     def _check_control(self, position: int, header: BatchHeader, records: list[Record]) -> bool:
         """Check control records. Return False if their effect on transactions cannot be determined."""
         is_valid = True
         if header.is_transactional and len(records) > 1:
             is_valid = False
-            self._findings.add_fault("control", self._path, f"{len(records)} markers in one batch", position)
+            self._findings.add_problem("control", self._path, f"{len(records)} markers in one batch", position)
         for record in records:
             control_type = parse_control_type(record.key)
             if control_type in TXN_MARKER_TYPES:
                 is_valid &= self._check_marker(position, header, ControlRecordType(control_type), record.value or b"")
             elif control_type in KRAFT_CONTROL_TYPES and self._content_type is LogContentType.METADATA:
                 try:
-                    decode_control(KRAFT_CONTROL_TYPES[control_type][2], record.value or b"")
-                    self.messages.append((record.offset, ControlRecordType(control_type)))
+                    decode_kraft_control_value(KRAFT_CONTROL_TYPES[control_type][2], record.value or b"")
+                    self.metadata_records.append((record.offset, ControlRecordType(control_type)))
                 except (ProtocolError, ValueError) as error:
-                    self._findings.add_fault("record-decode", self._path, f"offset {record.offset}: {error}", position)
+                    self._findings.add_problem(
+                        "record-decode", self._path, f"offset {record.offset}: {error}", position
+                    )
             elif control_type in KRAFT_CONTROL_TYPES:
                 is_valid = False
                 description = f"offset {record.offset}: control type {control_type} belongs to the metadata log"
-                self._findings.add_fault("control", self._path, description, position)
+                self._findings.add_problem("control", self._path, description, position)
         return is_valid
 
     def _check_marker(self, position: int, header: BatchHeader, control_type: ControlRecordType, value: bytes) -> bool:
         if len(value) < _MARKER_VALUE_BYTES:
-            self._findings.add_fault(
+            self._findings.add_problem(
                 "control", self._path, f"transaction marker is too short: {len(value)} bytes", position
             )
         elif not header.is_transactional or not header.has_producer_id:
-            self._findings.add_fault(
+            self._findings.add_problem(
                 "control", self._path, "marker batch is not transactional or has no producer id", position
             )
         else:
@@ -129,11 +128,11 @@ class RecordChecker:
             return True
         return False
 
-    def _decode(self, position: int, records: list[Record]) -> None:
+    def _decode_internal_records(self, position: int, records: list[Record]) -> None:
         for record in records:
             try:
                 if self._content_type is LogContentType.METADATA:
-                    self.messages.append((record.offset, decode_metadata_record(record.value or b"")[0]))
+                    self.metadata_records.append((record.offset, decode_metadata_record(record.value or b"")[0]))
                 else:
                     types = (
                         group_record_types()
@@ -144,4 +143,4 @@ class RecordChecker:
             except UnknownRecord:
                 continue  # written by a newer release or for an unsupported group type
             except (ProtocolError, ValueError) as error:
-                self._findings.add_fault("record-decode", self._path, f"offset {record.offset}: {error}", position)
+                self._findings.add_problem("record-decode", self._path, f"offset {record.offset}: {error}", position)

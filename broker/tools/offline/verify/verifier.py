@@ -1,11 +1,11 @@
 """Verifies a set of log directories, checking logs in parallel worker processes.
 
-Processes are used because CRC and record checks are CPU-bound. Each worker inherits the list of logs and has a pipe, on
-which it receives the index of the next log to check and sends progress and results. This needs no threads, and a dead
-worker is detected by EOF on its pipe.
+Processes are used because CRC and record checks are CPU-bound. Each worker is forked, so it inherits the list of logs.
+Over a pipe, the parent sends it the list index of the next log to check, and the worker sends back progress and
+results. EOF on the pipe tells the parent that the worker has died.
 
-Problems are reported as findings: a fault is real corruption, whereas a note is harmless, for example damage from a
-crash that log recovery repairs at the next startup.
+A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
+with the severity "note", and all others with the severity "fault".
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from odradek.broker.tools.offline.verify.directory import (
     check_meta_properties,
     is_locked,
     is_partition_dir,
-    read_directory,
+    read_log_dir,
 )
 from odradek.broker.tools.offline.verify.findings import Finding, FindingCollector
 from odradek.broker.tools.offline.verify.log import LogChecker
@@ -38,22 +38,22 @@ from odradek.storage.types import TopicPartition
 _PROGRESS_INTERVAL_BYTES = 4 << 20
 """Number of bytes a worker reads between progress reports."""
 
-LogCheckOutcome = tuple[LogCheckResult, list[Finding]]
+LogResultAndFindings = tuple[LogCheckResult, list[Finding]]
 
 _METADATA_PARTITION = TopicPartition(CLUSTER_METADATA_TOPIC, 0)
 
 
-class VerifyWorkerError(Exception):
+class WorkerDiedError(Exception):
     """A worker process exited prematurely, for example because the system ran out of memory."""
 
 
 def check_logs(
     fs: FileSystem, contexts: Sequence[LogCheckContext], jobs: int, on_progress: Callable[[int], None]
-) -> Iterator[LogCheckOutcome]:
-    """Check logs in up to `jobs` processes and yield the outcomes in completion order.
+) -> Iterator[LogResultAndFindings]:
+    """Check logs in up to `jobs` processes and yield each log's result and findings when it is done.
 
     Raises:
-        VerifyWorkerError: A worker process died.
+        WorkerDiedError: A worker process died.
     """
     if jobs <= 1 or len(contexts) <= 1:
         for context in contexts:
@@ -69,18 +69,20 @@ def check_logs(
             process.join()
 
 
-def _check_log(fs: FileSystem, context: LogCheckContext, on_progress: Callable[[int], None]) -> LogCheckOutcome:
+def _check_log(fs: FileSystem, context: LogCheckContext, on_progress: Callable[[int], None]) -> LogResultAndFindings:
     findings = FindingCollector()
     result = LogChecker(fs, context, findings, on_progress).run()
     return result, findings.to_list()
 
 
-def _start_workers(fs: FileSystem, contexts: Sequence[LogCheckContext], count: int) -> dict[Connection, ForkProcess]:
-    context = multiprocessing.get_context("fork")
+def _start_workers(
+    fs: FileSystem, contexts: Sequence[LogCheckContext], worker_count: int
+) -> dict[Connection, ForkProcess]:
+    fork_context = multiprocessing.get_context("fork")
     workers: dict[Connection, ForkProcess] = {}
-    for _ in range(count):
-        parent_pipe, child_pipe = context.Pipe()
-        process = context.Process(
+    for _ in range(worker_count):
+        parent_pipe, child_pipe = fork_context.Pipe()
+        process = fork_context.Process(
             target=_run_worker, args=(fs, contexts, child_pipe, [*workers, parent_pipe]), daemon=True
         )
         process.start()
@@ -90,20 +92,20 @@ def _start_workers(fs: FileSystem, contexts: Sequence[LogCheckContext], count: i
 
 
 def _collect_results(
-    pipes: list[Connection], count: int, on_progress: Callable[[int], None]
-) -> Iterator[LogCheckOutcome]:
+    pipes: list[Connection], log_count: int, on_progress: Callable[[int], None]
+) -> Iterator[LogResultAndFindings]:
     """Dispatch logs to idle workers and yield their results."""
-    log_indexes = iter(range(count))
+    log_indexes = iter(range(log_count))
     for pipe in pipes:
         pipe.send(next(log_indexes))
-    remaining = count
+    remaining = log_count
     while remaining:
         ready = wait(pipes)
         for pipe in [candidate for candidate in pipes if candidate in ready]:
             try:
-                message: int | LogCheckOutcome = pipe.recv()
+                message: int | LogResultAndFindings = pipe.recv()
             except EOFError:
-                raise VerifyWorkerError from None
+                raise WorkerDiedError from None
             if isinstance(message, int):
                 on_progress(message)
                 continue
@@ -123,9 +125,9 @@ def _run_worker(
         other.close()
     unreported_bytes = 0
 
-    def on_progress(count: int) -> None:
+    def on_progress(byte_count: int) -> None:
         nonlocal unreported_bytes
-        unreported_bytes += count
+        unreported_bytes += byte_count
         if unreported_bytes >= _PROGRESS_INTERVAL_BYTES:
             pipe.send(unreported_bytes)
             unreported_bytes = 0
@@ -141,7 +143,7 @@ def _run_worker(
 
 
 class VerificationError(Exception):
-    """Verification could not be performed."""
+    """Verification could not start or finish. Corruption is reported as a finding instead."""
 
 
 class VerificationReport(NamedTuple):
@@ -184,17 +186,17 @@ class LogDirVerifier:
         self._jobs = jobs
         self._findings = FindingCollector()
         self._metadata = ReplayedMetadata()
-        # Partition directories passed directly. The rest of their log directory is not checked.
-        self._standalone_logs: list[str] = []
-        self._directories: list[LogDirContents] = []
+        # Paths that name a single partition directory. The other logs in the same log directory are not checked.
+        self._standalone_partition_dirs: list[str] = []
+        self._log_dirs: list[LogDirContents] = []
         self._results: list[LogCheckResult] = []
-        self._open(paths, force=force)
+        self._scan_paths(paths, force=force)
 
-    def _open(self, paths: Sequence[str], *, force: bool) -> None:
+    def _scan_paths(self, paths: Sequence[str], *, force: bool) -> None:
         for path in dict.fromkeys(os.path.abspath(path) for path in paths):
             try:
                 if is_partition_dir(self._fs, path):
-                    self._standalone_logs.append(path)
+                    self._standalone_partition_dirs.append(path)
                     directory = os.path.dirname(path)
                 else:
                     directory = path
@@ -207,16 +209,15 @@ class LogDirVerifier:
                     "false positives for writes in progress"
                 )
             if directory == path:
-                self._directories.append(read_directory(self._fs, path, self._findings))
+                self._log_dirs.append(read_log_dir(self._fs, path, self._findings))
 
     @property
     def size_bytes(self) -> int:
         """Total size of the segments to check."""
-        partition_dirs = [
-            log.path for directory in self._directories for log in directory.logs if self._is_selected(log)
-        ]
+        partition_dirs = [log.path for directory in self._log_dirs for log in directory.logs if self._is_selected(log)]
         return sum(
-            _log_size_bytes(self._fs, partition_dir) for partition_dir in (*partition_dirs, *self._standalone_logs)
+            _log_size_bytes(self._fs, partition_dir)
+            for partition_dir in (*partition_dirs, *self._standalone_partition_dirs)
         )
 
     def run(self, on_progress: Callable[[int], None] = lambda count: None) -> VerificationReport:
@@ -231,22 +232,22 @@ class LogDirVerifier:
         Raises:
             VerificationError: A worker process died.
         """
-        check_meta_properties(self._directories, self._findings)
+        check_meta_properties(self._log_dirs, self._findings)
         self._read_metadata(on_progress)
         contexts = [
             self._build_context(directory, log)
-            for directory in self._directories
-            for log in self._selected_logs(directory)
+            for directory in self._log_dirs
+            for log in self._selected_topic_logs(directory)
         ]
-        contexts += [self._build_standalone_context(path) for path in self._standalone_logs]
+        contexts += [self._build_standalone_context(path) for path in self._standalone_partition_dirs]
         try:
             for result, log_findings in check_logs(self._fs, contexts, self._jobs, on_progress):
                 self._results.append(result)
                 self._findings.extend(log_findings)
-        except VerifyWorkerError as error:
+        except WorkerDiedError as error:
             raise VerificationError("a worker process exited unexpectedly; retry with --jobs 1") from error
         self._check_log_placement()
-        for directory in self._directories:
+        for directory in self._log_dirs:
             results = {
                 result.tp: result for result in self._results if os.path.dirname(result.directory) == directory.path
             }
@@ -257,14 +258,17 @@ class LogDirVerifier:
     def _is_selected(self, log: DiscoveredLog) -> bool:
         return not self._topics or log.tp.topic in self._topics
 
-    def _selected_logs(self, directory: LogDirContents) -> list[DiscoveredLog]:
+    def _selected_topic_logs(self, directory: LogDirContents) -> list[DiscoveredLog]:
+        """Return the logs that match the topic filter, except the metadata log, which is checked separately."""
         return [log for log in directory.logs if self._is_selected(log) and log.tp != _METADATA_PARTITION]
 
     # --- the cluster's metadata
 
     def _read_metadata(self, on_progress: Callable[[int], None]) -> None:
-        """Replay the metadata log. Problems in that log are reported only if the topic filter includes it."""
-        for directory in self._directories:
+        """Check and replay the metadata log. Its findings are dropped if the topic filter excludes
+        `__cluster_metadata`.
+        """
+        for directory in self._log_dirs:
             for log in directory.logs:
                 if log.tp == _METADATA_PARTITION and not log.dir_suffix:
                     self._read_metadata_log(directory, log, on_progress)
@@ -274,25 +278,29 @@ class LogDirVerifier:
     ) -> None:
         is_selected = self._is_selected(log)
         findings = self._findings if is_selected else FindingCollector()
-        # After an unclean shutdown, the metadata log is always recovered from offset 0.
+        # The recovery point is left at 0, because after an unclean shutdown the whole metadata log is recovered.
         context = LogCheckContext(log.tp, log.path, directory.had_clean_shutdown)
         checker = LogChecker(self._fs, context, findings, on_progress if is_selected else lambda count: None)
         result = checker.run()
         try:
-            end_offset, messages = MetadataDirChecker(self._fs, log.path, findings).run(result.start_offset)
+            snapshot_end_offset, snapshot_records = MetadataDirChecker(self._fs, log.path, findings).run(
+                result.start_offset
+            )
         except OSError as error:
             findings.add_io_error(log.path, error)
             return
         if is_selected:
             self._results.append(result)
-        self._metadata.replay(messages)
-        self._metadata.replay((offset, message) for offset, message in checker.messages if offset >= end_offset)
+        self._metadata.replay(snapshot_records)
+        self._metadata.replay(
+            (offset, record) for offset, record in checker.metadata_records if offset >= snapshot_end_offset
+        )
         self._metadata.is_complete = not result.is_corrupt
 
     # --- logs
 
     def _build_context(self, directory: LogDirContents, log: DiscoveredLog) -> LogCheckContext:
-        has_gaps = (
+        may_have_gaps = (
             log.tp.topic in COMPACTED_TOPICS
             or self._metadata.is_compacted(log.tp.topic)
             or log.tp in directory.checkpoints[CLEANER_CHECKPOINT]
@@ -305,49 +313,49 @@ class LogDirVerifier:
             had_clean_shutdown,
             directory.recovery_point(log.tp),
             directory.log_start_offset(log.tp),
-            has_gaps,
+            may_have_gaps,
             topic_id,
         )
 
     def _build_standalone_context(self, path: str) -> LogCheckContext:
         """Build the context for a partition directory that was passed without its log directory.
 
-        Checkpoints are read from the parent directory. If that has no meta.properties, the partition is probably a
-        copy, and a clean shutdown is assumed.
+        Checkpoints are read from the parent directory. If the parent has no meta.properties, the partition was probably
+        copied out of its log directory, and a clean shutdown is assumed.
         """
         parsed = parse_partition_dir(os.path.basename(path))
         assert parsed is not None, path
         tp = parsed.tp or TopicPartition(os.path.basename(path), 0)
-        directory = read_directory(self._fs, os.path.dirname(path), FindingCollector())
-        had_clean_shutdown = (directory.had_clean_shutdown or directory.properties is None) and not parsed.suffix
-        has_gaps = tp.topic in COMPACTED_TOPICS or tp in directory.checkpoints[CLEANER_CHECKPOINT]
+        directory = read_log_dir(self._fs, os.path.dirname(path), FindingCollector())
+        had_clean_shutdown = (directory.had_clean_shutdown or directory.meta_properties is None) and not parsed.suffix
+        may_have_gaps = tp.topic in COMPACTED_TOPICS or tp in directory.checkpoints[CLEANER_CHECKPOINT]
         return LogCheckContext(
-            tp, path, had_clean_shutdown, directory.recovery_point(tp), directory.log_start_offset(tp), has_gaps
+            tp, path, had_clean_shutdown, directory.recovery_point(tp), directory.log_start_offset(tp), may_have_gaps
         )
 
     def _check_log_placement(self) -> None:
         """Report duplicate, stray and missing logs."""
-        seen: dict[tuple[TopicPartition, str], str] = {}
-        for directory in self._directories:
+        path_by_log: dict[tuple[TopicPartition, str], str] = {}
+        for directory in self._log_dirs:
             for log in directory.logs:
-                other = seen.setdefault((log.tp, log.dir_suffix), log.path)
-                if other != log.path:
-                    self._findings.add_fault("duplicate-log", log.path, f"partition also exists at {other}")
+                first_path = path_by_log.setdefault((log.tp, log.dir_suffix), log.path)
+                if first_path != log.path:
+                    self._findings.add_problem("duplicate-log", log.path, f"partition also exists at {first_path}")
         if not self._metadata.is_complete:
             return
-        topics = self._metadata.topic_ids()
-        present = {tp for tp, _ in seen}
-        for directory in self._directories:
-            for log in self._selected_logs(directory):
-                if log.tp.topic not in topics:
+        topic_ids = self._metadata.topic_ids()
+        existing_partitions = {tp for tp, _ in path_by_log}
+        for directory in self._log_dirs:
+            for log in self._selected_topic_logs(directory):
+                if log.tp.topic not in topic_ids:
                     self._findings.add_note("stray-log", log.path, "the cluster metadata has no such topic")
-            properties = directory.properties
+            properties = directory.meta_properties
             if properties is None or properties.directory_id is None:
                 continue
             for tp in self._metadata.assigned_partitions(properties.node_id, properties.directory_id):
-                if tp not in present and (not self._topics or tp.topic in self._topics):
+                if tp not in existing_partitions and (not self._topics or tp.topic in self._topics):
                     description = f"{tp.topic}-{tp.partition} is assigned to this directory but is missing"
-                    self._findings.add_fault(
+                    self._findings.add_problem(
                         "missing-log", directory.path, description, is_recoverable=not directory.had_clean_shutdown
                     )
 

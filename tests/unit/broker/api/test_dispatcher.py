@@ -46,7 +46,7 @@ class DispatcherHarness:
         routes = {
             ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, self._handle),
             ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self._handle),
-            ApiKey.PRODUCE: Route(ApiKey.PRODUCE, 0, 13, self._handle, accepted_from_version=3),
+            ApiKey.PRODUCE: Route(ApiKey.PRODUCE, 0, 13, self._handle, reject_below_version=3),
             ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, is_quota_exempt=True),
         }
         self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: next(ticks))
@@ -128,7 +128,7 @@ async def test_suspended_handler_is_returned_as_coroutine(harness: DispatcherHar
 def test_malformed_request_raises_protocol_error(harness: DispatcherHarness, frame: bytes, description: str) -> None:
     with pytest.raises(ProtocolError):
         harness.run(frame)
-    assert harness.stats.rejected_frames + harness.stats.for_api("list_groups").malformed == 1, description
+    assert harness.stats.rejected_frames + harness.stats.for_api("list_groups").malformed_count == 1, description
     assert not harness.requests
 
 
@@ -169,7 +169,7 @@ def test_handler_or_encoding_failure_closes_connection(
     with pytest.raises(CloseConnection):
         harness.run(LIST_GROUPS_V0)
     assert "request failed api=LIST_GROUPS version=0" in caplog.text
-    assert harness.stats.for_api("list_groups").failed == 1
+    assert harness.stats.for_api("list_groups").failed_count == 1
 
 
 def test_should_close_flag_closes_connection(harness: DispatcherHarness) -> None:
@@ -179,7 +179,7 @@ def test_should_close_flag_closes_connection(harness: DispatcherHarness) -> None
     harness.make_response = fail
     with pytest.raises(CloseConnection):
         harness.run(LIST_GROUPS_V0)
-    assert harness.stats.for_api("list_groups").failed == 1
+    assert harness.stats.for_api("list_groups").failed_count == 1
     harness.make_response = lambda: None
     assert harness.run(LIST_GROUPS_V0) == (True, []), "the flag is reset for the next request"
 
@@ -188,7 +188,7 @@ def test_requests_are_counted_by_api(harness: DispatcherHarness) -> None:
     for _ in range(3):
         harness.get_response(LIST_GROUPS_V0)
     stats = harness.stats.for_api("list_groups")
-    assert (sum(stats.latency.counts), stats.received_bytes, stats.failed) == (3, 3 * len(LIST_GROUPS_V0), 0)
+    assert (sum(stats.latency.counts), stats.received_bytes, stats.failed_count) == (3, 3 * len(LIST_GROUPS_V0), 0)
     assert stats.latency.total == pytest.approx(0.003)
 
 
@@ -212,7 +212,7 @@ async def test_processing_and_wait_time_are_recorded_separately(harness: Dispatc
         pytest.approx(0.001),
         pytest.approx(0.001),
     )
-    assert stats.latency.total == stats.delayed.total.total == pytest.approx(0.002)
+    assert stats.latency.total == stats.delayed.total_time.total == pytest.approx(0.002)
 
 
 def test_records_are_views_into_the_frame(harness: DispatcherHarness) -> None:
@@ -350,7 +350,7 @@ def test_delayed_request_is_counted_on_completion_or_failure(harness: Dispatcher
             delayed.on_error(ValueError("broken"))
         assert sum(stats.latency.counts) == completed_count
     assert reported[0] == [b"later"] and isinstance(reported[1], CloseConnection)
-    assert (stats.failed, stats.received_bytes) == (1, 2 * len(LIST_GROUPS_V0))
+    assert (stats.failed_count, stats.received_bytes) == (1, 2 * len(LIST_GROUPS_V0))
     assert stats.delayed is not None and stats.delayed.wait_time.count == 2
 
 
@@ -371,4 +371,4 @@ def test_delayed_response_object_is_encoded_and_errors_counted(harness: Dispatch
     harness.dispatcher.execute(memoryview(LIST_GROUPS_V0), connection)
     delayed.on_response(ListGroupsResponse(error_code=1 << 20))
     assert isinstance(reported.pop(), CloseConnection), "an encoding error fails the request"
-    assert harness.stats.for_api("list_groups").failed == 1
+    assert harness.stats.for_api("list_groups").failed_count == 1

@@ -16,7 +16,7 @@ from odradek.broker.coordinator.transaction import errors as transaction_errors
 from odradek.broker.metadata import errors as metadata_errors
 from odradek.broker.network.route import Route
 from odradek.broker.partition import errors as partition_errors
-from odradek.protocol.api_keys import CONTROLLER_ONLY, ApiKey
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import REQUESTS
 from odradek.storage import errors as storage_errors
@@ -60,12 +60,12 @@ def test_table_is_sorted_by_key() -> None:
 
 @pytest.mark.pure
 def test_controller_only_apis_are_not_advertised() -> None:
-    assert not CONTROLLER_ONLY & documented_routes().keys()
+    assert not CONTROLLER_ONLY_APIS & documented_routes().keys()
 
 
 @pytest.mark.pure
 def test_only_produce_advertises_rejected_versions() -> None:
-    differing = [key for key, route in documented_routes().items() if route.accepted_from_version >= 0]
+    differing = [key for key, route in documented_routes().items() if route.reject_below_version >= 0]
     assert differing == [ApiKey.PRODUCE]
     produce = documented_routes()[ApiKey.PRODUCE]
     assert [produce.supports(version) for version in (0, 2, 3, 13, 14)] == [False, False, True, True, False]

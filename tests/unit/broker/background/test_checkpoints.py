@@ -56,7 +56,7 @@ def read_lines(directory: Path, name: str) -> list[str]:
 async def test_checkpointed_recovery_point_matches_flushed_offset(harness: CheckpointHarness, tmp_path: Path) -> None:
     partition = harness.host.create("t")
     partition.append(batch())
-    await harness.checkpoints.flush()
+    await harness.checkpoints.flush_and_checkpoint()
     directory = Path(partition.log.path).parent
     assert partition.log.recovery_point == 1
     assert read_lines(directory, "recovery-point-offset-checkpoint") == ["0", "1", "t 0 1"]
@@ -123,7 +123,7 @@ async def test_failed_flush_takes_directory_offline_without_checkpoint(
         run(plan)
 
     monkeypatch.setattr(FlushPlan, "run", failing_run)
-    await harness.checkpoints.flush()
+    await harness.checkpoints.flush_and_checkpoint()
     assert [remaining.tp for remaining in harness.host.manager] == [surviving.tp]
     assert surviving.log.recovery_point == 1
     assert read_lines(Path(surviving.log.path).parent, "recovery-point-offset-checkpoint") == [

@@ -19,7 +19,7 @@ from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.retention import RetentionManager
-from odradek.broker.metadata.image import MetadataDelta, TopicImage, iter_partitions
+from odradek.broker.metadata.image import MetadataDelta, TopicImage, iter_partition_deltas
 from odradek.broker.partition.errors import PartitionOffline
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import Partition
@@ -169,7 +169,7 @@ async def abort_transaction(harness: DirFailureHarness) -> None:
     harness.produce(harness.bad, producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True)
     with pytest.raises(StorageFailure) as raised:
         append_marker(harness.bad.log, 7, is_abort=True)
-    harness.bad.fail(raised.value)
+    harness.bad.fail_log_dir(raised.value)
 
 
 async def append_with_direct_io(harness: DirFailureHarness) -> None:
@@ -188,12 +188,12 @@ async def roll_with_direct_io(harness: DirFailureHarness) -> None:
 
 async def flush(harness: DirFailureHarness) -> None:
     harness.produce(harness.bad, 2)
-    await harness.checkpoints.flush()
+    await harness.checkpoints.flush_and_checkpoint()
 
 
 async def write_back(harness: DirFailureHarness) -> None:
     harness.produce(harness.bad)
-    await harness.durability.writeback.close()
+    await harness.durability.writeback_scheduler.close()
 
 
 async def fetch(harness: DirFailureHarness) -> None:
@@ -239,7 +239,7 @@ async def delete_without_delay(harness: DirFailureHarness) -> None:
 
 
 async def checkpoint(harness: DirFailureHarness) -> None:
-    await harness.checkpoints.flush()
+    await harness.checkpoints.flush_and_checkpoint()
     await harness.checkpoints.checkpoint_high_watermarks()
     harness.bad.log.increment_log_start_offset(1)
     await harness.checkpoints.checkpoint_log_start_offsets()
@@ -329,7 +329,7 @@ async def test_io_error_takes_only_affected_directory_offline(
     assert "cannot " in line, "the log message must name the failed operation"
     if harness.host.manager.find(harness.good.tp) is harness.good:
         harness.produce(harness.good, 3)
-        await harness.checkpoints.flush()
+        await harness.checkpoints.flush_and_checkpoint()
     assert harness.host.failed_dirs == [str(harness.bad_dir)]
     assert harness.open_paths() == []
     changes = len(harness.fs.changes)
@@ -359,7 +359,7 @@ async def test_directory_failure_during_bulk_creation_is_handled_on_event_loop(h
     harness.fs.inject_fault("make_dirs", harness.bad_dir, code=errno.ENOSPC)
     topic = harness.host.current_image.topics_by_name["t"]
     many = TopicImage("many", topic_id_for("many"), (topic.partitions[0],) * 8)
-    delta = MetadataDelta(created_topics=(many,), created_partitions=tuple(iter_partitions(many)))
+    delta = MetadataDelta(created_topics=(many,), created_partitions=tuple(iter_partition_deltas(many)))
     create = harness.host.manager.plan_log_creation(delta, harness.host.current_image)
     assert create is not None
     failures = create()

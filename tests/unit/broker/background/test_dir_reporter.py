@@ -12,7 +12,7 @@ import pytest
 
 from odradek.broker.background.dir_monitor import LogDirReporter
 from odradek.broker.metadata.errors import ControllerClosed
-from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, iter_partitions
+from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, iter_partition_deltas
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.partition_host import PartitionHost
@@ -137,7 +137,7 @@ async def test_closed_controller_is_not_fatal(harness: ReporterHarness) -> None:
 
 
 async def test_new_replica_assignments_are_reported(harness: ReporterHarness) -> None:
-    created = tuple(iter_partitions(harness.host.current_image.topics_by_name["t"]))
+    created = tuple(iter_partition_deltas(harness.host.current_image.topics_by_name["t"]))
     harness.reporter.publish(MetadataDelta(created_partitions=created), harness.host.current_image)
     await asyncio.sleep(0)
     assert harness.controller.assigned == [
@@ -152,7 +152,7 @@ CONFIG_DELTA = MetadataDelta(changed_configs=frozenset({(BROKER_RESOURCE, "1")})
 async def test_cordoned_directories_are_reported_when_they_may_have_changed(
     harness: ReporterHarness, delta: MetadataDelta
 ) -> None:
-    harness.host.logs.cordoned = frozenset({harness.dirs[1].path, "/unknown"})
+    harness.host.logs.cordoned_paths = frozenset({harness.dirs[1].path, "/unknown"})
     harness.reporter.publish(delta, replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)
     assert harness.controller.cordoned == [[harness.dirs[1].directory_id]]
@@ -169,7 +169,7 @@ async def test_reports_to_closed_controller_are_dropped_silently(
     harness: ReporterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.controller.failure = ControllerClosed("closed")
-    created = tuple(iter_partitions(harness.host.current_image.topics_by_name["t"]))
+    created = tuple(iter_partition_deltas(harness.host.current_image.topics_by_name["t"]))
     both = CONFIG_DELTA._replace(created_partitions=created)
     harness.reporter.publish(both, replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)

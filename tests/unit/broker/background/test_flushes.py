@@ -192,7 +192,7 @@ async def test_log_rename_during_flush_keeps_directory_online(gated: GatedProduc
     partition = gated.host.create("t", config=flush_messages_config(1, segment_bytes=100))
     produce = gated.send("t")
     await run_event_loop()
-    gated.host.logs.retire(partition.tp)
+    gated.host.logs.retire_current_log(partition.tp)
     gated.executors.open()
     await run_event_loop()
     assert gated.host.failed_dirs == []

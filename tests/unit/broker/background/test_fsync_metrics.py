@@ -45,7 +45,7 @@ def test_file_and_directory_syncs_are_attributed_to_log_directory(
     fs.sync_dir(b)
     fs.sync_dir(str(tmp_path))
     file.close()
-    histogram_a, histogram_b = metrics.by_dir[a], metrics.by_dir[b]
+    histogram_a, histogram_b = metrics.latency_by_dir[a], metrics.latency_by_dir[b]
     assert (sum(histogram_a.counts), histogram_a.total) == (4, pytest.approx(0.008))
     assert (sum(histogram_b.counts), histogram_b.total) == (1, pytest.approx(0.04))
 
@@ -60,7 +60,7 @@ def test_failed_sync_is_not_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(os, "fsync", fails)
     with pytest.raises(OSError, match="bad disk"):
         PosixFileSystem(metrics.run).sync_dir(str(tmp_path))
-    assert sum(metrics.by_dir[str(tmp_path)].counts) == 0
+    assert sum(metrics.latency_by_dir[str(tmp_path)].counts) == 0
 
 
 def test_concurrent_syncs_are_all_recorded() -> None:
@@ -69,7 +69,7 @@ def test_concurrent_syncs_are_all_recorded() -> None:
     with ThreadPoolExecutor(8) as threads:
         for _ in range(2000):
             threads.submit(metrics.run, lambda fd: None, 3, "/data/t-0/1.log")
-    assert sum(metrics.by_dir["/data"].counts) == 2000
+    assert sum(metrics.latency_by_dir["/data"].counts) == 2000
 
 
 def test_registering_directory_again_keeps_measurements() -> None:
@@ -77,4 +77,4 @@ def test_registering_directory_again_keeps_measurements() -> None:
     metrics.register_dirs(("/data",))
     metrics.run(lambda fd: None, 3, "/data")
     metrics.register_dirs(("/data", "/more"))
-    assert [sum(histogram.counts) for histogram in metrics.by_dir.values()] == [1, 0]
+    assert [sum(histogram.counts) for histogram in metrics.latency_by_dir.values()] == [1, 0]

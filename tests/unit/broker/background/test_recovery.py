@@ -87,7 +87,7 @@ async def test_parallel_loading_matches_sequential_loading(tmp_path: Path) -> No
         await startup.recovery.load(lambda tp: CONFIG)
         assert snapshot_state(startup.logs) == expected
         assert startup.logs.stats.scanned_bytes == scanned == 210 * len(batch())
-        assert [len(loader.workers) for loader in startup.recovery.loaders] == [threads] * 3
+        assert [len(loader.worker_progress) for loader in startup.recovery.loaders] == [threads] * 3
         assert startup.recovery.describe_progress() == ""
         startup.logs.close(clean=False)
 
@@ -152,5 +152,5 @@ async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
     assert startup.logs.dirs[0].is_online
     restarted = Startup(tmp_path)
     await restarted.recovery.load(lambda tp: CONFIG)
-    assert restarted.recovery.loaders[0].is_clean
+    assert restarted.recovery.loaders[0].had_clean_shutdown
     restarted.logs.close(clean=False)

@@ -37,7 +37,7 @@ async def test_third_full_window_pauses_appends_until_sync_completes(gated: Gate
     waiting = [gated.send("t") for _ in range(2)]
     await run_event_loop()
     assert not any(task.done() for task in waiting)
-    assert (partition.log.log_end_offset, gated.disk.writeback.wait_count) == (6, 1)
+    assert (partition.log.log_end_offset, gated.disk.writeback_scheduler.append_pause_count) == (6, 1)
     gated.executors.release()
     assert [await task for task in waiting] == [[(0, 6)], [(0, 7)]]
     assert partition.log.recovery_point == 0
@@ -48,7 +48,7 @@ async def test_at_most_two_writebacks_in_flight_and_appends_stay_ordered(gated: 
     sent = [gated.send("t") for _ in range(40)]
     while not all(task.done() for task in sent):
         await run_event_loop()
-        assert gated.disk.writeback.running_count <= 2
+        assert gated.disk.writeback_scheduler.running_count <= 2
         if gated.executors.waiting:
             gated.executors.release()
     assert [await task for task in sent] == [[(0, offset)] for offset in range(40)]
@@ -110,7 +110,7 @@ async def test_failed_writeback_takes_directory_offline(
     gated.executors.open()
     assert await waiting == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert len(gated.host.failed_dirs) == 1
-    assert gated.disk.writeback.running_count == 0
+    assert gated.disk.writeback_scheduler.running_count == 0
 
 
 async def test_topic_deletion_fails_paused_appends(gated: GatedProduceHarness) -> None:
@@ -152,4 +152,4 @@ async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> Non
     for _ in range(20):
         await gated.send("t")
     await run_event_loop()
-    assert (gated.executors.waiting, gated.disk.writeback.running_count) == ([], 0)
+    assert (gated.executors.waiting, gated.disk.writeback_scheduler.running_count) == ([], 0)

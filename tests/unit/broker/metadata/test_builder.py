@@ -163,7 +163,7 @@ def test_a_broker_registers_and_is_unfenced() -> None:
     )
     assert not image.brokers[1].fenced
     assert image.brokers[1].log_dirs == (A,)
-    assert [broker.broker_id for broker in image.active_brokers()] == [1]
+    assert [broker.broker_id for broker in image.unfenced_brokers()] == [1]
     assert delta.brokers_changed
     with pytest.raises(CorruptMetadata, match="unknown epoch"):
         replay(image, BrokerRegistrationChangeRecord(broker_id=1, broker_epoch=5, fenced=1))

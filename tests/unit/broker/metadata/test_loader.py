@@ -8,7 +8,7 @@ import pytest
 
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import CorruptMetadata
-from odradek.broker.metadata.loader import check_log_not_lost, verify_and_find_records
+from odradek.broker.metadata.loader import check_log_not_lost, verify_and_check_has_records
 from odradek.storage.env.posix import PosixFileSystem
 from tests.unit.broker.conftest import Node
 
@@ -30,7 +30,7 @@ def segment(log_path: Path) -> Path:
 
 
 async def test_intact_log_passes(log_path: Path) -> None:
-    assert verify_and_find_records(FS, str(log_path))
+    assert verify_and_check_has_records(FS, str(log_path))
 
 
 @pytest.mark.parametrize("position", [70, 300, 16, 8])
@@ -39,27 +39,27 @@ async def test_corruption_before_valid_batches_is_reported(log_path: Path, posit
     data[position] ^= 0x40
     segment(log_path).write_bytes(data)
     with pytest.raises(CorruptMetadata, match=r"00000000000000000000\.log is corrupt at byte \d+"):
-        verify_and_find_records(FS, str(log_path))
+        verify_and_check_has_records(FS, str(log_path))
 
 
 @pytest.mark.parametrize("tail", [b"", b"\0" * 500, b"\x01" * 100])
 async def test_torn_tail_is_tolerated(log_path: Path, tail: bytes) -> None:
     data = segment(log_path).read_bytes()
     segment(log_path).write_bytes(data[:-10] + tail)
-    verify_and_find_records(FS, str(log_path))
+    verify_and_check_has_records(FS, str(log_path))
 
 
 async def test_empty_log_is_rejected_when_partition_logs_exist(log_path: Path) -> None:
     segment(log_path).write_bytes(b"")
-    assert not verify_and_find_records(FS, str(log_path))
+    assert not verify_and_check_has_records(FS, str(log_path))
     with pytest.raises(CorruptMetadata, match="holds no records"):
-        check_log_not_lost(FS, str(log_path), has_logs=True)
+        check_log_not_lost(FS, str(log_path), has_partition_logs=True)
     # In the first epoch and without partition logs, this is an interrupted first startup.
-    check_log_not_lost(FS, str(log_path), has_logs=False)
+    check_log_not_lost(FS, str(log_path), has_partition_logs=False)
     FS.unlink(str(log_path / "quorum-state"))
-    check_log_not_lost(FS, str(log_path), has_logs=False)
+    check_log_not_lost(FS, str(log_path), has_partition_logs=False)
     with pytest.raises(CorruptMetadata, match="has no topic metadata"):
-        check_log_not_lost(FS, str(log_path), has_logs=True)
+        check_log_not_lost(FS, str(log_path), has_partition_logs=True)
 
 
 async def test_missing_log_is_rejected_after_first_epoch(node: Node, log_path: Path) -> None:
@@ -67,4 +67,4 @@ async def test_missing_log_is_rejected_after_first_epoch(node: Node, log_path: P
     await controller.close()
     FS.unlink(str(segment(log_path)))
     with pytest.raises(CorruptMetadata, match="epoch 2"):
-        verify_and_find_records(FS, str(log_path))
+        verify_and_check_has_records(FS, str(log_path))

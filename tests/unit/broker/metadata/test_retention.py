@@ -193,5 +193,5 @@ async def test_gap_between_snapshot_and_log_start_is_rejected(node: Node, tmp_pa
     with pytest.raises(CorruptMetadata, match="no snapshot covers"):
         node.open_log().load()
     (node.log_path / first).write_bytes(content)
-    with pytest.raises(CorruptMetadata, match="above its snapshot's end"):
+    with pytest.raises(CorruptMetadata, match="but its snapshot ends at offset"):
         node.open_log().load()

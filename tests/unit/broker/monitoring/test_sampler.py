@@ -68,8 +68,8 @@ async def test_requests_and_failures_of_all_apis_are_counted(harness: SamplerHar
     for api in ("produce", "fetch"):
         for _ in range(10):
             harness.stats.for_api(api).latency.observe(0.001)
-    harness.stats.for_api("produce").failed = 4
-    harness.stats.for_api("fetch").malformed = 1
+    harness.stats.for_api("produce").failed_count = 4
+    harness.stats.for_api("fetch").malformed_count = 1
     harness.stats.for_api("fetch").count_errors([1, 1, 3, 3, 3])
     await harness.take_sample(5)
     await harness.take_sample(5)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.network.connection import (
-    INITIAL_FRAME_BUFFER_BYTES,
+    INITIAL_LARGE_FRAME_BUFFER_BYTES,
     LARGE_FRAME_THRESHOLD_BYTES,
     MAX_REQUESTS_PER_ITERATION,
     CloseConnection,
@@ -128,7 +128,7 @@ class FakePageLoader:
         if self.loading is not None:
             await self.loading
 
-    def read_ahead(self, region: Region, position: int, end: int) -> None:
+    def start_prefetch(self, region: Region, position: int, end: int) -> None:
         self.prefetched_ranges.append((position, end))
 
 
@@ -394,7 +394,7 @@ async def test_large_frames_reuse_buffers_without_leaking_data(peer: Peer) -> No
         sending = asyncio.ensure_future(peer.send(sent + frame(b"next")))
         assert await peer.receive(len(sent) + 8) == sent + frame(b"next")
         await sending
-    assert [len(spare) for spare in peer.shared.buffer_pool] == [INITIAL_FRAME_BUFFER_BYTES]
+    assert [len(spare) for spare in peer.shared.buffer_pool] == [INITIAL_LARGE_FRAME_BUFFER_BYTES]
 
 
 @pytest.mark.parametrize("size", range(LARGE_FRAME_THRESHOLD_BYTES - 6, LARGE_FRAME_THRESHOLD_BYTES + 2))

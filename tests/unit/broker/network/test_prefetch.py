@@ -38,7 +38,7 @@ async def test_load_calls_fadvise_before_reading_and_prefetch_keeps_file_open(
     await loader.load(region, 5, 20, 45)
     await loader.load(region, 25, 20, 0)
     assert calls == [("hint", 5, 45), ("load", 5, 20), ("load", 25, 20)]
-    loader.read_ahead(region, 45, 90)
+    loader.start_prefetch(region, 45, 90)
     region.release()
     file.close()
     assert file.fd >= 0

@@ -40,7 +40,7 @@ class FakePageLoader:
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         raise AssertionError("SendQueue must not call load()")
 
-    def read_ahead(self, region: Any, position: int, end: int) -> None:
+    def start_prefetch(self, region: Any, position: int, end: int) -> None:
         self.prefetched_ranges.append((position, end))
 
 
@@ -142,7 +142,7 @@ def test_zero_prefetch_limit_prefetches_only_requested_range(harness: PrefetchHa
 def test_partly_cached_region_prefetches_from_first_cold_chunk(harness: PrefetchHarness) -> None:
     harness.is_cold = False
     harness.send_queue.add([Region(harness.fd, 0, 3 * MIB)])
-    harness.send_queue._send_region(harness.send_queue._items[0])
+    harness.send_queue._send_region_chunk(harness.send_queue._items[0])
     harness.is_cold = True
     assert harness.send_queue.flush() is SendStatus.COLD
     assert harness.send_queue.cold_range()[1] == MIB

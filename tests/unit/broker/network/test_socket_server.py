@@ -54,7 +54,7 @@ class UnusedPageLoader:
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         raise AssertionError("no file was expected")
 
-    def read_ahead(self, region: Any, position: int, end: int) -> None:
+    def start_prefetch(self, region: Any, position: int, end: int) -> None:
         raise AssertionError("no file was expected")
 
 
@@ -84,7 +84,7 @@ class ServerHarness:
             config.inter_broker_listener_name,
         )
         self.server = SocketServer(
-            config, self.scheduler, UnusedPageLoader(), rates=self.rates, first_reserved_fd=self.first_reserved_fd
+            config, self.scheduler, UnusedPageLoader(), rate_quotas=self.rates, first_reserved_fd=self.first_reserved_fd
         )
         return self.server.bind()
 
@@ -168,7 +168,7 @@ async def test_connections_are_refused_between_bind_and_open(harness: ServerHarn
 async def test_bind_error_identifies_listener_and_address(harness: ServerHarness) -> None:
     (bound,) = harness.open()
     config = NetworkConfig(listeners=(listener("B", port=bound.port),))
-    second_server = SocketServer(config, harness.scheduler, UnusedPageLoader(), rates=harness.rates)
+    second_server = SocketServer(config, harness.scheduler, UnusedPageLoader(), rate_quotas=harness.rates)
     with pytest.raises(OSError, match=rf"listeners: B cannot bind 127\.0\.0\.1:{bound.port}"):
         second_server.bind()
 
@@ -176,7 +176,7 @@ async def test_bind_error_identifies_listener_and_address(harness: ServerHarness
 async def test_listen_error_identifies_listener_and_address(harness: ServerHarness) -> None:
     (bound,) = harness.bind()
     config = NetworkConfig(listeners=(listener("B", port=bound.port),))
-    second_server = SocketServer(config, harness.scheduler, UnusedPageLoader(), rates=harness.rates)
+    second_server = SocketServer(config, harness.scheduler, UnusedPageLoader(), rate_quotas=harness.rates)
     second_server.bind()
     harness.server.open(harness.echo)
     with pytest.raises(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.partition.delivery import CLOCK_ROUNDING_MS, MAX_STALE_ENTRIES
+from odradek.broker.partition.delivery import CLOCK_ROUNDING_MS, STALE_HEAP_ENTRY_ALLOWANCE
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from tests.support.delivery_scheduler import DeliverySchedulerHarness
@@ -279,10 +279,10 @@ async def test_partition_removed_while_queued_is_skipped() -> None:
 async def test_stale_heap_entries_are_bounded() -> None:
     harness = DeliverySchedulerHarness()
     stub = harness.add_partition(10_000_000)
-    for due_ms in range(9_000_000, 9_000_000 - 3 * MAX_STALE_ENTRIES, -1):
+    for due_ms in range(9_000_000, 9_000_000 - 3 * STALE_HEAP_ENTRY_ALLOWANCE, -1):
         stub.due_ms = due_ms
         harness.scheduler.reschedule(stub)  # type: ignore[arg-type]
-    assert len(harness.scheduler._heap) <= MAX_STALE_ENTRIES + 2
+    assert len(harness.scheduler._heap) <= STALE_HEAP_ENTRY_ALLOWANCE + 2
 
 
 async def test_stale_due_time_causes_no_wakeup() -> None:

@@ -110,7 +110,7 @@ async def test_failed_lateness_scan_is_skipped(
     with monkeypatch.context() as patch:
         patch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", broken)
         broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
-        await wait_until(lambda: not broker.host.delivery_scheduler._searcher._running_count)
+        await wait_until(lambda: not broker.host.delivery_scheduler._searcher._worker_count)
     counted = broker.host.delivery_stats.lateness.count
     assert 0 < counted < 600 and not caplog.records
     for _ in range(600):

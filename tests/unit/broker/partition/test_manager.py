@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.metadata.image import MetadataDelta, MetadataImage, PartitionImage, TopicImage, iter_partitions
+from odradek.broker.metadata.image import (
+    MetadataDelta,
+    MetadataImage,
+    PartitionImage,
+    TopicImage,
+    iter_partition_deltas,
+)
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import MAX_INLINE_LOG_CREATIONS
@@ -163,7 +169,7 @@ def test_interrupted_log_dir_move_completes_when_metadata_has_future_directory(
     tmp_path: Path,
 ) -> None:
     hosted = host_with_future_log(tmp_path)
-    hosted.logs.retire(TopicPartition("t", 0))
+    hosted.logs.retire_current_log(TopicPartition("t", 0))
     hosted.logs.close(clean=False)
     after = PartitionHost(tmp_path / "a", tmp_path / "b")
     after.publish_initial_image({"t": 1}, directory_id=after.logs.dirs[1].directory_id)
@@ -236,7 +242,7 @@ def test_leaderless_partition_raises_not_leader_and_is_not_recreated(tmp_path: P
     state = PartitionImage(-1, 4, 0, (NODE_ID,), (NODE_ID,), (bytes([9]) * 16,))
     topic = TopicImage("t", topic_id_for("t"), (state,))
     image = MetadataImage("cluster", {"t": topic}, {topic.topic_id: topic}, hosted.current_image.brokers)
-    entries = tuple(iter_partitions(topic))
+    entries = tuple(iter_partition_deltas(topic))
     hosted.manager.publish(MetadataDelta(created_topics=(topic,), created_partitions=entries), image)
     for _ in range(2):
         with pytest.raises(NotLeader) as raised:
@@ -302,7 +308,7 @@ def new_topic(name: str, partitions: int) -> tuple[MetadataDelta, MetadataImage]
     state = PartitionImage(NODE_ID, 0, 0, (NODE_ID,), (NODE_ID,), (bytes(16),))
     topic = TopicImage(name, topic_id_for(name), (state,) * partitions)
     image = MetadataImage("cluster", topics_by_name={name: topic}, topics_by_id={topic.topic_id: topic})
-    return MetadataDelta(created_topics=(topic,), created_partitions=tuple(iter_partitions(topic))), image
+    return MetadataDelta(created_topics=(topic,), created_partitions=tuple(iter_partition_deltas(topic))), image
 
 
 def test_many_logs_can_be_created_in_a_thread_before_they_are_published(hosted: PartitionHost) -> None:

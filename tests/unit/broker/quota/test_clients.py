@@ -10,7 +10,7 @@ import pytest
 from odradek.broker.quota import clients as clients_module
 from odradek.broker.quota import manager as manager_module
 from odradek.broker.quota.clients import ClientQuotas, RequestMeter
-from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, QuotaKey
+from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, SensorKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows
 from odradek.broker.runtime.tasks import start_inline
 
@@ -133,17 +133,17 @@ def test_response_encoding_time_counts_against_next_request(harness: QuotaHarnes
     meter = harness.meter()
     assert meter.record_and_get_throttle_ms() == 0
     harness.advance_ms(105)
-    meter.finish()
+    meter.record_remaining_time()
     assert harness.meter().record_and_get_throttle_ms() == 395  # 105 ms needs 10,500 ms at 1%; the period is 10,105 ms
 
 
 def test_exempt_request_time_is_not_recorded(harness: QuotaHarness) -> None:
     harness.set_default_quotas(request_percentage=0.001)
     meter = harness.meter()
-    meter.exempt()
+    meter.exempt_from_request_quota()
     harness.advance_ms(500)
     assert meter.record_and_get_throttle_ms() == 0
-    meter.finish()
+    meter.record_remaining_time()
     assert harness.quotas.request.sensor_count == 0
 
 
@@ -266,7 +266,7 @@ def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:
     assert harness.quotas.produce.sensor_count == 2
     harness.advance_ms(1)
     harness.quotas.expire_idle()
-    assert [key for key, _ in harness.quotas.produce.most_throttled(9)] == [QuotaKey("", "busy")]
+    assert [key for key, _ in harness.quotas.produce.most_throttled(9)] == [SensorKey("", "busy")]
 
 
 def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:

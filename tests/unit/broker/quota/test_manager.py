@@ -6,18 +6,18 @@ from itertools import combinations
 
 import pytest
 
-from odradek.broker.quota.manager import CLIENT_ID, USER, Entity, Quota, QuotaKey, extract_limits, resolve_quota
+from odradek.broker.quota.manager import CLIENT_ID, USER, Entity, Quota, SensorKey, extract_limits, resolve_quota
 
 ANN, APP = "ann", "app"
-BY_PRECEDENCE: tuple[tuple[Entity, QuotaKey], ...] = (
-    (((CLIENT_ID, APP), (USER, ANN)), QuotaKey(ANN, APP)),
-    (((CLIENT_ID, None), (USER, ANN)), QuotaKey(ANN, APP)),
-    (((USER, ANN),), QuotaKey(ANN, "")),
-    (((CLIENT_ID, APP), (USER, None)), QuotaKey(ANN, APP)),
-    (((CLIENT_ID, None), (USER, None)), QuotaKey(ANN, APP)),
-    (((USER, None),), QuotaKey(ANN, "")),
-    (((CLIENT_ID, APP),), QuotaKey("", APP)),
-    (((CLIENT_ID, None),), QuotaKey("", APP)),
+BY_PRECEDENCE: tuple[tuple[Entity, SensorKey], ...] = (
+    (((CLIENT_ID, APP), (USER, ANN)), SensorKey(ANN, APP)),
+    (((CLIENT_ID, None), (USER, ANN)), SensorKey(ANN, APP)),
+    (((USER, ANN),), SensorKey(ANN, "")),
+    (((CLIENT_ID, APP), (USER, None)), SensorKey(ANN, APP)),
+    (((CLIENT_ID, None), (USER, None)), SensorKey(ANN, APP)),
+    (((USER, None),), SensorKey(ANN, "")),
+    (((CLIENT_ID, APP),), SensorKey("", APP)),
+    (((CLIENT_ID, None),), SensorKey("", APP)),
 )
 
 
@@ -33,15 +33,15 @@ def test_each_level_applies_only_to_matching_clients(level: int) -> None:
     assert resolve_quota({entity: 3.0}, ANN, APP) == Quota(3.0, key)
     other = resolve_quota({entity: 3.0}, "bob", "other")
     if None in dict(entity).values() and not {ANN, APP} & set(dict(entity).values()):
-        assert other is not None and other.key == QuotaKey("bob" if key.user else "", "other" * bool(key[1]))
+        assert other is not None and other.sensor_key == SensorKey("bob" if key.user else "", "other" * bool(key[1]))
     else:
         assert other is None
 
 
 def test_empty_client_id_matches_only_user_quotas() -> None:
     limits = {entity: float(number) for number, (entity, _) in enumerate(BY_PRECEDENCE)}
-    assert resolve_quota(limits, ANN, "") == Quota(2.0, QuotaKey(ANN, ""))
-    assert resolve_quota(limits, "bob", "") == Quota(5.0, QuotaKey("bob", ""))
+    assert resolve_quota(limits, ANN, "") == Quota(2.0, SensorKey(ANN, ""))
+    assert resolve_quota(limits, "bob", "") == Quota(5.0, SensorKey("bob", ""))
     del limits[((USER, None),)]
     assert resolve_quota(limits, "bob", "") is None
 

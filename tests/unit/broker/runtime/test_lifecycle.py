@@ -27,18 +27,18 @@ class StepRecorder:
 
     async def _record(self, action: str) -> None:
         self.log.append(action)
-        self.phases.append(self.lifecycle.current)
+        self.phases.append(self.lifecycle.current_phase)
         if action == self._failing_action:
             raise OSError(action)
 
 
 async def test_steps_start_in_order_and_stop_in_reverse() -> None:
     recorder = StepRecorder("a", "b")
-    assert recorder.lifecycle.current == "not started"
+    assert recorder.lifecycle.current_phase == "not started"
     await recorder.lifecycle.start()
-    assert recorder.lifecycle.current == "running"
+    assert recorder.lifecycle.current_phase == "running"
     assert await recorder.lifecycle.stop()
-    assert recorder.lifecycle.current == "stopped"
+    assert recorder.lifecycle.current_phase == "stopped"
     assert recorder.log == ["start a", "start b", "stop b", "stop a"]
     assert recorder.phases == ["a", "b", "stopping b", "stopping a"]
 

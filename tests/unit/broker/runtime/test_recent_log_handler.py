@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from odradek.broker.runtime.loggers import MAX_RECENT_LINES, MAX_TEXT_LENGTH, RecentLogHandler
+from odradek.broker.runtime.loggers import MAX_RECENT_ENTRIES, MAX_TEXT_LENGTH, RecentLogHandler
 
 
 @pytest.fixture
@@ -38,10 +38,10 @@ def test_consecutive_repeats_are_collapsed_and_counted(lines: RecentLogHandler) 
 
 
 def test_entries_are_bounded_and_escaped(lines: RecentLogHandler) -> None:
-    for number in range(2 * MAX_RECENT_LINES):
+    for number in range(2 * MAX_RECENT_ENTRIES):
         logging.getLogger("odradek").warning("%d\n\x1b[31m%s", number, "x" * 10_000)
     entries = lines.newest_first()
-    assert len(entries) == MAX_RECENT_LINES
+    assert len(entries) == MAX_RECENT_ENTRIES
     assert entries[0].text.startswith("99\\x0a\\x1b[31mxxx")
     assert len(entries[0].text) <= MAX_TEXT_LENGTH + 10
 

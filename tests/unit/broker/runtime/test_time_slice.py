@@ -18,10 +18,10 @@ async def test_tick_yields_once_time_slice_is_used(monkeypatch: pytest.MonkeyPat
     time_slice = TimeSlice(lambda: now_ns)
     for _ in range(10 * ITEMS_PER_CLOCK_CHECK):
         now_ns += TIME_SLICE_NS // 10
-        await time_slice.tick()
+        await time_slice.count_item_and_maybe_yield()
     assert yield_count == 10
     for _ in range(1000):
-        await time_slice.tick()
+        await time_slice.count_item_and_maybe_yield()
     assert yield_count == 10
 
 

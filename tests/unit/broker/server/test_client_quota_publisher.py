@@ -8,7 +8,7 @@ import pytest
 
 from odradek.broker.metadata.access import AccessImage, QuotaEntity
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
-from odradek.broker.quota.manager import SENSOR_EXPIRY_MS, QuotaKey
+from odradek.broker.quota.manager import SENSOR_EXPIRY_MS, SensorKey
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.server.publishers import ClientQuotaPublisher
 from odradek.config.views import ListenerConfig, NetworkConfig, QuotaConfig
@@ -88,7 +88,7 @@ async def test_idle_clients_expire(harness: Harness) -> None:
     )
     harness.produce(1)
     harness.publisher.connections.record_ip_connection("PUBLIC", "10.0.0.7")
-    assert [key for key, _ in harness.publisher.clients.produce.most_throttled(5)] == [QuotaKey("", "app")]
+    assert [key for key, _ in harness.publisher.clients.produce.most_throttled(5)] == [SensorKey("", "app")]
     harness.now_ns += SENSOR_EXPIRY_MS * 1_000_000
     harness.publisher.expire_idle()
     assert harness.publisher.clients.produce.sensor_count == 0

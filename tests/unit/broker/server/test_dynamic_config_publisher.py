@@ -68,13 +68,13 @@ def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
         odradek_metrics_per_partition="false",
     )
     harness.publisher.publish(MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "t")})), image)
-    assert (harness.logs.cordoned, harness.limits) == (frozenset(), [])
+    assert (harness.logs.cordoned_paths, harness.limits) == (frozenset(), [])
     harness.publisher.publish(MetadataDelta(changed_configs=frozenset({(BROKER_RESOURCE, str(NODE_ID))})), image)
-    assert harness.logs.cordoned == {harness.a}
+    assert harness.logs.cordoned_paths == {harness.a}
     assert harness.recovery.thread_count == 3
     assert [limits.max_connections for limits in harness.limits] == [7]
     assert [config.max_bytes_per_second for config in harness.moves] == [1000]
-    assert harness.publisher.metrics == MetricsConfig(("jmx",), per_partition=False)
+    assert harness.publisher.metrics_config == MetricsConfig(("jmx",), per_partition=False)
 
 
 def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Harness) -> None:
@@ -91,10 +91,10 @@ def test_accepts_replicas_evaluates_unpublished_image(tmp_path: Path) -> None:
     """The controller plans commands on images that are not published yet."""
     harness = Harness(tmp_path, cordoned_log_dirs="*")
     harness.publisher.apply(harness.image())
-    assert harness.logs.cordoned == {harness.a, harness.b}
+    assert harness.logs.cordoned_paths == {harness.a, harness.b}
     assert not harness.publisher.accepts_replicas(harness.image())
     assert harness.publisher.accepts_replicas(harness.image(cordoned_log_dirs=""))
-    assert harness.logs.cordoned == {harness.a, harness.b}
+    assert harness.logs.cordoned_paths == {harness.a, harness.b}
     harness.logs.close(clean=False)
 
 

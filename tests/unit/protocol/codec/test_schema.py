@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from odradek.protocol.api_keys import CONTROLLER_ONLY, VERSIONS
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, VERSIONS
 from odradek.protocol.codec.primitives import INT32, STRING, array
 from odradek.protocol.codec.schema import build_struct, field, message
 from odradek.protocol.messages import REQUESTS, RESPONSES
@@ -60,7 +60,7 @@ def test_nullable_since() -> None:
 
 
 def test_version_table_matches_message_classes() -> None:
-    assert not VERSIONS.keys() & CONTROLLER_ONLY
+    assert not VERSIONS.keys() & CONTROLLER_ONLY_APIS
     for key, versions in VERSIONS.items():
         for message_type in (REQUESTS[key], RESPONSES[key]):
             assert key == message_type.API_KEY
@@ -74,7 +74,7 @@ def test_an_unknown_key_has_no_class() -> None:
 
 
 def test_controller_only_api_keys() -> None:
-    assert {int(key) for key in CONTROLLER_ONLY} == {52, 53, 54, 56, 58, 59, 62, 63, 67, 70, 73, 82}
+    assert {int(key) for key in CONTROLLER_ONLY_APIS} == {52, 53, 54, 56, 58, 59, 62, 63, 67, 70, 73, 82}
 
 
 def test_metadata_record_type_ids() -> None:

@@ -30,7 +30,9 @@ def rebuild(batch: bytes, *indexes: int, horizon: int | None = None, level: int 
     header = parse_header(batch)
     section = bytes(decompress(header.codec, batch[HEADER_SIZE:]))
     rows = scan_record_keys(section, header.record_count, 0, len(section))
-    return bytes(rebuild_batch(header, section, [rows[n] for n in indexes], new_horizon_ms=horizon, level=level))
+    return bytes(
+        rebuild_batch(header, section, [rows[n] for n in indexes], new_horizon_ms=horizon, compression_level=level)
+    )
 
 
 @pytest.mark.parametrize("codec", range(5))
@@ -124,7 +126,7 @@ def test_rebuilt_batches_match_kafka_byte_for_byte():
             new = batch
         else:
             horizon = int(now_ms) + int(retention_ms) if needs_horizon else None
-            new = rebuild_batch(header, batch, retained, new_horizon_ms=horizon, level=None)
+            new = rebuild_batch(header, batch, retained, new_horizon_ms=horizon, compression_level=None)
         assert (bytes(new).hex() or "-") == expected
 
 

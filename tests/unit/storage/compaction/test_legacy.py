@@ -141,7 +141,7 @@ def test_legacy_segment_is_compacted(legacy_log, fs, clock):
         (6, b"c", b"2"),
         (8, b"d", None),
     ]
-    assert result.stats.invalid_records == 1
+    assert result.stats.keyless_records == 1
 
 
 @pytest.mark.parametrize(("age_ms", "keys"), [(4999, [b"a", b"b"]), (5000, [b"b"])])

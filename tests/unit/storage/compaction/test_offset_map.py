@@ -9,7 +9,7 @@ from odradek.storage.compaction.offset_map import SLOT_BYTES, OffsetMap
 
 
 def put(table, key, offset):
-    assert not table.put_all([(offset, key)], table.slots + 1)
+    assert not table.put_until_full([(offset, key)], table.slot_count + 1)
 
 
 def test_unknown_key_returns_minus_one():
@@ -17,7 +17,7 @@ def test_unknown_key_returns_minus_one():
 
 
 def test_slot_size_is_24_bytes():
-    assert OffsetMap(1000).slots == 1000 // 24
+    assert OffsetMap(1000).slot_count == 1000 // 24
 
 
 @pytest.mark.parametrize("slots", [1, 2, 3, 17, 1000])
@@ -30,7 +30,7 @@ def test_full_map_matches_dict(slots):
         key = rng.choice(distinct)
         put(table, key, offset)
         expected[key] = offset
-        assert table.entries == len(expected)
+        assert table.entry_count == len(expected)
     for key in keys:
         assert table.get(key) == expected.get(key, -1)
 
@@ -68,8 +68,8 @@ def test_more_keys_than_slots_raises_assertion_error():
 
 def test_put_all_stops_at_max_entries():
     table = OffsetMap(20 * SLOT_BYTES)
-    assert not table.put_all([(5, b"a"), (6, b"b"), (8, b"a")], 3)
-    assert (table.entries, table.latest_offset) == (2, 8)
-    assert table.put_all([(9, b"c"), (10, b"a"), (11, b"d")], 3), "a full map rejects even known keys"
-    assert (table.entries, table.latest_offset) == (3, 9)
+    assert not table.put_until_full([(5, b"a"), (6, b"b"), (8, b"a")], 3)
+    assert (table.entry_count, table.latest_offset) == (2, 8)
+    assert table.put_until_full([(9, b"c"), (10, b"a"), (11, b"d")], 3), "a full map rejects even known keys"
+    assert (table.entry_count, table.latest_offset) == (3, 9)
     assert [table.get(key) for key in (b"a", b"b", b"c", b"d")] == [8, 6, 9, -1]

@@ -123,11 +123,11 @@ def test_max_compaction_lag_uses_oldest_first_batch(open_log, put, clock):
     put(log, (b"a", b"1"), timestamp=clock.now, roll=True)
     put(log, (b"a", b"1"), timestamp=clock.now - DAY, roll=True)
     put(log, (b"a", b"1"))
-    assert not log.cleaning.compute_dirty_range(None, clock.now).is_forced
+    assert not log.cleaning.compute_dirty_range(None, clock.now).exceeds_max_compaction_lag
     late = log.cleaning.compute_dirty_range(None, clock.now + 1)
-    assert (late.is_forced, late.compaction_delay_ms) == (True, 1)
+    assert (late.exceeds_max_compaction_lag, late.compaction_delay_ms) == (True, 1)
     assert is_cleanable(late, log.config)
-    assert not log.cleaning.compute_dirty_range(2, clock.now + 1).is_forced
+    assert not log.cleaning.compute_dirty_range(2, clock.now + 1).exceeds_max_compaction_lag
 
 
 def test_dirty_ratio_must_exceed_minimum(filled_log, clock):

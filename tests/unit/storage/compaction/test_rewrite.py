@@ -74,7 +74,7 @@ def test_records_without_a_key_are_dropped_and_counted(open_log, put, fs, clock)
     put(log, (None, b"y"), (b"c", b"1"))
     result = clean(log, fs, clock)
     assert offsets_keys_values(log) == [(0, b"a", b"1"), (2, b"", b"2"), (3, None, b"y"), (4, b"c", b"1")]
-    assert result.stats.invalid_records == 1
+    assert result.stats.keyless_records == 1
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -453,10 +453,10 @@ def test_progress_reports_include_finished_groups(open_log, put, fs, clock):
         put(log, (b"%d" % n, b"v" * 100))
     reports = []
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock, reports.append)
-    assert tuple(progress.finished for progress in reports if progress.finished) == result.groups
+    assert tuple(progress.completed_group for progress in reports if progress.completed_group) == result.groups
     assert len(result.groups) > 1
     assert [progress.bytes_read for progress in reports] == sorted(progress.bytes_read for progress in reports)
-    assert {progress.bytes_to_read for progress in reports} == {2 * result.stats.bytes_read}
+    assert {progress.bytes_to_read for progress in reports} == {2 * result.stats.copy_bytes_read}
     assert reports[-1].bytes_read == reports[-1].bytes_to_read
     assert reports[-1].bytes_written == result.stats.bytes_written
     assert result.stats.records_read == result.stats.records_written == result.end_offset
@@ -468,8 +468,10 @@ def test_bytes_to_read_includes_clean_segments(open_log, put, fs, clock):
         put(log, (b"%d" % n, b"v" * 100), roll=True)
     reports = []
     result = run_cleaning(plan_cleaning(log, clock.now, 2), fs, clock, reports.append)
-    assert 0 < result.stats.map_bytes_read < result.stats.bytes_read
-    assert {progress.bytes_to_read for progress in reports} == {result.stats.map_bytes_read + result.stats.bytes_read}
+    assert 0 < result.stats.map_bytes_read < result.stats.copy_bytes_read
+    assert {progress.bytes_to_read for progress in reports} == {
+        result.stats.map_bytes_read + result.stats.copy_bytes_read
+    }
 
 
 def test_bytes_to_read_excludes_bytes_skipped_by_index(open_log, put, fs, clock):
@@ -478,5 +480,7 @@ def test_bytes_to_read_excludes_bytes_skipped_by_index(open_log, put, fs, clock)
         put(log, (b"%d" % n, b"v" * 100), roll=n == 29)
     reports = []
     result = run_cleaning(plan_cleaning(log, clock.now, 20), fs, clock, reports.append)
-    assert 0 < result.stats.map_bytes_read < result.stats.bytes_read
-    assert {progress.bytes_to_read for progress in reports} == {result.stats.map_bytes_read + result.stats.bytes_read}
+    assert 0 < result.stats.map_bytes_read < result.stats.copy_bytes_read
+    assert {progress.bytes_to_read for progress in reports} == {
+        result.stats.map_bytes_read + result.stats.copy_bytes_read
+    }

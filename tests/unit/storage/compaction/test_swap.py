@@ -32,15 +32,15 @@ def names_with_suffix(log, suffix: str) -> list[str]:
     return [name for name in file_names(log) if name.endswith(suffix)]
 
 
-def begin_swaps(log, result) -> list[SegmentSwap]:
-    return [log.cleaning.begin_swap(group, result.truncation_count) for group in result.groups]
+def plan_swaps(log, result) -> list[SegmentSwap]:
+    return [log.cleaning.plan_swap(group, result.truncation_count) for group in result.groups]
 
 
 def test_log_is_fully_readable_after_each_step(dirty_log, fs, clock):
     log = dirty_log()
     newest = {record.key: record for record in stored_records(read_all(log))}
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
-    for swap in begin_swaps(log, result):
+    for swap in plan_swaps(log, result):
         for step in (swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit, swap.sync):
             step()
             assert {record.key: record for record in stored_records(read_all(log))} == newest, step
@@ -72,7 +72,7 @@ def test_swap_is_rejected_if_sources_were_already_replaced(dirty_log, fs, clock)
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
     assert [len(group.sources) for group in result.groups] == [1, 1, 1]
     assert log.cleaning.install(result)
-    swaps = [log.cleaning.begin_swap(group, result.truncation_count) for group in result.groups]
+    swaps = [log.cleaning.plan_swap(group, result.truncation_count) for group in result.groups]
     assert [swap is None for swap in swaps] == [True, True, False]  # the last segment was unchanged
 
 
@@ -111,7 +111,7 @@ def test_appends_between_the_steps_are_not_lost(dirty_log, put, fs, clock):
     log = dirty_log()
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
     put(log, (b"n0", b"1"))
-    for swap in begin_swaps(log, result):
+    for swap in plan_swaps(log, result):
         for n, step in enumerate((swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit, swap.sync)):
             step()
             put(log, (b"s%d" % n, b"1"), roll=n % 2 == 0)
@@ -122,7 +122,7 @@ def test_appends_between_the_steps_are_not_lost(dirty_log, put, fs, clock):
 def test_flush_between_steps_succeeds(dirty_log, fs, clock):
     log = dirty_log()
     plan = log.durability.plan_flush()
-    swap = begin_swaps(log, run_cleaning(plan_cleaning(log, clock.now), fs, clock))[0]
+    swap = plan_swaps(log, run_cleaning(plan_cleaning(log, clock.now), fs, clock))[0]
     swap.stage()
     swap.switch()
     plan.run()
@@ -159,7 +159,7 @@ def test_readers_skip_empty_cleaned_segment(open_log, put, fs, clock):
 
 @pytest.mark.pure  # the patched constant is inlined in compiled builds
 def test_several_outputs_of_one_group_are_installed_together(open_log, put, fs, clock, monkeypatch):
-    monkeypatch.setattr("odradek.storage.compaction.output.MAX_LOG_BYTES", 200)
+    monkeypatch.setattr("odradek.storage.compaction.output.MAX_SEGMENT_BYTES", 200)
     log = open_log()
     for n in range(6):
         put(log, (b"k%d" % n, b"v" * 10), roll=n == 2)
@@ -229,13 +229,13 @@ def test_closed_log_rejects_swap(dirty_log, fs, clock):
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
     log.close()
     assert not log.cleaning.install(result)
-    assert log.cleaning.begin_swap(result.groups[0], result.truncation_count) is None
+    assert log.cleaning.plan_swap(result.groups[0], result.truncation_count) is None
 
 
 def test_truncation_between_stage_and_switch_leaves_no_files(dirty_log, fs, clock):
     log = dirty_log()
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
-    swap = log.cleaning.begin_swap(result.groups[0], result.truncation_count)
+    swap = log.cleaning.plan_swap(result.groups[0], result.truncation_count)
     swap.stage()
     log.truncate_to(3)
     before = read_all(log)

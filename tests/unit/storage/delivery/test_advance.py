@@ -11,7 +11,7 @@ import pytest
 
 from odradek.config.views import LONG_MAX
 from odradek.storage.delivery import search
-from odradek.storage.delivery.timestamp_scan import READ_STEPS
+from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ
 from odradek.storage.delivery.watermark import INLINE_LATENESS_STEPS, MAX_STEPS, MIN_STEPS, ScanBudget
 from odradek.storage.errors import LogClosed, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
@@ -146,7 +146,7 @@ def test_index_entry_within_batch_resolves_to_whole_batch(open_scheduled_log):
 def test_inline_lateness_measurement_is_bounded(open_scheduled_log, fs):
     log = open_scheduled_log(segment_bytes=100 * BATCH_SIZE)
     lateness_samples: list[int] = []
-    log._state.stats.on_batch_released = lateness_samples.append
+    log._state.stats.observe_delivery_lateness = lateness_samples.append
     fill(log, [NOW + 1000] * 1000)
     pop_reads(fs)
     assert log.delivery.advance(NOW + 1260)
@@ -183,7 +183,7 @@ def test_advance_is_bounded_and_resumes(open_scheduled_log, reopen_scheduled_log
         assert log.delivery.advance(NOW + 1250)
         watermarks.append(log.delivery.watermark)
         assert watermarks[-1] - watermarks[-2] <= MAX_STEPS
-        assert len(pop_reads(fs)) <= MAX_STEPS // READ_STEPS
+        assert len(pop_reads(fs)) <= MAX_STEPS // STEPS_PER_READ
     assert delivery_state(log) == (2999, NOW + 9000)
     assert len(watermarks) > 5
 
@@ -199,7 +199,7 @@ def test_shared_budget_bounds_total_work_and_guarantees_progress(open_scheduled_
         watermarks.append(log.delivery.watermark)
     assert MAX_STEPS // 2 < watermarks[1] <= MAX_STEPS
     assert all(0 < now - before <= MIN_STEPS for before, now in pairwise(watermarks[1:]))
-    assert len(pop_reads(fs)) <= MAX_STEPS // READ_STEPS + 19
+    assert len(pop_reads(fs)) <= MAX_STEPS // STEPS_PER_READ + 19
 
 
 def test_one_search_replaces_many_advances(open_scheduled_log, reopen_scheduled_log):

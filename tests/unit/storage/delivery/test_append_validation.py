@@ -6,7 +6,7 @@ import pytest
 
 from odradek.config.views import LONG_MAX
 from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT, parse_header, patch_timestamps
-from odradek.storage.delivery.watermark import WARNING_INTERVAL_MS
+from odradek.storage.delivery.watermark import EXPIRED_BATCH_WARNING_INTERVAL_MS
 from odradek.storage.errors import (
     InvalidRecord,
     InvalidTimestamp,
@@ -265,7 +265,7 @@ def test_timestamp_in_seconds_is_accepted_with_hourly_warning(open_scheduled_log
     [line] = warning_messages(caplog)
     assert f"partition={log.tp} time={seconds} (1970-01-21 19:06:00 UTC) retention_ms=86400000" in line
     assert "in seconds" in line
-    clock.now += WARNING_INTERVAL_MS - 1
+    clock.now += EXPIRED_BATCH_WARNING_INTERVAL_MS - 1
     append(log, timestamp=seconds)
     assert len(warning_messages(caplog)) == 1
     clock.now += 1

@@ -107,13 +107,13 @@ def test_batches_before_read_error_are_released(open_scheduled_log, reopen_sched
     log = reopen_scheduled_log(log, index_interval_bytes=1 << 20)
     fs.inject_fault("read", tmp_path, ".log", code=errno.EIO, skip_count=1)
     assert log.delivery.advance(DUE + UNCERTAINTY_MS)
-    assert 0 < log.delivery.watermark < MAX_STEPS and log.delivery.has_failed
+    assert 0 < log.delivery.watermark < MAX_STEPS and log.delivery.has_read_error
     assert visible_end(log) == log.delivery.watermark
     fs.faults.clear()
     fs.inject_fault("read", tmp_path, ".log", code=errno.EIO, skip_count=2)
     before = log.delivery.watermark
     result = log.delivery.plan_search(DUE + UNCERTAINTY_MS).run()
-    assert before < result.offset < MAX_STEPS and result.failure is not None
+    assert before < result.offset < MAX_STEPS and result.error_message is not None
 
 
 def visible_end(log: PartitionLog) -> int:
@@ -143,7 +143,7 @@ def test_due_batches_before_corruption_are_released_after_restart(
     assert log.delivery.watermark == 4
     log.delivery.advance(LATER + UNCERTAINTY_MS)
     assert delivery_state(log) == (13, None)
-    assert not log.delivery.has_failed
+    assert not log.delivery.has_read_error
 
 
 @corrupt_headers
@@ -201,7 +201,7 @@ def test_transient_index_error_releases_nothing_early(open_scheduled_log, fs, su
     log.close()
     log = open_scheduled_log(clean=True, high_watermark=13, segment_bytes=10 * BATCH_SIZE)
     fs.inject_fault("open", Path(log.path), f"{0:020}{suffix}", code=errno.EMFILE)
-    assert not log.delivery.advance(DUE + UNCERTAINTY_MS) and log.delivery.has_failed
+    assert not log.delivery.advance(DUE + UNCERTAINTY_MS) and log.delivery.has_read_error
     fs.faults.clear()
     search_until_caught_up(log, DUE + UNCERTAINTY_MS)
     assert delivery_state(log) == (8, LATER) and log._state.segments.first().largest_timestamp == LATER
@@ -221,7 +221,7 @@ def test_time_index_skips_past_corruption(open_scheduled_log, reopen_scheduled_l
         assert log.delivery.apply_search_result(search, search.run())
     else:
         assert log.delivery.advance(LATER)
-    assert delivery_state(log) == (8, LATEST) and not log.delivery.has_failed
+    assert delivery_state(log) == (8, LATEST) and not log.delivery.has_read_error
 
 
 def test_unreachable_index_entry_still_releases_earlier_batches(open_scheduled_log, reopen_scheduled_log):

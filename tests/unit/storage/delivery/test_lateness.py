@@ -25,7 +25,7 @@ class LatenessRecorder:
     def __init__(self, log: PartitionLog) -> None:
         self.log = log
         self.histogram: Counter[int] = Counter()
-        log._state.stats.on_batch_released = lambda lateness_ms: self.record(lateness_ms, 1)
+        log._state.stats.observe_delivery_lateness = lambda lateness_ms: self.record(lateness_ms, 1)
 
     def record(self, lateness_ms: int, count: int) -> None:
         self.histogram[lateness_ms] += count

@@ -129,7 +129,7 @@ def test_marker_is_scheduled_by_its_write_time(open_scheduled_log):
 def test_lateness_is_reported_for_batches_observed_as_pending(open_scheduled_log):
     log = open_scheduled_log()
     lateness_samples: list[int] = []
-    log._state.stats.on_batch_released = lateness_samples.append
+    log._state.stats.observe_delivery_lateness = lateness_samples.append
     append(log, timestamp=NOW - 5000)
     for delay in (1000, 400, 0, -UNCERTAINTY_MS, 1000, 9000):
         append(log, timestamp=NOW + delay)
@@ -144,7 +144,7 @@ def test_lateness_is_reported_for_batches_observed_as_pending(open_scheduled_log
 def test_lateness_is_not_reported_for_markers(open_scheduled_log):
     log = open_scheduled_log()
     lateness_samples: list[int] = []
-    log._state.stats.on_batch_released = lateness_samples.append
+    log._state.stats.observe_delivery_lateness = lateness_samples.append
     append(log, timestamp=NOW + 500)
     log.append(
         batch(1, timestamp=NOW + 5000, producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True),

@@ -118,7 +118,7 @@ def test_swap_makes_future_log_current(manager, tmp_path, clock):
 def test_retired_log_still_serves_reads(manager, tmp_path):
     catch_up(manager, begin_move(manager, TP, str(tmp_path / "b")))
     content = read_all(manager.logs[TP])
-    retired = manager.retire(TP)
+    retired = manager.retire_current_log(TP)
     assert manager.logs[TP] is retired.log
     assert read_all(manager.logs[TP]) == content
     assert os.path.basename(retired.log.path).endswith("-delete")
@@ -126,13 +126,13 @@ def test_retired_log_still_serves_reads(manager, tmp_path):
 
 def test_retired_log_is_restored_if_promotion_fails(manager, tmp_path, fs):
     catch_up(manager, begin_move(manager, TP, str(tmp_path / "b")))
-    retired = manager.retire(TP)
+    retired = manager.retire_current_log(TP)
     fs.fails = lambda call, path: path.startswith(str(tmp_path / "b"))
     with pytest.raises(StorageFailure):
-        manager.promote(TP, retired)
+        manager.promote_future_log(TP, retired)
     assert manager.future_logs == {}
     assert [log_dir.is_online for log_dir in manager.dirs] == [True, False]
-    manager.restore(TP, retired)
+    manager.restore_retired_log(TP, retired)
     assert subdirectories(tmp_path / "a") == ["t-0"]
     append(manager.logs[TP])
     assert len(manager.deleted_logs) == 0
@@ -143,7 +143,7 @@ def test_source_rename_failure_keeps_future_log(manager, tmp_path, fs):
     catch_up(manager, future)
     fs.fails = lambda call, path: path.startswith(str(tmp_path / "a"))
     with pytest.raises(StorageFailure):
-        manager.retire(TP)
+        manager.retire_current_log(TP)
     assert TP not in manager.logs
     assert manager.future_logs == {TP: future}
     assert not future.is_detached
@@ -152,7 +152,7 @@ def test_source_rename_failure_keeps_future_log(manager, tmp_path, fs):
 def test_dropped_future_log_is_deleted_after_delay(manager, tmp_path, clock):
     future = begin_move(manager, TP, str(tmp_path / "b"))
     catch_up(manager, future)
-    manager.drop_future(TP, delay_ms=60_000)
+    manager.drop_future_log(TP, delay_ms=60_000)
     assert future.is_detached
     assert manager.future_logs == {}
     (name,) = subdirectories(tmp_path / "b")
@@ -160,13 +160,13 @@ def test_dropped_future_log_is_deleted_after_delay(manager, tmp_path, clock):
     manager.deleted_logs.purge(clock.now + 60_000)
     assert subdirectories(tmp_path / "b") == []
     append(manager.logs[TP])
-    manager.drop_future(TP)
+    manager.drop_future_log(TP)
 
 
 def test_drop_is_deferred_while_step_runs(manager, tmp_path):
     future = begin_move(manager, TP, str(tmp_path / "b"))
     future.begin_step()
-    manager.drop_future(TP)
+    manager.drop_future_log(TP)
     assert (future.is_detached, future.log.is_closed, manager.future_logs) == (True, False, {})
     assert subdirectories(tmp_path / "b")[0].endswith("-future")
     future.end_step()
@@ -195,7 +195,7 @@ def test_source_failure_keeps_future_log(manager, tmp_path):
 def test_deferred_drop_does_not_modify_failed_directory(manager, tmp_path):
     future = begin_move(manager, TP, str(tmp_path / "b"))
     future.begin_step()
-    manager.drop_future(TP)
+    manager.drop_future_log(TP)
     manager.handle_log_dir_failure(manager.dirs[1], StorageFailure("EIO", str(tmp_path / "b")))
     future.end_step()
     assert future.log.is_closed
@@ -242,7 +242,7 @@ def test_deleted_future_log_segments_are_unlinked_before_and_after_swap(manager,
         future.log.complete_deletion(deletion)
 
     apply_retention()
-    assert len(manager.deletions) == 0, "a future log has its own deletion queue"
+    assert len(manager.file_deletion_queue) == 0, "a future log has its own deletion queue"
     future.unlink_deleted_segments()
     assert not [name for name in os.listdir(future.log.path) if name.endswith(".deleted")]
     for _ in range(3):

@@ -62,9 +62,9 @@ def test_progress_is_accurate_during_loading(start_manager, tmp_path):
         return CONFIG
 
     (loader,) = manager.begin_loading(record_progress)
-    loader.prepare()
+    loader.discover_logs()
     size = len(batch())
-    assert (loader.is_clean, loader.log_count, loader.remaining_log_count, loader.bytes_to_scan) == (
+    assert (loader.had_clean_shutdown, loader.log_count, loader.remaining_log_count, loader.bytes_to_scan) == (
         False,
         3,
         3,
@@ -89,7 +89,7 @@ def test_bytes_to_scan_excludes_segments_below_recovery_point(start_manager, tmp
     manager.checkpoint_recovery_points()
     manager.close(clean=False)
     (loader,) = start_manager(tmp_path).begin_loading(config_for)
-    loader.prepare()
+    loader.discover_logs()
     assert loader.bytes_to_scan == 3 * len(batch())
 
 
@@ -108,7 +108,7 @@ def test_logs_are_registered_in_listing_order(start_manager, tmp_path):
     create_logs_and_close(start_manager(tmp_path), 6, clean=True)
     manager = start_manager(tmp_path)
     (loader,) = manager.begin_loading(config_for)
-    loader.prepare()
+    loader.discover_logs()
     loader._queue.reverse()
     run_worker(loader)
     manager.finish_loading()
@@ -149,7 +149,7 @@ def test_first_failure_in_listing_order_is_reported(start_manager, tmp_path, mon
         return CONFIG
 
     (loader,) = manager.begin_loading(failing)
-    loader.prepare()
+    loader.discover_logs()
     third = loader._queue[2]
     run_worker(loader)
     third.failure = StorageFailure("simulated earlier failure in another thread")

@@ -85,14 +85,14 @@ def test_reserved_directory_id_is_ignored(manager, number):
 
 
 def test_cordoned_directories_are_skipped(manager):
-    manager.cordoned = frozenset({manager.dirs[A].path, manager.dirs[C].path})
+    manager.cordoned_paths = frozenset({manager.dirs[A].path, manager.dirs[C].path})
     assert [place(manager, number) for number in range(3)] == [B, B, B]
-    manager.cordoned = frozenset()
+    manager.cordoned_paths = frozenset()
     assert place(manager, 3) == A
 
 
 def test_first_online_directory_is_used_if_all_are_cordoned(manager):
-    manager.cordoned = frozenset(log_dir.path for log_dir in manager.dirs)
+    manager.cordoned_paths = frozenset(log_dir.path for log_dir in manager.dirs)
     assert [place(manager, number) for number in range(2)] == [A, A]
     manager.handle_log_dir_failure(manager.dirs[A], StorageFailure("EIO", manager.dirs[A].path))
     assert place(manager, 2) == B
@@ -101,7 +101,7 @@ def test_first_online_directory_is_used_if_all_are_cordoned(manager):
 def test_explicitly_chosen_directory_is_used_even_if_cordoned(manager):
     """As in Kafka, a request accepted before the directory was cordoned remains in effect."""
     prefer(manager, 0, B)
-    manager.cordoned = frozenset({manager.dirs[B].path})
+    manager.cordoned_paths = frozenset({manager.dirs[B].path})
     assert place(manager, 0) == B
     assert place(manager, 1, directory_id=manager.dirs[B].directory_id) == B
 

@@ -103,7 +103,7 @@ def test_torn_future_log_is_recovered_from_recovery_point(manager_with_move, sta
     manager = start()
     assert manager.future_logs[TP].log.log_end_offset == 5
     loader = next(entry for entry in manager.loaders if entry.log_dir.path == str(tmp_path / "b"))
-    assert (loader.log_count, loader.is_clean, loader.truncated_bytes) == (1, False, len(b"torn"))
+    assert (loader.log_count, loader.had_clean_shutdown, loader.truncated_bytes) == (1, False, len(b"torn"))
     assert loader.scanned_bytes < 5 * len(batch())
 
 
@@ -111,7 +111,7 @@ def test_torn_future_log_is_recovered_from_recovery_point(manager_with_move, sta
 def test_lone_future_log_in_assigned_directory_is_promoted(manager_with_move, start, tmp_path, is_clean):
     """This is the state after a crash between renaming the current log and renaming the future log."""
     catch_up(manager_with_move, manager_with_move.future_logs[TP])
-    manager_with_move.retire(TP)
+    manager_with_move.retire_current_log(TP)
     if is_clean:
         manager_with_move.close()
     manager = start()
@@ -130,7 +130,7 @@ def test_lone_future_log_in_assigned_directory_is_promoted(manager_with_move, st
 
 def test_promotion_is_synced_by_next_purge(manager_with_move, start, clock):
     catch_up(manager_with_move, manager_with_move.future_logs[TP])
-    manager_with_move.retire(TP)
+    manager_with_move.retire_current_log(TP)
     manager = start()
     reconcile(manager, assigned_dir=1)
     assert manager.deleted_logs.next_purge_ms() == 0
@@ -173,7 +173,7 @@ def reconcile_allowing_missing_topic_id(manager: LogManager) -> None:
 def test_unsynced_file_paths_are_updated_on_promotion(manager_with_move, start, tmp_path):
     catch_up(manager_with_move, manager_with_move.future_logs[TP])
     manager_with_move.checkpoint_recovery_points()
-    manager_with_move.retire(TP)
+    manager_with_move.retire_current_log(TP)
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     (tmp_path / "b" / name / "00000000000000000000.txnindex").write_bytes(b"torn")  # rebuilt by recovery
     manager = start()

@@ -149,10 +149,10 @@ def test_failed_write_leaves_log_unchanged(open_direct, monkeypatch):
 
     def torn_write(buffers, position):
         content = b"".join(map(bytes, buffers))
-        type(appender.direct).write_at(appender.direct, content[:BLOCK].replace(b"v", b"x"), position)
+        type(appender.direct_file).write_at(appender.direct_file, content[:BLOCK].replace(b"v", b"x"), position)
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(appender.direct, "writev_at", torn_write, raising=False)
+    monkeypatch.setattr(appender.direct_file, "writev_at", torn_write, raising=False)
     with pytest.raises(StorageFailure):
         log.append(batch(20), leader_epoch=0)
     monkeypatch.undo()

@@ -9,7 +9,7 @@ import pytest
 
 from odradek.config.views import LogConfig
 from odradek.storage.log.retention import (
-    FUTURE_TOLERANCE_MS,
+    FUTURE_TIMESTAMP_TOLERANCE_MS,
     MAX_SEGMENTS_PER_DECISION,
     RetentionBounds,
     RetentionDecision,
@@ -112,7 +112,7 @@ def test_extreme_timestamps_do_not_overflow() -> None:
 
 
 def test_far_future_timestamp_is_reported() -> None:
-    ahead = NOW + FUTURE_TOLERANCE_MS
+    ahead = NOW + FUTURE_TIMESTAMP_TOLERANCE_MS
     assert decide(segments(ahead), retention_ms=1).future_timestamp is None
     assert decide(segments(0, ahead + 1), retention_ms=1).future_timestamp == ahead + 1
     assert decide(segments(ahead + 1)).future_timestamp is None

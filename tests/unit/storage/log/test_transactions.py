@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from odradek.storage.errors import InvalidTxnState
-from odradek.storage.producers.state import DEFAULT_EXPIRATION_MS
+from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS
 from odradek.storage.producers.verification import VerificationRequest
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.logs import append, append_marker, batch
@@ -107,7 +107,7 @@ def test_restart_expires_idle_producers_without_ongoing_transaction(open_log, cl
         append(log, timestamp=timestamp, producer_id=producer_id, producer_epoch=0, base_sequence=0, **fields)
 
     log = open_log()
-    expired_ms = clock.now_ms() - DEFAULT_EXPIRATION_MS
+    expired_ms = clock.now_ms() - DEFAULT_PRODUCER_ID_EXPIRATION_MS
     write_at(expired_ms, 5)
     write_at(expired_ms + 1, 6)
     write_at(expired_ms, 7, is_transactional=True)

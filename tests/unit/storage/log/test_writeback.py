@@ -22,7 +22,7 @@ class WritebackDriver:
         self.callback_count += 1
         plan = self.log.durability.plan_writeback()
         if plan is not None:
-            self.synced_positions.append(plan.end)
+            self.synced_positions.append(plan.end_position)
             plan.run()
             self.log.durability.on_writeback_completed(plan)
 
@@ -60,7 +60,7 @@ def test_callback_repeats_until_writeback_is_planned(open_log):
         append(log)
     assert len(notifications) == 3
     plan = log.durability.plan_writeback()
-    assert plan is not None and plan.end == 3 * BATCH_SIZE
+    assert plan is not None and plan.end_position == 3 * BATCH_SIZE
     assert log.durability.plan_writeback() is None
     plan.release()
 

@@ -7,7 +7,7 @@ from odradek.storage.producers.snapshot import (
     decode_snapshot,
     delete_snapshots_before,
     encode_snapshot,
-    list_snapshots,
+    list_snapshot_offsets,
     remove_stray_snapshots,
     snapshot_path,
     take_snapshot,
@@ -96,7 +96,7 @@ def test_load_uses_latest_snapshot_in_range_and_deletes_out_of_range():
     fs = fs_with_snapshots(0, 3, 7, 12)
     state = manager()
     assert truncate_and_reload(fs, "/d", state, log_start_offset=0, log_end_offset=10, now_ms=NOW) == 7
-    assert list_snapshots(fs, "/d") == [3, 7]
+    assert list_snapshot_offsets(fs, "/d") == [3, 7]
     assert state.map_end_offset == state.last_snapshot_offset == 7
     assert list(state.producers) == [7]
 
@@ -106,7 +106,7 @@ def test_corrupt_snapshot_is_deleted_and_previous_is_used():
     fs.files[snapshot_path("/d", 7)] = b""
     state = manager()
     assert truncate_and_reload(fs, "/d", state, log_start_offset=0, log_end_offset=10, now_ms=NOW) == 3
-    assert list_snapshots(fs, "/d") == [3]
+    assert list_snapshot_offsets(fs, "/d") == [3]
 
 
 def test_without_snapshots_replay_begins_at_the_log_start():
@@ -153,10 +153,10 @@ def test_snapshot_is_taken_once_per_offset():
 def test_stray_snapshots_are_deleted_except_clean_shutdown_snapshot(present, bases, left):
     fs = fs_with_snapshots(*present)
     remove_stray_snapshots(fs, "/d", bases)
-    assert list_snapshots(fs, "/d") == left
+    assert list_snapshot_offsets(fs, "/d") == left
 
 
 def test_delete_snapshots_before_offset():
     fs = fs_with_snapshots(3, 7, 12)
     delete_snapshots_before(fs, "/d", 7)
-    assert list_snapshots(fs, "/d") == [7, 12]
+    assert list_snapshot_offsets(fs, "/d") == [7, 12]

@@ -119,9 +119,9 @@ def test_time_index_skips_older_timestamps_and_reserves_final_slot(fs, tmp_path)
     index.maybe_append(5, 2)
     index.maybe_append(4, 3)
     assert index.file.count == 1
-    assert not index.is_full_for_roll()
+    assert not index.is_full()
     index.maybe_append(6, 4)
-    assert index.is_full_for_roll()
+    assert index.is_full()
     index.maybe_append(9, 9, is_final=True)
     assert index.lookup(8) == (6, 4)
     assert index.lookup(4) == (-1, 0)
@@ -217,7 +217,7 @@ def test_entry_can_be_truncated_after_write_failure(tmp_path):
 
 def test_buffer_survives_release_and_rename(fs, tmp_path):
     index = buffered_index(fs, tmp_path, 5)
-    index.file.release()
+    index.file.close_without_trim()
     os.rename(index.file.path, tmp_path / "renamed.index")
     index.file.set_path(str(tmp_path / "renamed.index"))
     index.append(6, 600)

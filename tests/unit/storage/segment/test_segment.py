@@ -8,7 +8,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.segment import recovery
 from odradek.storage.segment.recovery import recover_segment
-from odradek.storage.segment.segment import MAX_OPEN_SEALED, LogSegment, LogSegments
+from odradek.storage.segment.segment import MAX_OPEN_SEALED_SEGMENTS, LogSegment, LogSegments
 from odradek.storage.stats import LoadProgress
 
 
@@ -72,7 +72,7 @@ def test_locate_end_returns_batch_boundary_within_limit(fs, tmp_path):
             assert position <= end <= min(position + max_bytes, segment.size)
             if max_bytes >= size:
                 assert end > position
-    assert segment.log.end_of_batches(0, 0) == (size, 0)
+    assert segment.log.first_and_last_batch_ends(0, 0) == (size, 0)
 
 
 def test_iterates_batches_larger_than_window(fs, tmp_path):
@@ -201,7 +201,7 @@ def test_open_sealed_segments_are_limited(fs, tmp_path):
     for segment in segments:
         segment.locate(segment.base_offset + 5)
         segments.mark_used(segment)
-    assert sum(segment.log.file is not None for segment in segments) == MAX_OPEN_SEALED
+    assert sum(segment.log.file is not None for segment in segments) == MAX_OPEN_SEALED_SEGMENTS
     assert segments.floor(35).base_offset == 30
     assert segments.floor(-1) is None
     assert [s.base_offset for s in segments.overlapping(35, 60)] == [30, 40, 50]

@@ -118,7 +118,7 @@ async def test_size_matches_log_files(harness: LogDirsHarness) -> None:
 
 async def test_moving_partition_lists_current_and_future_log(harness: LogDirsHarness) -> None:
     harness.append(T0, 5)
-    future = harness.logs.create_future(T0, harness.logs.dirs[1], LogConfig())
+    future = harness.logs.create_future_log(T0, harness.logs.dirs[1], LogConfig())
     logs_by_dir = await harness.list_logs()
     assert logs_by_dir["a"] == [("t-0", 0, False)]
     assert logs_by_dir["b"] == [("t-1", 0, False), ("t-0", 5, True)]
@@ -129,13 +129,13 @@ async def test_moving_partition_lists_current_and_future_log(harness: LogDirsHar
 
 
 async def test_future_log_lag_is_unknown_if_current_log_is_offline(harness: LogDirsHarness) -> None:
-    harness.logs.create_future(T0, harness.logs.dirs[1], LogConfig())
+    harness.logs.create_future_log(T0, harness.logs.dirs[1], LogConfig())
     harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.paths[0]))
     assert (await harness.list_logs())["b"] == [("t-1", 0, False), ("t-0", -1, True)]
 
 
 async def test_offline_directory_reports_only_an_error(harness: LogDirsHarness) -> None:
-    harness.logs.cordoned = frozenset(harness.paths)
+    harness.logs.cordoned_paths = frozenset(harness.paths)
     harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.paths[1]))
     response = await harness.response()
     assert response.error_code == 0
@@ -173,13 +173,13 @@ async def test_disk_space_is_queried_in_each_directory_executor(harness: LogDirs
 
 
 async def test_cordoned_directories_are_marked(harness: LogDirsHarness) -> None:
-    harness.logs.cordoned = frozenset({harness.paths[1]})
+    harness.logs.cordoned_paths = frozenset({harness.paths[1]})
     assert [item.is_cordoned for item in (await harness.response()).results] == [False, True, False]
 
 
 @pytest.mark.parametrize("version", range(1, 6))
 async def test_response_fields_by_version(harness: LogDirsHarness, version: int) -> None:
-    harness.logs.cordoned = frozenset(harness.paths)
+    harness.logs.cordoned_paths = frozenset(harness.paths)
     response = await harness.response(version=version)
     assert response.error_code == 0
     [first, _, _] = response.results

@@ -17,7 +17,7 @@ from odradek.broker.api.fetch.list_offsets import (
     LATEST_TIERED,
     MAX_SEARCH_ATTEMPTS,
     MAX_TIMESTAMP,
-    MIN_VERSION_BY_TIMESTAMP,
+    MIN_VERSION_BY_SPECIAL_TIMESTAMP,
     ListOffsetsApi,
 )
 from odradek.broker.partition.partition import Partition
@@ -107,10 +107,12 @@ async def test_offsets_above_high_watermark_are_visible_only_to_debugging_consum
     assert await list_offsets(hosted, ("t", 0, LATEST), replica_id=-2) == [(0, -1, 2, 1)]
 
 
-@pytest.mark.parametrize("special", [timestamp for timestamp, since in MIN_VERSION_BY_TIMESTAMP.items() if since > 1])
+@pytest.mark.parametrize(
+    "special", [timestamp for timestamp, since in MIN_VERSION_BY_SPECIAL_TIMESTAMP.items() if since > 1]
+)
 async def test_special_timestamp_requires_its_minimum_version(hosted: PartitionHost, special: int) -> None:
     create_partition(hosted, 0)
-    since = MIN_VERSION_BY_TIMESTAMP[special]
+    since = MIN_VERSION_BY_SPECIAL_TIMESTAMP[special]
     ((before, *_),) = await list_offsets(hosted, ("t", 0, special), version=since - 1)
     ((after, *_),) = await list_offsets(hosted, ("t", 0, special), version=since)
     assert (before, after) == (ErrorCode.UNSUPPORTED_VERSION, ErrorCode.NONE)

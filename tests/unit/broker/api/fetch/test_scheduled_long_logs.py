@@ -19,7 +19,7 @@ from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.delivery import search
-from odradek.storage.delivery.timestamp_scan import READ_STEPS
+from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ
 from odradek.storage.delivery.watermark import MAX_STEPS, MIN_STEPS
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, TOPIC, ScheduledTopicHarness
 from tests.support.sim.faulty_fs import FaultyFS
@@ -89,7 +89,7 @@ async def test_partitions_share_scan_budget_and_each_makes_progress(
     response = await Consumer(broker.host, use_fast_path=use_fast_path).fetch(*((name, 0, 0) for name in names))
     watermarks = [partition.delivery.watermark for partition in partitions]
     assert min(watermarks) > 0 and len(fs.reads) >= len(names)
-    assert MAX_STEPS // 2 < sum(watermarks) + READ_STEPS * len(fs.reads) <= 2 * MAX_STEPS + len(names) * MIN_STEPS
+    assert MAX_STEPS // 2 < sum(watermarks) + STEPS_PER_READ * len(fs.reads) <= 2 * MAX_STEPS + len(names) * MIN_STEPS
     assert all(topic.partitions[0].records for topic in response.responses)
 
 

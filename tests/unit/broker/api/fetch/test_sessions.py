@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from odradek.broker.api.fetch.sessions import (
-    EVICTABLE_AFTER_MS,
+    EVICTABLE_AFTER_IDLE_MS,
     MAX_EPOCH,
     CachedPartition,
     FetchContext,
@@ -133,8 +133,8 @@ def test_must_respond_on_records_errors_and_offset_changes() -> None:
         return PartitionData(high_watermark=5, log_start_offset=0, records=b"", preferred_read_replica=-1, **fields)  # type: ignore[arg-type]
 
     def must_respond(reported: PartitionData) -> bool:
-        result = cached.must_respond(reported, update_cache=False)
-        assert cached.must_respond(reported, update_cache=True) is result, (
+        result = cached.must_include_in_response(reported, update_cache=False)
+        assert cached.must_include_in_response(reported, update_cache=True) is result, (
             "update_cache=False must have no side effects"
         )
         return result
@@ -156,7 +156,7 @@ def test_must_respond_on_records_errors_and_offset_changes() -> None:
 
 @pytest.mark.parametrize(
     ("idle_ms", "new_session_size", "is_created"),
-    [(0, 1, False), (0, 2, True), (EVICTABLE_AFTER_MS + 1, 1, True)],
+    [(0, 1, False), (0, 2, True), (EVICTABLE_AFTER_IDLE_MS + 1, 1, True)],
 )
 def test_full_cache_evicts_smaller_or_idle_session(idle_ms: int, new_session_size: int, is_created: bool) -> None:
     clock = Clock()

@@ -10,7 +10,7 @@ import pytest
 
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
-from odradek.broker.api.produce.validation import get_supported_operation
+from odradek.broker.api.produce.validation import get_transaction_supported_operation
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionSupportedOperation
 from odradek.broker.runtime.executors import Executors
@@ -89,7 +89,7 @@ async def producer(hosted: PartitionHost) -> AsyncIterator[Producer]:
 
 
 def test_supported_operation_by_version() -> None:
-    assert [get_supported_operation(version) for version in VERSIONS] == [
+    assert [get_transaction_supported_operation(version) for version in VERSIONS] == [
         TransactionSupportedOperation.DEFAULT_ERROR,
         TransactionSupportedOperation.DEFAULT_ERROR,
         TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED,

@@ -86,7 +86,7 @@ def test_embedded_messages_are_bounded() -> None:
     metric = gauge("org.apache.kafka.consumer.fetch.manager.records.lag.max", point(1.5, attributes))
     assert len(decode_data_points(metrics_data(metric) * otlp.MAX_POINTS)) == otlp.MAX_POINTS
     with pytest.raises(MalformedMetricsError):
-        decode_data_points(message(1, b"") * (otlp.MAX_EMBEDDED_FIELDS + 1))
+        decode_data_points(message(1, b"") * (otlp.MAX_LENGTH_DELIMITED_FIELDS + 1))
 
 
 @settings(max_examples=100, deadline=None)

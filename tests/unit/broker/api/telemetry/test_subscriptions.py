@@ -28,13 +28,13 @@ class SubscriptionsHarness:
         self.now_ms = 0.0
         self.removed: list[str] = []
         self.manager = ClientMetricsManager(lambda: self.now_ms, lambda size: b"r" * size, self.removed.append)
-        self.manager.update(configs)
+        self.manager.replace_subscriptions(configs)
 
     def instance(self, instance_id: bytes = ID, client: ClientInstanceMetadata = CLIENT) -> ClientMetricsInstance:
         return self.manager.get_or_create_instance(instance_id, client)
 
     def get_subscription(self) -> ErrorCode:
-        return _code(lambda: self.instance().validate_get_request(self.now_ms))
+        return _code(lambda: self.instance().accept_get_subscriptions_request(self.now_ms))
 
     def push(
         self, subscription_id: int | None = None, *, codec: int = 0, size: int = 10, terminating: bool = False
@@ -42,7 +42,7 @@ class SubscriptionsHarness:
         instance = self.instance()
         request_subscription_id = instance.subscription_id if subscription_id is None else subscription_id
         return _code(
-            lambda: instance.validate_push_request(
+            lambda: instance.accept_push_request(
                 request_subscription_id, codec, size, self.now_ms, max_bytes=100, terminating=terminating
             )
         )
@@ -111,7 +111,7 @@ def test_subscription_id_depends_on_instance_and_config() -> None:
 
 
 def test_a_client_without_an_id_gets_one() -> None:
-    assert SubscriptionsHarness().instance(ZERO_UUID).instance_id not in subscriptions_module.RESERVED_IDS
+    assert SubscriptionsHarness().instance(ZERO_UUID).instance_id not in subscriptions_module.RESERVED_INSTANCE_IDS
 
 
 def test_push_interval_is_enforced() -> None:
@@ -132,7 +132,7 @@ def test_changed_subscription_can_be_fetched_immediately() -> None:
     harness = SubscriptionsHarness({"interval.ms": "1000", "metrics": "a."})
     assert harness.get_subscription() is E.NONE
     old = harness.instance().subscription_id
-    harness.manager.update([{"interval.ms": "1000", "metrics": "b."}])
+    harness.manager.replace_subscriptions([{"interval.ms": "1000", "metrics": "b."}])
     assert harness.push(old) is E.UNKNOWN_SUBSCRIPTION_ID
     assert harness.get_subscription() is E.NONE
     assert harness.instance().metrics == ("b.",)

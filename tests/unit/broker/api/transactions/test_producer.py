@@ -136,7 +136,7 @@ async def test_adding_partitions_is_idempotent(version: int) -> None:
         assert codes == {("t", 0): 0, ("t", 2): 0, ("u", 1): 0}
     assert harness.state("x").partitions == {("t", 0), ("t", 2), ("u", 1)}
     assert harness.state("x").state is S.ONGOING
-    assert harness.state("x").client_version == (2 if version >= 4 else 0)
+    assert harness.state("x").client_transaction_version == (2 if version >= 4 else 0)
 
 
 @pytest.mark.parametrize("version", range(6))

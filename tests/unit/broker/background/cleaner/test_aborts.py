@@ -27,7 +27,7 @@ async def test_paused_log_is_skipped_until_all_pauses_are_resumed(harness: Clean
     harness.cleaner.resume(partition.tp)
     await harness.scan()
     assert harness.cleaner.is_cleaning(partition.tp)
-    assert harness.cleaner.stats.aborted == 1
+    assert harness.cleaner.stats.aborted_pass_count == 1
 
 
 async def test_topic_deletion_aborts_pass_and_removes_checkpoint_entry(harness: CleanerHarness) -> None:
@@ -68,7 +68,7 @@ async def test_deletion_at_any_swap_step_is_safe(harness: CleanerHarness, step: 
         await harness.finish()
     assert tp not in harness.hosted.logs.logs
     assert not harness.hosted.failed_dirs
-    assert not harness.cleaner.failure_tracker.uncleanable
+    assert not harness.cleaner.failure_tracker.uncleanable_entries
     assert other.tp in harness.hosted.logs.logs
     assert "u" in harness.passes
 
@@ -114,13 +114,13 @@ async def test_truncation_aborts_pass_without_marking_log_uncleanable(
     assert harness.leftovers("t") == []
     assert harness.hosted.logs.cleaner_checkpoint(partition.tp) is None
     assert [record.offset for record in harness.records("t")] == list(range(30))
-    assert (harness.cleaner.stats.aborted, harness.cleaner.stats.failures) == (1, 0)
+    assert (harness.cleaner.stats.aborted_pass_count, harness.cleaner.stats.failed_pass_count) == (1, 0)
     assert harness.after_pass_calls == []
-    assert harness.cleaner.backoff_ms <= harness.config.backoff_ms
+    assert harness.cleaner.next_scan_delay_ms <= harness.config.backoff_ms
     harness.hosted.clock.wall_ms += harness.config.backoff_ms
     await harness.scan()
     await harness.finish()
-    assert harness.cleaner.stats.passes == 1
+    assert harness.cleaner.stats.completed_pass_count == 1
 
 
 async def test_close_aborts_passes_and_waits(harness: CleanerHarness) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.cleaner.state import JITTER, MAX_RETRY_BACKOFF_MS, CleanerFailureTracker
+from odradek.broker.background.cleaner.state import MAX_RETRY_BACKOFF_MS, RETRY_JITTER_FRACTION, CleanerFailureTracker
 from odradek.config.views import LogConfig
 from odradek.storage.env.clock import SeededRng
 from odradek.storage.log.partition_log import PartitionLog
@@ -38,10 +38,10 @@ def test_uncleanable_log_is_skipped_until_policy_changes(tracker: CleanerFailure
     tracker.mark_uncleanable(log, "bad batch")
     log.config = replace(log.config, retention_ms=5)
     assert tracker.should_skip(log, 0)
-    assert [entry.reason for entry in tracker.uncleanable] == ["bad batch"]
+    assert [entry.reason for entry in tracker.uncleanable_entries] == ["bad batch"]
     log.config = replace(log.config, cleanup_policy=frozenset({"compact", "delete"}))
     assert not tracker.should_skip(log, 0)
-    assert not tracker.uncleanable
+    assert not tracker.uncleanable_entries
 
 
 def test_prune_drops_removed_and_reconfigured_logs(
@@ -51,12 +51,12 @@ def test_prune_drops_removed_and_reconfigured_logs(
     for entry in (log, other):
         tracker.mark_uncleanable(entry, "bad batch")
     tracker.prune([log, other])
-    assert len(tracker.uncleanable) == 2
+    assert len(tracker.uncleanable_entries) == 2
     tracker.prune([other])
-    assert [entry.log for entry in tracker.uncleanable] == [other]
+    assert [entry.log for entry in tracker.uncleanable_entries] == [other]
     other.config = LogConfig()
     tracker.prune([other])
-    assert not tracker.uncleanable
+    assert not tracker.uncleanable_entries
 
 
 def test_recreated_log_does_not_inherit_failures(
@@ -72,8 +72,10 @@ def test_recreated_log_does_not_inherit_failures(
 def test_backoff_is_exponential_bounded_and_jittered(tracker: CleanerFailureTracker, log: PartitionLog) -> None:
     waits = [tracker.schedule_retry(log, 0, 15_000) for _ in range(8)]
     for wait_ms, full_ms in zip(waits, [15_000, 30_000, 60_000, 120_000, 240_000, 480_000], strict=False):
-        assert full_ms * (1 - JITTER) <= wait_ms <= full_ms
-    assert all(MAX_RETRY_BACKOFF_MS * (1 - JITTER) <= wait_ms <= MAX_RETRY_BACKOFF_MS for wait_ms in waits[6:])
+        assert full_ms * (1 - RETRY_JITTER_FRACTION) <= wait_ms <= full_ms
+    assert all(
+        MAX_RETRY_BACKOFF_MS * (1 - RETRY_JITTER_FRACTION) <= wait_ms <= MAX_RETRY_BACKOFF_MS for wait_ms in waits[6:]
+    )
     assert len(set(waits[6:])) == 2
 
 
@@ -89,4 +91,4 @@ def test_log_is_retried_after_backoff_and_success_resets_it(tracker: CleanerFail
 
 
 def test_zero_backoff_uses_minimum(tracker: CleanerFailureTracker, log: PartitionLog) -> None:
-    assert tracker.schedule_retry(log, 0, 0) >= 1_000 * (1 - JITTER)
+    assert tracker.schedule_retry(log, 0, 0) >= 1_000 * (1 - RETRY_JITTER_FRACTION)

@@ -11,7 +11,7 @@ import pytest
 
 from odradek.broker.background.cleaner.child import CleanerProcessDied, CleaningFailed
 from odradek.broker.background.cleaner.ipc import CleanFailureKind
-from odradek.broker.background.cleaner.state import PROGRESS_INTERVAL_NS
+from odradek.broker.background.cleaner.state import PROGRESS_LOG_INTERVAL_NS
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta
 from odradek.config.views import LogConfig
 from odradek.storage.compaction.offset_map import SLOT_BYTES
@@ -53,7 +53,12 @@ async def test_cleaning_retains_latest_record_per_key_and_advances_checkpoint(
     assert harness.after_pass_calls == [("t", False)]
     assert harness.leftovers("t") == []
     stats = harness.cleaner.stats
-    assert (stats.passes, stats.failures, stats.aborted, stats.removed_records) == (1, 0, 0, 58)
+    assert (stats.completed_pass_count, stats.failed_pass_count, stats.aborted_pass_count, stats.removed_records) == (
+        1,
+        0,
+        0,
+        58,
+    )
     assert 0 < stats.written_bytes < stats.read_bytes
 
 
@@ -71,11 +76,11 @@ async def test_buffer_utilization_is_relative_to_per_thread_buffer(harness: Clea
     harness.fill(harness.create("t", segments=0), keys=40, rounds=1)
     await harness.scan()
     await harness.finish()
-    assert harness.cleaner.stats.last_pass.map_utilization == 0.4
+    assert harness.cleaner.stats.last_pass.offset_map_utilization == 0.4
     harness.fill(harness.create("more", segments=0), keys=400, rounds=1)
     await harness.scan()
     await harness.finish()
-    assert harness.cleaner.stats.last_pass.map_utilization == harness.config.io_buffer_load_factor
+    assert harness.cleaner.stats.last_pass.offset_map_utilization == harness.config.io_buffer_load_factor
 
 
 async def test_clean_log_is_skipped_and_idle_processes_stop(harness: CleanerHarness) -> None:
@@ -213,8 +218,8 @@ async def test_uncleanable_log_is_reported_once_and_does_not_block_others(
     assert len(errors) == 1
     assert "topic=bad partition=0" in errors[0].message
     assert "CorruptBatch: at 17" in errors[0].message
-    assert [entry.log.tp.topic for entry in harness.cleaner.failure_tracker.uncleanable] == ["bad"]
-    assert harness.cleaner.stats.failures == 1
+    assert [entry.log.tp.topic for entry in harness.cleaner.failure_tracker.uncleanable_entries] == ["bad"]
+    assert harness.cleaner.stats.failed_pass_count == 1
 
 
 async def test_uncleanable_log_is_retried_after_policy_change(harness: CleanerHarness) -> None:
@@ -229,7 +234,7 @@ async def test_uncleanable_log_is_retried_after_policy_change(harness: CleanerHa
         harness.cleaner.publish(
             MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "bad")})), harness.hosted.current_image
         )
-    assert not harness.cleaner.failure_tracker.uncleanable
+    assert not harness.cleaner.failure_tracker.uncleanable_entries
     await harness.scan()
     await harness.finish()
     assert harness.passes == ["bad"]
@@ -247,7 +252,7 @@ async def test_corrupt_log_is_marked_uncleanable_without_traceback(
     while harness.cleaner.is_cleaning(partition.tp):
         await harness.run_loop()
     assert harness.leftovers("bad") == []
-    assert harness.cleaner.stats.failures == 1
+    assert harness.cleaner.stats.failed_pass_count == 1
     assert harness.hosted.logs.cleaner_checkpoint(partition.tp) is None
     (error,) = [record.message for record in caplog.records if record.levelno == logging.ERROR]
     assert "reason=UncleanableLog: the batch at" in error
@@ -268,23 +273,23 @@ async def test_transient_failure_is_retried_in_new_process_after_backoff(
     await harness.finish()
     await harness.scan()
     assert harness.cleaner.running_count == 0
-    assert harness.cleaner.backoff_ms <= harness.config.backoff_ms
+    assert harness.cleaner.next_scan_delay_ms <= harness.config.backoff_ms
     harness.hosted.clock.wall_ms += harness.config.backoff_ms
     await harness.scan()
     assert len(harness.workers) == 2
     await harness.finish()
     assert harness.passes == ["t"]
-    assert not harness.cleaner.failure_tracker.uncleanable
+    assert not harness.cleaner.failure_tracker.uncleanable_entries
     assert harness.cleaner.failure_tracker.next_retry_ms() is None
 
 
 async def test_expired_retry_triggers_only_one_scan(harness: CleanerHarness) -> None:
     log = harness.create("t", config=LogConfig()).log
     cleaner = harness.cleaner
-    harness.hosted.clock.wall_ms += cleaner.failure_tracker.schedule_retry(log, cleaner._now_ms(), 1_000)
-    assert cleaner.backoff_ms < harness.config.backoff_ms
+    harness.hosted.clock.wall_ms += cleaner.failure_tracker.schedule_retry(log, cleaner._monotonic_ms(), 1_000)
+    assert cleaner.next_scan_delay_ms < harness.config.backoff_ms
     await harness.scan()
-    assert cleaner.backoff_ms == harness.config.backoff_ms
+    assert cleaner.next_scan_delay_ms == harness.config.backoff_ms
 
 
 async def test_spawn_failure_is_retried(harness: CleanerHarness) -> None:
@@ -292,7 +297,7 @@ async def test_spawn_failure_is_retried(harness: CleanerHarness) -> None:
     harness.spawn_error = OSError(errno.EMFILE, "Too many open files")
     await harness.scan()
     await harness.finish()
-    assert harness.cleaner.stats.failures == 1
+    assert harness.cleaner.stats.failed_pass_count == 1
     harness.spawn_error = None
     harness.hosted.clock.wall_ms += harness.config.backoff_ms
     await harness.scan()
@@ -325,7 +330,7 @@ async def test_install_failure_takes_directory_offline(
     await harness.scan()
     await harness.finish()
     assert partition.tp not in harness.hosted.logs.logs
-    assert harness.cleaner.stats.failures == 1
+    assert harness.cleaner.stats.failed_pass_count == 1
 
 
 async def test_scan_exception_sets_is_failing_until_next_success(
@@ -340,12 +345,12 @@ async def test_scan_exception_sets_is_failing_until_next_success(
         return harness.config
 
     monkeypatch.setattr(harness.cleaner, "_config", config)
-    assert not harness.cleaner.is_failing
+    assert not harness.cleaner.has_last_scan_failed
     await harness.cleaner.try_scan()
-    assert harness.cleaner.is_failing
+    assert harness.cleaner.has_last_scan_failed
     broken = False
     await harness.cleaner.try_scan()
-    assert not harness.cleaner.is_failing
+    assert not harness.cleaner.has_last_scan_failed
 
 
 # --- reporting ---
@@ -360,7 +365,7 @@ async def test_start_progress_and_completion_are_logged(
     await harness.scan()
     report = harness.workers[0].report
     report(CleaningProgress(10, 4 << 20, 0))
-    harness.hosted.clock.wall_ms += PROGRESS_INTERVAL_NS // 1_000_000
+    harness.hosted.clock.wall_ms += PROGRESS_LOG_INTERVAL_NS // 1_000_000
     report(CleaningProgress(1 << 20, 4 << 20, 77))
     report(CleaningProgress(2 << 20, 4 << 20, 99))
     await harness.finish()
@@ -371,7 +376,7 @@ async def test_start_progress_and_completion_are_logged(
     assert messages[2].startswith("cleaning done topic=t partition=0 end_offset=60 ")
     assert "removed_records=58" in messages[2]
     read_bytes = int(messages[2].split("read_bytes=")[1].split()[0])
-    seconds = PROGRESS_INTERVAL_NS / 1e9
+    seconds = PROGRESS_LOG_INTERVAL_NS / 1e9
     assert messages[2].endswith(f"took_s={seconds:.3f} mib_per_s={read_bytes / (1 << 20) / seconds:.1f}")
 
 

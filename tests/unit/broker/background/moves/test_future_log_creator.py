@@ -26,7 +26,7 @@ class FakeDisk:
         self.failures: dict[TopicPartition, Exception] = {}
         self.sync_failure: StorageFailure | None = None
 
-    def create_future(self, tp: TopicPartition, log_dir: Any, config: LogConfig) -> Any:
+    def create_future_log(self, tp: TopicPartition, log_dir: Any, config: LogConfig) -> Any:
         assert log_dir is self
         if tp in self.failures:
             raise self.failures[tp]

@@ -245,4 +245,4 @@ async def test_copy_rate_matches_limit(harness: LogDirMoveHarness, paths: list[P
         harness.moves.reconfigure(CONFIG._replace(max_bytes_per_second=20_000, chunk_bytes=1000))  # wakes the worker
     seconds = (harness.clock.wall_ms - start_ms) / 1000
     assert move.copier.copied_bytes == pytest.approx(20_000 * seconds, rel=0.15)
-    assert move.rate(harness.clock.monotonic_ns()) == pytest.approx(20_000, rel=0.15)
+    assert move.bytes_per_second(harness.clock.monotonic_ns()) == pytest.approx(20_000, rel=0.15)

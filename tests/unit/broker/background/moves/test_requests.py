@@ -190,7 +190,7 @@ async def test_invalid_requests_raise_specific_errors_and_keep_preferred_dir(
     for path in (f"{paths[1]}/", "b", str(paths[1].parent)):
         with pytest.raises(LogDirNotFound):
             await harness.moves.alter(unknown, path)
-    harness.logs.cordoned = frozenset({str(paths[0])})
+    harness.logs.cordoned_paths = frozenset({str(paths[0])})
     for tp in (unknown, partition.tp):
         with pytest.raises(LogDirCordoned):
             await harness.moves.alter(tp, str(paths[0]))
@@ -201,7 +201,7 @@ async def test_invalid_requests_raise_specific_errors_and_keep_preferred_dir(
         await harness.moves.alter(partition.tp, str(paths[2]))  # the offline directory may hold a future log
     assert harness.logs.preferred_dirs[unknown] == str(paths[2])
     assert harness.log_dir_name(harness.host.create("u")) == "c"
-    harness.logs.cordoned = frozenset()
+    harness.logs.cordoned_paths = frozenset()
     harness.fail(paths[0])
     with pytest.raises(PartitionOffline):
         await harness.moves.alter(partition.tp, str(paths[2]))

@@ -11,7 +11,7 @@ from odradek.broker.coordinator.group.records import (
     parse_group_value,
     parse_offset_key,
     parse_offset_value,
-    record_type,
+    parse_type_or_version,
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH
@@ -112,4 +112,4 @@ async def test_unknown_record_types_are_skipped() -> None:
 
 def test_truncated_key_is_rejected() -> None:
     with pytest.raises(ProtocolError):
-        record_type(b"\x00")
+        parse_type_or_version(b"\x00")

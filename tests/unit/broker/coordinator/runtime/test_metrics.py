@@ -35,14 +35,14 @@ async def test_commits_deletions_and_expirations_are_counted_by_offset() -> None
     for partition in range(3):
         await rig.commit("g", 5, partition=partition)
     await rig.commit("h", 5)
-    assert (stats.commits, stats.deletions, stats.expirations) == (4, 0, 0)
+    assert (stats.offset_commits, stats.offset_deletions, stats.offset_expirations) == (4, 0, 0)
     await rig.coordinator.delete_offsets("g", [("t", 0), ("t", 9)])
-    assert stats.deletions == 1
+    assert stats.offset_deletions == 1
     await rig.coordinator.delete_groups(["h"])
-    assert stats.deletions == 2
+    assert stats.offset_deletions == 2
     rig.time.wall_offset_ms += rig.config.offsets_retention_minutes * 60_000
     await rig.coordinator.expire_offsets()
-    assert stats.expirations == 2
+    assert stats.offset_expirations == 2
 
 
 async def test_load_write_and_queue_times_are_recorded() -> None:

@@ -39,7 +39,7 @@ T0, T1, U0 = ("t", 0), ("t", 1), ("u", 0)
 async def end_txn(
     rig: TransactionRig, producer: ProducerIdAndEpoch, *, is_commit: bool = True, version: int = 2
 ) -> ProducerIdAndEpoch:
-    return await rig.coordinator.end_transaction("x", producer, is_commit=is_commit, client_version=version)
+    return await rig.coordinator.end_transaction("x", producer, is_commit=is_commit, client_transaction_version=version)
 
 
 async def raised_error_code(call: object) -> ErrorCode:
@@ -60,7 +60,7 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
     after = await end_txn(rig, producer, is_commit=is_commit, version=version)
     assert after == ProducerIdAndEpoch(producer.producer_id, producer.epoch + (version >= 2))
     assert rig.state("x").state is (S.PREPARE_COMMIT if is_commit else S.PREPARE_ABORT)
-    assert rig.coordinator.completing_count == 1
+    assert rig.coordinator.completing_transaction_count == 1
     await settle()
     assert (
         await raised_error_code(end_txn(rig, producer, is_commit=is_commit, version=version))
@@ -78,7 +78,7 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
     ended = rig.state("x")
     assert ended.state is (S.COMPLETE_COMMIT if is_commit else S.COMPLETE_ABORT)
     assert ended.producer == after
-    assert rig.coordinator.completing_count == 0
+    assert rig.coordinator.completing_transaction_count == 0
     assert await end_txn(rig, producer, is_commit=is_commit, version=version) == after
     assert len(rig.markers(*T0)) == 1
 
@@ -90,7 +90,7 @@ async def test_older_transaction_version_does_not_bump_epoch_of_v2_client(server
     assert await end_txn(rig, producer) == producer
     await settle()
     assert await end_txn(rig, producer) == producer
-    assert (rig.state("x").producer, rig.state("x").client_version) == (producer, 0)
+    assert (rig.state("x").producer, rig.state("x").client_transaction_version) == (producer, 0)
 
 
 async def test_concurrent_end_txn_requests_write_one_marker() -> None:
@@ -112,14 +112,14 @@ async def test_marker_is_retried_until_written() -> None:
     await end_txn(rig, producer)
     await rig.time.advance(60_000)
     assert rig.state("x").state is S.PREPARE_COMMIT
-    assert rig.coordinator.retrying_count == 1
+    assert rig.coordinator.retrying_marker_count == 1
     assert len(rig.markers(*T0)) == 1
     assert rig.partitions.attempts < 25
     rig.partitions.failures.clear()
     await rig.time.advance(5_000)
     assert rig.state("x").state is S.COMPLETE_COMMIT
     assert len(rig.markers(*T1)) == 1
-    assert rig.coordinator.retrying_count == 0
+    assert rig.coordinator.retrying_marker_count == 0
 
 
 async def test_marker_for_deleted_topic_is_skipped() -> None:
@@ -228,7 +228,7 @@ async def test_losing_leadership_cancels_marker_retries() -> None:
     attempts = rig.partitions.attempts
     await rig.time.advance(60_000)
     assert rig.partitions.attempts == attempts
-    assert rig.coordinator.completing_count == 0
+    assert rig.coordinator.completing_transaction_count == 0
     assert not rig.coordinator.is_coordinator_for("x")
     with pytest.raises(NotCoordinator):
         await end_txn(rig, producer)
@@ -389,7 +389,7 @@ async def test_transaction_timeout_spans_restart() -> None:
 
 
 async def test_failed_timeout_abort_is_retried_by_next_scan() -> None:
-    rig = TransactionRig(abort_interval_ms=1_000)
+    rig = TransactionRig(timeout_check_interval_ms=1_000)
     producer = await rig.coordinator.init_producer_id("x", 500, None)
     await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T0)])
     rig.log.failure = StorageDown()
@@ -402,10 +402,12 @@ async def test_failed_timeout_abort_is_retried_by_next_scan() -> None:
 
 
 async def test_only_idle_ids_expire_and_expiration_is_persisted() -> None:
-    rig = TransactionRig(id_expiration_ms=10_000, expire_interval_ms=4_000)
+    rig = TransactionRig(transactional_id_expiration_ms=10_000, expiration_check_interval_ms=4_000)
     idle = await rig.begin("idle")
     await rig.begin("ended", T0)
-    await rig.coordinator.end_transaction("ended", rig.state("ended").producer, is_commit=True, client_version=2)
+    await rig.coordinator.end_transaction(
+        "ended", rig.state("ended").producer, is_commit=True, client_transaction_version=2
+    )
     await rig.begin("open", T1)
     await rig.time.advance(12_001)
     for is_restarted in (False, True):
@@ -420,7 +422,7 @@ async def test_only_idle_ids_expire_and_expiration_is_persisted() -> None:
 
 
 async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
-    rig = TransactionRig(id_expiration_ms=1_000, expire_interval_ms=2_000)
+    rig = TransactionRig(transactional_id_expiration_ms=1_000, expiration_check_interval_ms=2_000)
     ids = [f"id-{n}" for n in range(20)]
     for transactional_id in ids:
         await rig.begin(transactional_id)
@@ -447,7 +449,7 @@ async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyP
 
 
 async def test_id_is_retained_when_tombstone_write_fails() -> None:
-    rig = TransactionRig(id_expiration_ms=1_000, expire_interval_ms=2_000)
+    rig = TransactionRig(transactional_id_expiration_ms=1_000, expiration_check_interval_ms=2_000)
     await rig.begin("x")
     rig.log.failure = StorageDown()
     await rig.time.advance(2_500)

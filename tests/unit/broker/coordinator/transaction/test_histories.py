@@ -74,7 +74,7 @@ class History:
     """Tracks the responses to producers and the data that consumers should see."""
 
     def __init__(self, server_version: int) -> None:
-        self.rig = TransactionRig(server_version=server_version, abort_interval_ms=1_000, partition_count=2)
+        self.rig = TransactionRig(server_version=server_version, timeout_check_interval_ms=1_000, partition_count=2)
         # All producers of each transactional id, oldest first. The last is the current one.
         self.producers: dict[str, list[ProducerIdAndEpoch]] = {key: [] for key in IDS}
         self.versions: dict[ProducerIdAndEpoch, int] = {}
@@ -154,7 +154,9 @@ class History:
 
     async def _end(self, key: str, producer: ProducerIdAndEpoch, *, is_commit: bool) -> None:
         version = self.versions[producer]
-        after = await self.rig.coordinator.end_transaction(key, producer, is_commit=is_commit, client_version=version)
+        after = await self.rig.coordinator.end_transaction(
+            key, producer, is_commit=is_commit, client_transaction_version=version
+        )
         ended = self.last.get(producer)
         if is_commit:
             # A zombie that never started a transaction may be treated as retrying its successor's commit, which has no
@@ -195,7 +197,7 @@ class History:
                 )
                 shard.transactions[key] = after
                 # Persist it too, so that a crash does not restore the old epoch.
-                await runtime.execute(partition, lambda shard, after=after: shard._write_transition(key, after, None))  # type: ignore[misc]
+                await runtime.execute(partition, lambda shard, after=after: shard._begin_transition(key, after, None))  # type: ignore[misc]
                 self._register_producer(key, after.producer, version=self.versions[self.producers[key][-1]])
 
     async def end(self) -> None:

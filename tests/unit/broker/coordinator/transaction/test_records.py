@@ -25,7 +25,7 @@ ONGOING = TransactionMetadata(
     partitions=frozenset({TopicPartition("orders", 3)}),
     started_ms=1_700_000_000_000,
     previous_producer_id=4_000,
-    client_version=2,
+    client_transaction_version=2,
 )
 EMPTY = TransactionMetadata(4_000, 60_000, 1_700_000_000_123, producer_epoch=0, previous_producer_id=4_000)
 ENDED = ONGOING._replace(state=TransactionState.COMPLETE_ABORT, producer_epoch=6, partitions=frozenset())
@@ -49,7 +49,7 @@ _OVERFLOWING_1 = (
 )
 _ENDED_1 = "00010000000000000fa000060000ea6005010000018bcfe5687b0000018bcfe568000200080000000000000fa002020002"
 REFERENCE = [
-    (ONGOING._replace(client_version=0), 0, _ONGOING_0),
+    (ONGOING._replace(client_transaction_version=0), 0, _ONGOING_0),
     (ONGOING, 1, _ONGOING_1),
     (ONGOING, 2, _ONGOING_1),
     (EMPTY, 0, _EMPTY_0),
@@ -77,7 +77,7 @@ def test_record_round_trips(transaction: TransactionMetadata) -> None:
     oldest = transaction_record("tx", transaction, transaction_version=0)
     assert oldest.value is not None
     assert parse_value(oldest.value) == transaction._replace(
-        previous_producer_id=-1, next_producer_id=-1, client_version=0
+        previous_producer_id=-1, next_producer_id=-1, client_transaction_version=0
     )
 
 

@@ -48,7 +48,7 @@ def transaction(state: TransactionState, *, epoch: int = EPOCH, version: int = 0
         partitions=frozenset({T0}) if has_partitions else frozenset(),
         started_ms=-1 if state is S.EMPTY else 4_000,
         previous_producer_id=PID,
-        client_version=version,
+        client_transaction_version=version,
     )
 
 
@@ -68,7 +68,7 @@ def end_txn_outcome(
             before,
             ProducerIdAndEpoch(pid, epoch),
             is_commit=is_commit,
-            client_version=version,
+            client_transaction_version=version,
             context=make_context(before),
         )
     except CoordinatorError as error:
@@ -134,7 +134,11 @@ def test_end_txn_rejects_wrong_epoch_or_producer_id(state: TransactionState, *, 
 def test_end_txn_rejects_unknown_transactional_id(version: int) -> None:
     with pytest.raises(InvalidProducerIdMapping):
         rules.end_transaction(
-            None, ProducerIdAndEpoch(PID, 0), is_commit=True, client_version=version, context=make_context(None)
+            None,
+            ProducerIdAndEpoch(PID, 0),
+            is_commit=True,
+            client_transaction_version=version,
+            context=make_context(None),
         )
 
 
@@ -147,7 +151,7 @@ def test_end_txn_during_pending_write_raises_concurrent_transactions(state: Tran
             before,
             ProducerIdAndEpoch(PID, EPOCH),
             is_commit=True,
-            client_version=version,
+            client_transaction_version=version,
             context=make_context(before, writing=True),
         )
 
@@ -160,14 +164,14 @@ def test_end_txn_bumps_epoch_only_in_v2(version: int, epoch_after: int, *, is_co
         before,
         ProducerIdAndEpoch(PID, EPOCH),
         is_commit=is_commit,
-        client_version=version,
+        client_transaction_version=version,
         context=make_context(before),
     )
     assert after is not None
     assert after.producer_epoch == epoch_after
     assert after.partitions == {T0}
     assert (after.started_ms, after.updated_ms, after.timeout_ms) == (4_000, NOW, 60_000)
-    assert after.client_version == version
+    assert after.client_transaction_version == version
     ended = prepare_complete(after, now_ms=NOW + 1)
     assert ended.state is (S.COMPLETE_COMMIT if is_commit else S.COMPLETE_ABORT)
     assert ended.producer == producer_after_completion(after) == ProducerIdAndEpoch(PID, epoch_after)
@@ -178,7 +182,11 @@ def test_end_txn_bumps_epoch_only_in_v2(version: int, epoch_after: int, *, is_co
 def test_aborting_empty_transaction_sets_start_time(state: TransactionState) -> None:
     before = transaction(state)
     after = rules.end_transaction(
-        before, ProducerIdAndEpoch(PID, EPOCH), is_commit=False, client_version=2, context=make_context(before)
+        before,
+        ProducerIdAndEpoch(PID, EPOCH),
+        is_commit=False,
+        client_transaction_version=2,
+        context=make_context(before),
     )
     assert after is not None
     assert (after.state, after.producer_epoch, after.started_ms) == (S.PREPARE_ABORT, EPOCH + 1, NOW)
@@ -190,9 +198,11 @@ def test_epoch_overflow_rotates_producer_id_and_allows_retry(*, is_commit: bool)
     before = transaction(S.ONGOING, epoch=32_766)
     producer = ProducerIdAndEpoch(PID, 32_766)
     with pytest.raises(ProducerIdNeeded):
-        rules.end_transaction(before, producer, is_commit=is_commit, client_version=2, context=make_context(before))
+        rules.end_transaction(
+            before, producer, is_commit=is_commit, client_transaction_version=2, context=make_context(before)
+        )
     after = rules.end_transaction(
-        before, producer, is_commit=is_commit, client_version=2, context=make_context(before, new_id=900)
+        before, producer, is_commit=is_commit, client_transaction_version=2, context=make_context(before, new_id=900)
     )
     assert after is not None
     # The markers carry the old producer id with epoch 32767, which is reserved for fencing.
@@ -209,7 +219,11 @@ def test_epoch_overflow_rotates_producer_id_and_allows_retry(*, is_commit: bool)
 def test_end_txn_v1_does_not_rotate_producer_id() -> None:
     before = transaction(S.ONGOING, epoch=32_766)
     after = rules.end_transaction(
-        before, ProducerIdAndEpoch(PID, 32_766), is_commit=True, client_version=0, context=make_context(before)
+        before,
+        ProducerIdAndEpoch(PID, 32_766),
+        is_commit=True,
+        client_transaction_version=0,
+        context=make_context(before),
     )
     assert after is not None
     assert producer_after_completion(after) == ProducerIdAndEpoch(PID, 32_766)
@@ -230,7 +244,7 @@ def test_add_partitions_succeeds_unless_prepared(state: TransactionState) -> Non
     assert after.state is S.ONGOING
     assert after.partitions == before.partitions | {T1}
     assert after.started_ms == (NOW if state in IDLE_STATES else 4_000)
-    assert (after.updated_ms, after.client_version, after.producer) == (NOW, 2, before.producer)
+    assert (after.updated_ms, after.client_transaction_version, after.producer) == (NOW, 2, before.producer)
 
 
 def test_add_partitions_skips_write_only_if_already_in_ongoing_transaction() -> None:
@@ -320,7 +334,7 @@ def test_init_aborts_ongoing_transaction_with_bumped_epoch(version: int) -> None
     after = initialize(transaction(S.ONGOING), version=version)
     assert (after.state, after.producer) == (S.PREPARE_ABORT, ProducerIdAndEpoch(PID, EPOCH + 1))
     assert (after.partitions, after.timeout_ms, after.started_ms) == ({T0}, 60_000, 4_000)
-    assert after.client_version == (2 if version == 2 else 0)
+    assert after.client_transaction_version == (2 if version == 2 else 0)
     ended = prepare_complete(after, now_ms=NOW)
     assert initialize(ended, version=version).producer == ProducerIdAndEpoch(PID, EPOCH + 2)
 

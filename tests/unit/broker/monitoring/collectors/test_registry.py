@@ -72,7 +72,7 @@ def test_recopy_percent_uses_bytes_read_for_copying(exported: MetricsHarness) ->
 
 def test_buffer_utilization_rounds_to_load_factor(exported: MetricsHarness) -> None:
     slots = 5_592_405
-    exported.cleaner.stats.record_pass(CleaningPassSummary(map_utilization=int(slots * 0.9) / slots), 0)
+    exported.cleaner.stats.record_pass(CleaningPassSummary(offset_map_utilization=int(slots * 0.9) / slots), 0)
     assert exported.value("kafka_log_logcleaner_max_buffer_utilization_percent") == 90
 
 
@@ -94,7 +94,7 @@ def test_log_dir_usage_and_offline_state(exported: MetricsHarness) -> None:
     assert exported.value("odradek_log_dir_total_bytes", dir=path) == 900
     assert exported.value("odradek_log_dir_usable_bytes", dir=path) == 400
     assert exported.value("odradek_log_dir_cordoned", dir=path) == 0
-    logs.cordoned = frozenset({path})
+    logs.cordoned_paths = frozenset({path})
     assert exported.value("odradek_log_dir_cordoned", dir=path) == 1
     assert exported.value("kafka_log_logmanager_offlinelogdirectorycount") == 0
     assert exported.value("kafka_log_logmanager_logdirectoryoffline", logDirectory=path) == 0
@@ -128,7 +128,7 @@ def test_scalar_metrics_are_read_from_components(exported: MetricsHarness) -> No
 
 def test_coordinator_metrics(exported: MetricsHarness) -> None:
     exported.group_stats.rebalances["consumer"] += 2
-    exported.group_stats.commits = 11
+    exported.group_stats.offset_commits = 11
     exported.runtime_stats.load_seconds.observe(0.003)
     assert exported.value("kafka_server_groupcoordinatormetrics_group_count", protocol="consumer", state="Stable") == 1
     assert exported.value("kafka_server_groupcoordinatormetrics_rebalance_count_total", protocol="consumer") == 2

@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge
 
 from odradek.broker.monitoring.http import server
-from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, health_routes
+from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import (
     MAX_CONNECTIONS,
     MAX_HEADER_BYTES,
@@ -60,7 +60,7 @@ class HttpHarness:
         Gauge("some_gauge", "A number", registry=registry).set(7)
         self.not_ready_reason = ""
         routes = {
-            **health_routes(self.scrape, lambda: self.not_ready_reason),
+            **metrics_and_health_routes(self.scrape, lambda: self.not_ready_reason),
             "/": self.echo,
             "/under/": self.echo,
             "/broken": self.fail,

@@ -47,11 +47,11 @@ async def test_offset_lag_is_high_watermark_minus_commit(harness: LagHarness) ->
     harness.commit("g", "t", 3)
     harness.commit("g", "t", 4, partition=1)
     snapshot = await harness.refresh()
-    committed = dict(zip(snapshot.partition_labels, snapshot.committed, strict=True))
+    committed = dict(zip(snapshot.partition_labels, snapshot.committed_offsets, strict=True))
     lags = dict(zip(snapshot.partition_labels, snapshot.lags, strict=True))
     assert committed == {("g", "t", "0"): 3, ("g", "t", "1"): 4, ("g", "t", "2"): -1}
     assert lags == {("g", "t", "0"): 7, ("g", "t", "1"): 0, ("g", "t", "2"): -1}
-    assert (snapshot.topic_labels, snapshot.topic_committed, snapshot.topic_lags) == ([("g", "t")], [7], [7])
+    assert (snapshot.topic_labels, snapshot.topic_offset_sums, snapshot.topic_lag_sums) == ([("g", "t")], [7], [7])
     assert (snapshot.group_labels, snapshot.max_lags) == ([("g",)], [7])
 
 
@@ -117,7 +117,7 @@ async def test_non_leader_partition_has_commit_but_no_lag(harness: LagHarness) -
     harness.commit("g", "t", 0)
     harness.host.set_leader("t", OTHER_ID, 1)
     snapshot = await harness.refresh()
-    assert (snapshot.partition_labels, snapshot.committed, snapshot.lags, snapshot.lag_seconds) == (
+    assert (snapshot.partition_labels, snapshot.committed_offsets, snapshot.lags, snapshot.lag_seconds) == (
         [LABELS],
         [0],
         [None],
@@ -145,12 +145,12 @@ async def test_oldest_timestamp_follows_log_start(harness: LagHarness) -> None:
     harness.advance_seconds(5)
     harness.produce("t")
     snapshot = await harness.refresh()
-    assert (snapshot.oldest_labels, snapshot.oldest_timestamp_seconds) == ([("t", "0")], [NOW_MS / 1000])
+    assert (snapshot.oldest_timestamp_labels, snapshot.oldest_timestamp_seconds) == ([("t", "0")], [NOW_MS / 1000])
     partition.delete_records(1)
     snapshot = await harness.refresh()
     assert snapshot.oldest_timestamp_seconds == [NOW_MS / 1000 + 5]
     partition.delete_records(2)
-    assert (await harness.refresh()).oldest_labels == []
+    assert (await harness.refresh()).oldest_timestamp_labels == []
 
 
 async def test_future_timestamp_is_clamped_to_first_observation(harness: LagHarness) -> None:
@@ -220,9 +220,9 @@ async def test_omitted_partitions_count_in_sums_and_maxima(
     for partition in range(4, -1, -1):
         harness.commit("g", "t", 0, partition=partition)
     snapshot = await harness.refresh()
-    assert (len(snapshot.committed), len(snapshot.lags), len(snapshot.lag_seconds)) == (3, 3, 3)
+    assert (len(snapshot.committed_offsets), len(snapshot.lags), len(snapshot.lag_seconds)) == (3, 3, 3)
     assert snapshot.omitted_counts == {"groups": 0, "topics": 0, "partitions": 2}
-    assert (snapshot.topic_lags, snapshot.max_lags, snapshot.max_lag_seconds) == ([15], [5], [5.0])
+    assert (snapshot.topic_lag_sums, snapshot.max_lags, snapshot.max_lag_seconds) == ([15], [5], [5.0])
 
 
 async def test_topic_series_are_limited(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,7 +49,7 @@ class TimestampRequester:
 
     async def request(self, *offsets: int, timeout_seconds: float = 5.0) -> list[int | None]:
         self.cache.begin_refresh()
-        timestamps = self.cache.for_partition(self.partition)
+        timestamps = self.cache.request_partition(self.partition)
         for offset in offsets:
             timestamps.request(offset)
         await self.cache.end_refresh(partial(asyncio.sleep, 0))
@@ -143,7 +143,7 @@ async def test_previous_timestamp_is_used_while_lookup_is_pending(
     await requester.request(3, 9)
     requester.executors.resume_event = asyncio.Event()
     await requester.request(12, timeout_seconds=0)
-    timestamps = requester.cache.for_partition(requester.partition)
+    timestamps = requester.cache.request_partition(requester.partition)
     assert timestamps.get_timestamp(12) is None
     assert timestamps.estimate_append_time_ms(12) == NOW_MS + 9000
     assert timestamps.estimate_append_time_ms(8) == NOW_MS + 3000
@@ -157,8 +157,8 @@ def test_record_without_timestamp_uses_first_observation(harness: LagHarness) ->
     timestamps = PartitionTimestamps(harness.host.create("t"))
     timestamps.cached = {3: TIMESTAMP_UNAVAILABLE}
     assert timestamps.estimate_append_time_ms(3) is None
-    timestamps.record_end_offset(10, NOW_MS)
-    timestamps.record_end_offset(20, NOW_MS + 5000)
+    timestamps.add_end_offset_sample(10, NOW_MS)
+    timestamps.add_end_offset_sample(20, NOW_MS + 5000)
     assert timestamps.estimate_append_time_ms(3) == NOW_MS
     assert timestamps.estimate_append_time_ms(4) is None, "not looked up yet"
     assert timestamps.estimate_append_time_ms(12) == NOW_MS + 2500

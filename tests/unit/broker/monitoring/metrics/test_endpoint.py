@@ -49,7 +49,7 @@ async def test_sources_read_on_every_scrape_and_library_imported_once() -> None:
         content_type, body, is_gzip = await harness.endpoint.scrape("")
         assert content_type.startswith("text/plain") and not is_gzip
         assert f"odradek_network_refused_frames_total {value}\n".encode() in body
-    assert harness.executor_calls.count("_import_adapter") == 1
+    assert harness.executor_calls.count("_import_negotiate_format") == 1
 
 
 @pytest.mark.parametrize(("accept", "parse"), [("", parse_prometheus), (OPENMETRICS, parse_openmetrics)])
@@ -73,7 +73,7 @@ async def test_long_scrape_yields_to_event_loop() -> None:
     assert iterations > 10
     assert harness.stats.longest_slice_ns <= 2 * TIME_SLICE_NS
     assert harness.stats.busy_ns == 1_000 * harness.step_ns
-    assert sum(harness.stats.seconds.counts) == 1
+    assert sum(harness.stats.duration_seconds.counts) == 1
 
 
 async def test_concurrent_scrapes_share_result() -> None:

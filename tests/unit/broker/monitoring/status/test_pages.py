@@ -17,7 +17,7 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.monitoring.status.pagination import ROWS_PER_PAGE
 from odradek.broker.monitoring.status.readers.activity import MAX_SHOWN_LOG_DIR_MOVES
-from odradek.broker.monitoring.status.readers.groups import MAX_MEMBERS
+from odradek.broker.monitoring.status.readers.groups import MAX_SHOWN_MEMBERS
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
@@ -203,7 +203,7 @@ async def test_health_issues_appear_on_every_page(harness: StatusHarness) -> Non
     ],
 )
 async def test_pages_show_phase_when_not_ready(harness: StatusHarness, phase: str, headline: str) -> None:
-    harness.phase.current = phase
+    harness.phase.current_phase = phase
     harness.coordinators = None
     document = await get_page(harness, "/")
     assert f"{headline} · node 1 · Odradek" in document.text
@@ -295,7 +295,7 @@ async def test_group_end_offset_excludes_pending_records(harness: StatusHarness)
 
 async def test_truncated_lists_report_omitted_rows(harness: StatusHarness) -> None:
     group = ConsumerGroup("g")
-    group.members.update({f"m{index}": ConsumerGroupMember(f"m{index}") for index in range(MAX_MEMBERS + 3)})
+    group.members.update({f"m{index}": ConsumerGroupMember(f"m{index}") for index in range(MAX_SHOWN_MEMBERS + 3)})
     harness.groups.add(group)
     harness.moves += [fake_move(harness.host)] * (MAX_SHOWN_LOG_DIR_MOVES + 2)
     assert "and 3 more" in (await get_page(harness, "/groups/g")).text

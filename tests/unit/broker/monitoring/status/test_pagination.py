@@ -10,11 +10,11 @@ from odradek.broker.monitoring.http.server import HttpError
 from odradek.broker.monitoring.status import pagination
 from odradek.broker.monitoring.status.model import GroupRow, TopicRow
 from odradek.broker.monitoring.status.pagination import (
-    GROUP_ORDERS,
+    GROUP_SORT_KEYS,
+    KEEP_ORDER,
     MAX_SEARCH_LENGTH,
-    NATURAL_ORDER,
     ROWS_PER_PAGE,
-    TOPIC_ORDERS,
+    TOPIC_SORT_KEYS,
     ListQuery,
     decode_path_segment,
     paginate,
@@ -38,14 +38,14 @@ def topic(
 
 
 def test_empty_query_uses_defaults() -> None:
-    assert parse_list_query("", TOPIC_ORDERS) == ListQuery("", "traffic", 1)
-    assert parse_list_query("", GROUP_ORDERS) == ListQuery("", "lag", 1)
-    assert parse_list_query("", NATURAL_ORDER) == ListQuery("", "", 1)
+    assert parse_list_query("", TOPIC_SORT_KEYS) == ListQuery("", "traffic", 1)
+    assert parse_list_query("", GROUP_SORT_KEYS) == ListQuery("", "lag", 1)
+    assert parse_list_query("", KEEP_ORDER) == ListQuery("", "", 1)
 
 
 def test_query_is_decoded() -> None:
-    assert parse_list_query("q=%C3%A4+b%26&sort=name&page=3", TOPIC_ORDERS) == ListQuery("ä b&", "name", 3)
-    assert parse_list_query("q=&sort=&page=1", TOPIC_ORDERS) == ListQuery("", "traffic", 1)
+    assert parse_list_query("q=%C3%A4+b%26&sort=name&page=3", TOPIC_SORT_KEYS) == ListQuery("ä b&", "name", 3)
+    assert parse_list_query("q=&sort=&page=1", TOPIC_SORT_KEYS) == ListQuery("", "traffic", 1)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_query_is_decoded() -> None:
 )
 def test_invalid_query_is_rejected(query: str) -> None:
     with pytest.raises(HttpError) as raised:
-        parse_list_query(query, TOPIC_ORDERS)
+        parse_list_query(query, TOPIC_SORT_KEYS)
     assert raised.value.status == "400 Bad Request"
 
 
@@ -81,7 +81,7 @@ def test_search_ignores_case_and_counts_matches() -> None:
     result = paginate(
         [topic("Orders"), topic("payments"), topic("reorder")],
         ListQuery("order", "name"),
-        TOPIC_ORDERS,
+        TOPIC_SORT_KEYS,
         lambda row: row.name,
     )
     assert [row.name for row in result.rows] == ["Orders", "reorder"]
@@ -90,12 +90,12 @@ def test_search_ignores_case_and_counts_matches() -> None:
 
 def test_page_number_is_clamped_to_last_page() -> None:
     rows = [topic(f"t{number:04}") for number in range(2 * ROWS_PER_PAGE + 1)]
-    second = paginate(rows, ListQuery("", "name", 2), TOPIC_ORDERS, lambda row: row.name)
+    second = paginate(rows, ListQuery("", "name", 2), TOPIC_SORT_KEYS, lambda row: row.name)
     assert [second.rows[0].name, second.rows[-1].name] == ["t0050", "t0099"]
     assert second.page_count == 3
-    last = paginate(rows, ListQuery("", "name", 99), TOPIC_ORDERS, lambda row: row.name)
+    last = paginate(rows, ListQuery("", "name", 99), TOPIC_SORT_KEYS, lambda row: row.name)
     assert (len(last.rows), last.query.page) == (1, 3)
-    empty = paginate([], ListQuery("", "name", 7), TOPIC_ORDERS, lambda row: "")
+    empty = paginate([], ListQuery("", "name", 7), TOPIC_SORT_KEYS, lambda row: "")
     assert (empty.rows, empty.page_count, empty.query.page) == ((), 1, 1)
 
 
@@ -116,7 +116,9 @@ def test_topic_sort_orders(order: str, names: list[str]) -> None:
         topic("b", bytes_in=7.0, size=1, records=1),
         topic("c", bytes_in=0.0, bytes_out=9.0, size=8, records=2),
     ]
-    assert [row.name for row in paginate(rows, ListQuery("", order), TOPIC_ORDERS, lambda row: row.name).rows] == names
+    assert [
+        row.name for row in paginate(rows, ListQuery("", order), TOPIC_SORT_KEYS, lambda row: row.name).rows
+    ] == names
 
 
 def test_top_topics_lists_offline_then_busiest() -> None:
@@ -131,7 +133,7 @@ def test_top_groups_are_sorted_by_lag() -> None:
 
 @pytest.mark.parametrize("first", [0, 1, 7, 95, 100, 1000])
 def test_sorted_slice_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pagination, "SORT_RUN_LENGTH", 8)
+    monkeypatch.setattr(pagination, "SORT_CHUNK_ROWS", 8)
     random = Random(7)
     rows = [topic(str(number), size=random.randrange(5)) for number in range(100)]
 

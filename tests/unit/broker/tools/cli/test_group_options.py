@@ -95,7 +95,7 @@ def test_consume_options_set_start_position(command_line: str, start: StartPosit
 def test_consume_reads_group_and_auto_commit_from_properties():
     command_line = "--topic t --consumer-property group.id=g --consumer-property enable.auto.commit=false"
     config = parse_consume(command_line.split())[1]
-    assert (config.group, config.auto_commit) == ("g", False)
+    assert (config.group_id, config.auto_commit) == ("g", False)
 
 
 def test_consume_rejects_security_protocol_before_connecting():

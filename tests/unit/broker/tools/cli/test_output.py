@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from odradek.broker.tools.cli.output import print_json, write_all
+from odradek.broker.tools.cli.output import print_json, write_stdout_bytes
 
 
 def test_json_is_one_line(capsys):
@@ -29,5 +29,5 @@ def test_write_all_retries_short_writes(monkeypatch: pytest.MonkeyPatch):
         buffer = Pipe()
 
     monkeypatch.setattr(sys, "stdout", Output)
-    write_all(b"more than four")
+    write_stdout_bytes(b"more than four")
     assert Output.buffer.written == b"more than four"

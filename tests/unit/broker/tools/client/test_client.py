@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.tools.client.client import GROUP_KEY_TYPE, ClusterClient
 from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.config import ClientConfig, parse_bootstrap, parse_client_config
+from odradek.broker.tools.client.config import ClientConfig, parse_bootstrap_servers, parse_client_config
 from odradek.broker.tools.client.consumer import fetch
 from odradek.broker.tools.client.errors import (
     BrokerConnectionError,
@@ -80,7 +80,7 @@ def test_connection_refused():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(BrokerConnectionError) as exc_info:
-        ClusterClient(f"127.0.0.1:{port}").metadata()
+        ClusterClient(f"127.0.0.1:{port}").fetch_metadata()
     assert exc_info.value.message == f"cannot connect to 127.0.0.1:{port}: connection refused"
 
 
@@ -88,7 +88,7 @@ def test_falls_back_to_next_bootstrap_server():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with ScriptedBroker() as broker, ClusterClient(f"127.0.0.1:{port},{broker.address}") as client:
-        assert list(client.metadata().brokers) == [1]
+        assert list(client.fetch_metadata().brokers) == [1]
         assert broker.connections == 1, "the bootstrap connection is reused"
         assert client.connection(1) is client.connection()
 
@@ -122,7 +122,7 @@ def test_oversized_response_is_rejected():
         ClusterClient(peer.address, config) as client,
         pytest.raises(BrokerConnectionError, match="invalid response size 4001"),
     ):
-        client.metadata()
+        client.fetch_metadata()
 
 
 def test_request_timeout_is_not_retried():
@@ -133,7 +133,7 @@ def test_request_timeout_is_not_retried():
     ):
         client.connection()
         with pytest.raises(BrokerConnectionError) as exc_info:
-            client.metadata()
+            client.fetch_metadata()
         assert exc_info.value.message == f"{peer.address} did not respond within 0.05 s"
         assert len(peer.requests(ApiKey.METADATA)) == 1
 
@@ -142,7 +142,7 @@ def test_latest_common_version_is_used():
     versions = {ApiKey.API_VERSIONS: (0, 9), ApiKey.METADATA: (0, 4), ApiKey.LIST_GROUPS: (0, 99)}
     responses = {ApiKey.LIST_GROUPS: lambda _: ListGroupsResponse()}
     with ScriptedBroker(responses, versions=versions) as peer, ClusterClient(peer.address) as client:
-        client.metadata()
+        client.fetch_metadata()
         client.request(ListGroupsRequest())
         client.request(ListGroupsRequest(), max_version=2)
         sent = [(request.api_key, request.version) for request in peer.received[1:]]
@@ -331,10 +331,10 @@ def test_unknown_broker_error_lists_available_brokers():
 
 
 def test_parse_bootstrap_servers():
-    assert parse_bootstrap(" a:1, b ,[::1]:3,[::1]") == [("a", 1), ("b", 9092), ("::1", 3), ("::1", 9092)]
+    assert parse_bootstrap_servers(" a:1, b ,[::1]:3,[::1]") == [("a", 1), ("b", 9092), ("::1", 3), ("::1", 9092)]
     for text in ("", ",", "a:b", "a:0", "a:65536", ":9092"):
         with pytest.raises(ClientError, match="bootstrap server"):
-            parse_bootstrap(text)
+            parse_bootstrap_servers(text)
 
 
 def test_config_is_parsed_from_java_properties():

@@ -175,7 +175,7 @@ def test_acks_0_does_not_wait_for_response():
         broker.handlers[ApiKey.PRODUCE] = lambda request: broker.produce(request) and NO_RESPONSE
         producer = send(broker, 10, SMALL_BATCH_CONFIG._replace(acks=0))
         with ClusterClient(broker.address) as client:
-            client.metadata()
+            client.fetch_metadata()
     assert producer.sent_count == 10 and broker.producer_id_count == 0
 
 

@@ -34,7 +34,7 @@ def test_batches_are_complete_for_any_buffer_size(tmp_path: Path, buffer_bytes: 
     reader, file_batches, data = write_and_scan(tmp_path / "log", content, buffer_bytes=buffer_bytes)
     assert b"".join(chunk or b"" for chunk in data) == content
     assert [batch.header.base_offset for batch in file_batches] == [*range(0, 100, 2), 100, 101]
-    assert all(batch.is_valid for batch in file_batches)
+    assert all(batch.is_crc_valid for batch in file_batches)
     assert (reader.end_position, reader.corruption_reason) == (len(content), "")
 
 
@@ -43,21 +43,21 @@ def test_truncated_batch_stops_scan(tmp_path: Path, kept_bytes: int) -> None:
     last = batches.from_values("last", base_offset=100)
     reader, file_batches, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + last[:kept_bytes])
     assert (len(file_batches), reader.end_position) == (50, len(SMALL_BATCHES))
-    assert reader.corruption_reason and reader.is_truncated
+    assert reader.corruption_reason and reader.has_incomplete_batch
 
 
 def test_crc_mismatch_is_flagged_and_scan_continues(tmp_path: Path) -> None:
     corrupted = bytearray(SMALL_BATCHES)
     corrupted[70] ^= 1
     reader, file_batches, _ = write_and_scan(tmp_path / "log", bytes(corrupted))
-    assert [batch.is_valid for batch in file_batches] == [False] + [True] * 49
+    assert [batch.is_crc_valid for batch in file_batches] == [False] + [True] * 49
     assert reader.corruption_reason == ""
 
 
 def test_invalid_length_stops_scan(tmp_path: Path) -> None:
     reader, file_batches, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + b"\xff" * 80)
     assert (len(file_batches), reader.end_position) == (50, len(SMALL_BATCHES))
-    assert "batch length" in reader.corruption_reason and not reader.is_truncated
+    assert "batch length" in reader.corruption_reason and not reader.has_incomplete_batch
 
 
 def test_oversized_batch_is_checksummed_without_buffering(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,7 +67,7 @@ def test_oversized_batch_is_checksummed_without_buffering(tmp_path: Path, monkey
     bad = bytearray(batches.of_size(5000, base_offset=1))
     bad[-1] ^= 1
     _, file_batches, data = write_and_scan(tmp_path / "log", good + bad, buffer_bytes=1000)
-    assert [batch.is_valid for batch in file_batches] == [True, False]
+    assert [batch.is_crc_valid for batch in file_batches] == [True, False]
     assert data == [None, None]
 
 
@@ -83,7 +83,7 @@ def test_legacy_formats_are_read(tmp_path: Path) -> None:
     content = b"".join(GOLDEN.values())
     reader, file_batches, _ = write_and_scan(tmp_path / "log", content)
     assert {batch.header.magic for batch in file_batches} == {0, 1}
-    assert all(batch.is_valid for batch in file_batches)
+    assert all(batch.is_crc_valid for batch in file_batches)
     assert reader.end_position == len(content)
 
 

@@ -34,7 +34,7 @@ def test_topic_change_updates_hash_and_clears_cache() -> None:
 
 
 def test_cache_is_bounded_by_topic_name_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metadata_hash, "MAX_CACHED_NAMES", 100)
+    monkeypatch.setattr(metadata_hash, "MAX_CACHED_TOPIC_NAMES", 100)
     hashes, image = TopicHashCache(), image_of(a=1)
     for number in range(50):
         names = ["a", *(f"{number}-{other}" for other in range(20))]

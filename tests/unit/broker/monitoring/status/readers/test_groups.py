@@ -16,7 +16,7 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.monitoring.status.model import GroupRow, MemberRow, OffsetRow
 from odradek.broker.monitoring.status.readers.groups import (
     MAX_ASSIGNMENT_BYTES,
-    MAX_MEMBERS,
+    MAX_SHOWN_MEMBERS,
     MAX_SHOWN_PARTITIONS,
     MAX_SHOWN_TOPICS,
     compute_lag,
@@ -136,12 +136,12 @@ async def test_members_and_topics_are_limited(harness: StatusHarness) -> None:
         harness.host.create(f"t{number}")
     assigned = {topic_id_for(f"t{number}"): {0: 1} for number in range(MAX_SHOWN_TOPICS + 2)}
     group = ConsumerGroup("h")
-    for number in range(MAX_MEMBERS + 3):
+    for number in range(MAX_SHOWN_MEMBERS + 3):
         group.members[f"m{number}"] = ConsumerGroupMember(f"m{number}", assigned=assigned)
     harness.groups.add(group)
     detail = await read_group(harness.context, "h")
     assert detail is not None
-    assert (len(detail.members), detail.group.member_count) == (MAX_MEMBERS, MAX_MEMBERS + 3)
+    assert (len(detail.members), detail.group.member_count) == (MAX_SHOWN_MEMBERS, MAX_SHOWN_MEMBERS + 3)
     assert detail.members[0].assignment[-2:] == (f"t{MAX_SHOWN_TOPICS - 1}: 0", "and 2 more topics")
 
 

@@ -39,7 +39,7 @@ def test_healthy_broker_has_no_issues(harness: StatusHarness) -> None:
 
 
 def test_starting_broker_is_not_ready(harness: StatusHarness) -> None:
-    harness.phase.current = "log recovery"
+    harness.phase.current_phase = "log recovery"
     harness.coordinators = None
     health = read_broker_summary(harness.context).health
     assert (health.is_ready, health.phase) == (False, "log recovery")
@@ -85,7 +85,7 @@ def test_stalled_log_dir_moves_are_listed_up_to_limit(harness: StatusHarness) ->
 
 def test_cleaner_failures_are_reported(harness: StatusHarness) -> None:
     log = harness.host.create("t").log
-    harness.cleaner.is_failing = True
+    harness.cleaner.has_last_scan_failed = True
     harness.cleaner.failure_tracker.mark_uncleanable(log, "a batch without keys")
     assert read_issues(harness) == [
         (HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log."),
@@ -97,8 +97,8 @@ async def test_slow_disk_loop_stalls_and_failed_requests_are_reported(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writeback: Any = SimpleNamespace(paused_count=2)
-    monkeypatch.setattr(harness.context.durability, "writeback", writeback)
-    harness.stats.for_api("fetch").failed = 1
+    monkeypatch.setattr(harness.context.durability, "writeback_scheduler", writeback)
+    harness.stats.for_api("fetch").failed_count = 1
     harness.stats.for_api("fetch").count_errors([27])
     harness.context.loop_monitor.lag.observe(0.4)
     await harness.context.sampler.take_sample()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
-from odradek.broker.tools.offline.verify.directory import is_locked, read_directory
+from odradek.broker.tools.offline.verify.directory import is_locked, read_log_dir
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.storage.env.posix import PosixFileSystem
 
@@ -75,5 +75,5 @@ METADATA_FILE_NAMES = (
 def test_unreadable_metadata_file_is_a_fault(name: str, tmp_path: Path) -> None:
     (tmp_path / name).symlink_to(name)
     findings = FindingCollector()
-    read_directory(SizeLimitedFileSystem(), str(tmp_path), findings)
+    read_log_dir(SizeLimitedFileSystem(), str(tmp_path), findings)
     assert [(finding.kind, finding.path) for finding in findings.to_list()] == [("unreadable", str(tmp_path / name))]

@@ -31,7 +31,7 @@ def test_note_describes_recovery_action() -> None:
 def test_excess_findings_are_summarized() -> None:
     findings = FindingCollector()
     for number in range(25):
-        findings.add_fault("records", "p", "x", number)
+        findings.add_problem("records", "p", "x", number)
     findings.add_note("records", "p", "recoverable")
     reported = findings.to_list()
     assert len(reported) == MAX_FINDINGS_PER_KIND + 2

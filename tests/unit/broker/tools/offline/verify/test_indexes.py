@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.indexes import IndexCheckInput, OffsetIndexChecker, TimeIndexChecker
+from odradek.broker.tools.offline.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
 from odradek.protocol.records.batch import parse_header
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from tests.support import batches
@@ -21,8 +21,8 @@ BATCHES = [
 ]
 
 
-def make_check_input(data: bytes, *, may_be_preallocated: bool = False) -> IndexCheckInput:
-    return IndexCheckInput("path", BASE_OFFSET, data, FindingCollector(), may_be_preallocated, False)
+def make_check_input(data: bytes, *, may_be_preallocated: bool = False) -> IndexToCheck:
+    return IndexToCheck("path", BASE_OFFSET, data, FindingCollector(), may_be_preallocated, False)
 
 
 def check_offset_index(

@@ -11,7 +11,7 @@ import pytest
 
 from odradek.broker.tools.offline.verify import verifier
 from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCheckResult
-from odradek.broker.tools.offline.verify.verifier import VerifyWorkerError, check_logs
+from odradek.broker.tools.offline.verify.verifier import WorkerDiedError, check_logs
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.types import TopicPartition
 from tests.support import batches
@@ -42,7 +42,7 @@ def test_worker_death_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         raise AssertionError
 
     monkeypatch.setattr(verifier, "_check_log", die)
-    with pytest.raises(VerifyWorkerError):
+    with pytest.raises(WorkerDiedError):
         list(check_logs(PosixFileSystem(), create_logs(tmp_path, 3), 2, lambda count: None))
 
 
