@@ -259,7 +259,7 @@ def test_crash_while_discarding_staged_group_keeps_old_segments(tmp_path, monkey
         expected = latest_values(log)
         result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, FixedClock())
         assert len(result.groups[0].segments) > 1
-        swap, *later_swaps = (log.cleaning.begin_swap(group, result.truncation_count) for group in result.groups)
+        swap, *later_swaps = (log.cleaning.plan_swap(group, result.truncation_count) for group in result.groups)
         for later in later_swaps:
             later.abort()
         swap.stage()

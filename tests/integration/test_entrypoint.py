@@ -46,7 +46,7 @@ def make_entrypoint(tmp_path: Path) -> Iterator[EntrypointFactory]:
 
 def expect_startup_failure(container: EntryPointBroker) -> str:
     """Start the process, assert that it fails, and return its one-line error."""
-    with pytest.raises(BrokerStartupError, match=r"ended with [1-9]"):
+    with pytest.raises(BrokerStartupError, match=r"exited with status [1-9]"):
         container.start(timeout_s=START_LIMIT_S)
     (line,) = container.log_text().splitlines()
     return line

@@ -130,8 +130,7 @@ def _original_replicas(topic: TopicImage, partition_id: int) -> tuple[int, ...]:
     if not {*replicas} & {*partition.isr}:
         raise InvalidReplicaAssignment(
             f"Unable to revert partition assignment for {topic.name}:{partition_id} because it would require an "
-            f"unclean "
-            "leader election."
+            "unclean leader election."
         )
     return replicas
 

@@ -74,8 +74,7 @@ def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
     if modes != ["scheduled"]:
         print(
             f"odradek: topic {topic} does not have {DELIVERY_MODE_CONFIG}=scheduled, so its records are visible "
-            f"immediately, "
-            f"or rejected if the delay exceeds {TIMESTAMP_AFTER_MAX_CONFIG}",
+            f"immediately, or rejected if the delay exceeds {TIMESTAMP_AFTER_MAX_CONFIG}",
             file=sys.stderr,
         )
 
