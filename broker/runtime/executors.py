@@ -71,7 +71,8 @@ class Executors:
             pool = self._io_pools[log_dir] = ThreadPoolExecutor(IO_THREADS_PER_DIR, thread_name_prefix="io")
         future = asyncio.get_running_loop().run_in_executor(pool, call)
         try:
-            return await asyncio.shield(future)
+            await asyncio.wait([future])  # not shield(), which since Python 3.14 logs a late failure a second time
+            return future.result()
         except asyncio.CancelledError:
             future.add_done_callback(partial(_log_failure_after_cancellation, log_dir))
             await asyncio.wait((future,))

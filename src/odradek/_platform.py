@@ -146,7 +146,7 @@ usually are too.
 _RWF_NOWAIT = getattr(os, "RWF_NOWAIT", 0)
 _probe_buffers = (bytearray(1),)
 
-if sys.platform == "linux":
+if sys.platform == "linux" and _RWF_NOWAIT:  # some Linux builds of Python, such as conda's, lack it too
 
     def is_resident(fd: int, position: int, size: int) -> bool:
         """Estimate whether a file range is in the page cache, by reading sample bytes without blocking.

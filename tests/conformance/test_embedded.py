@@ -6,7 +6,6 @@ import gc
 import logging
 import os
 import resource
-import select
 import signal
 import socket
 import subprocess
@@ -21,6 +20,7 @@ from kafka import KafkaConsumer, KafkaProducer
 
 from odradek.testing import BrokerFailed, EmbeddedBroker
 from tests.support.broker import ROOT
+from tests.support.process_exit import wait_for_exit
 from tests.support.raw_client import RawClient
 
 both_modes = pytest.mark.parametrize("in_process", [False, True], ids=["child", "in process"])
@@ -188,18 +188,9 @@ def application_with_broker(tmp_path: Path) -> Iterator[tuple[int, int, Path]]:
 
 def test_broker_exits_when_parent_is_killed(application_with_broker: tuple[int, int, Path]):
     program, broker, data_dir = application_with_broker
-    pidfd = os.pidfd_open(broker)
     os.kill(program, signal.SIGKILL)
-    assert wait_for_exit(pidfd)
-    os.close(pidfd)
+    assert wait_for_exit(broker, RUN_TIMEOUT_S)
     assert not data_dir.parent.exists()
-
-
-def wait_for_exit(pidfd: int) -> bool:
-    """Wait for a non-child process to exit. Return False on timeout."""
-    poller = select.poll()
-    poller.register(pidfd, select.POLLIN)
-    return bool(poller.poll(RUN_TIMEOUT_S * 1000))
 
 
 def test_unclosed_broker_is_cleaned_up_at_exit(tmp_path: Path):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import select
 import signal
 import threading
 from pathlib import Path
@@ -16,6 +15,7 @@ from tests.support import batches
 from tests.support.batches import Record
 from tests.support.broker import BrokerFactory, BrokerProcess
 from tests.support.disk import active_base_offset, checkpointed_offset, partition_dir, wait_until_cleaned
+from tests.support.process_exit import wait_for_exit
 from tests.support.raw_client import RawClient, eventually
 
 ROUNDS = int(os.environ.get("ODRADEK_TEST_KILLS", "50")) // 5
@@ -43,18 +43,6 @@ def cleaner_pids(broker: BrokerProcess) -> list[int]:
         except (FileNotFoundError, ProcessLookupError):
             continue
     return pids
-
-
-def wait_for_exit(pid: int) -> bool:
-    """Wait for a non-child process to exit; return False on timeout."""
-    try:
-        descriptor = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([descriptor], [], [], DEADLINE_S)[0])
-    finally:
-        os.close(descriptor)
 
 
 def write(client: RawClient, rng: random.Random, newest: dict[bytes, bytes], count: int) -> None:

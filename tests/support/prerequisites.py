@@ -33,6 +33,8 @@ def require_program(*names: str, package: str) -> str:
 
 def skip_if_in_memory(directory: Path) -> None:
     """Skip the test on an in-memory file system, which supports neither RWF_NOWAIT nor direct I/O."""
+    if not hasattr(os, "RWF_NOWAIT"):
+        pytest.skip("this Python was built without RWF_NOWAIT")
     file = directory / "probe"
     file.write_bytes(b"x")
     descriptor = os.open(file, os.O_RDONLY)

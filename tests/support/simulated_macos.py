@@ -61,6 +61,7 @@ def install(sync_log: str) -> None:
         delattr(module, name)
     importlib.reload(importlib.import_module("selectors"))
     sys.platform = "darwin"
+    os.process_cpu_count = os.cpu_count  # since Python 3.13, the Linux version calls sched_getaffinity
     real_fcntl, real_fsync = fcntl.fcntl, os.fsync
     bound_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 

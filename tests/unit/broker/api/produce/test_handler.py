@@ -240,9 +240,17 @@ async def test_transactional_batches_need_a_transactional_id(producer: Producer)
 
 
 async def test_batches_survive_buffer_reuse_during_executor_validation(
-    producer: Producer,
+    producer: Producer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The receive buffer is overwritten as soon as the handler suspends for the first batch."""
+    loop = asyncio.get_running_loop()
+    run_in_executor = loop.run_in_executor
+
+    async def suspend_then_run(*arguments):  # in Python 3.14, a fast executor call may complete without suspending
+        await asyncio.sleep(0)
+        return await run_in_executor(*arguments)
+
+    monkeypatch.setattr(loop, "run_in_executor", suspend_then_run)
     compressed = producer.hosted.create("compressed")
     plain = producer.hosted.create("plain")
     noise = bytes(range(256)) * 40

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -26,6 +25,7 @@ from odradek.broker.background.cleaner.process import NICENESS
 from odradek.storage.compaction.task import CleaningProgress
 from tests.support.log_cleaner import COMPACT, CleanerHarness
 from tests.support.partition_host import PartitionHost
+from tests.support.process_exit import wait_for_exit
 
 DEADLINE_S = 20
 
@@ -82,18 +82,6 @@ async def clean(
 ) -> Any:
     async with asyncio.timeout(DEADLINE_S):
         return await child.clean(CleanRequest(task, float("inf")), report)
-
-
-def wait_for_exit(pid: int) -> bool:
-    """Wait for a non-child process to exit; return False on timeout."""
-    try:
-        descriptor = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([descriptor], [], [], DEADLINE_S)[0])
-    finally:
-        os.close(descriptor)
 
 
 async def test_process_runs_tasks_sequentially_and_returns_results(start: StartProcess) -> None:
@@ -225,7 +213,7 @@ def test_process_exits_and_stops_writing_when_broker_is_killed(tmp_path: Path) -
         assert parent.stdout.readline() == b"works\n"
         parent.send_signal(signal.SIGKILL)
         parent.wait(DEADLINE_S)
-        assert wait_for_exit(pid)
+        assert wait_for_exit(pid, DEADLINE_S)
         size = written.stat().st_size
         assert size > 0
         assert written.stat().st_size == size
