@@ -84,7 +84,7 @@ $(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
 
 # Compiled modules depend on the types of everything they import. Without a C compiler the broker runs as pure Python.
 $(COMPILE_STAMP): $(PROJECT_STAMP) setup.py $(shell find $(PACKAGES) -name '*.py')
-	@echo "compiling the performance-critical modules (about a minute; skip with PURE=1)"
+	@echo "compiling the performance-critical modules (a minute or two; skip with PURE=1)"
 	@$(PIP) install --quiet --no-deps -r requirements-build.lock
 	@ODRADEK_PURE=0 $(BIN)/python setup.py --quiet build_ext --build-lib src
 	@touch $@

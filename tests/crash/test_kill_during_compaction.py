@@ -79,7 +79,7 @@ def test_latest_record_per_key_survives_kills_during_compaction(
         cleaners = cleaner_pids(broker)
         kills_during_cleaning += bool(cleaners)
         broker.kill()
-        assert all(map(wait_for_exit, cleaners))
+        assert all(wait_for_exit(pid, DEADLINE_S) for pid in cleaners)
         if number == ROUNDS - 1:
             del broker.properties["log.cleaner.io.max.bytes.per.second"]
         broker.start()
@@ -108,7 +108,7 @@ def test_killed_cleaner_process_is_restarted_without_data_loss(
         end = active_base_offset(broker, TOPIC)
         another = eventually(lambda: cleaner_pids(broker), what="another cleaner process")
         broker.stop()
-        assert all(map(wait_for_exit, another))
+        assert all(wait_for_exit(pid, DEADLINE_S) for pid in another)
         assert not temporary_cleaner_files(broker)
         del broker.properties["log.cleaner.io.max.bytes.per.second"]
         broker.start()

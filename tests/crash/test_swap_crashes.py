@@ -244,7 +244,7 @@ def test_multi_segment_group_is_installed_atomically(tmp_path, monkeypatch):
 @pytest.mark.parametrize("remover", ["recovery", "abort"])
 def test_crash_while_discarding_staged_group_keeps_old_segments(tmp_path, monkeypatch, remover):
     """Recovery must not mistake the remaining `.swap` files of a partly removed group for a complete swap."""
-    monkeypatch.setattr("odradek.storage.compaction.output.MAX_LOG_BYTES", 400)
+    monkeypatch.setattr("odradek.storage.compaction.output.MAX_SEGMENT_BYTES", 400)
     list_dir = CrashFS.list_dir
     monkeypatch.setattr(CrashFS, "list_dir", lambda fs, path: sorted(list_dir(fs, path), key=lambda entry: entry.name))
     root, attempt, after = (str(tmp_path / name) for name in ("root", "attempt", "after"))
