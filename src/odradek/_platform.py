@@ -143,10 +143,26 @@ _PROBE_INTERVAL_BYTES = 512 * 1024
 Linux reads ahead and evicts in chunks of about this size, so if two probed pages are cached, the pages between them
 usually are too.
 """
-_RWF_NOWAIT = getattr(os, "RWF_NOWAIT", 0)
-_probe_buffers = (bytearray(1),)
+_RWF_NOWAIT = 8
+_probe_buffer = bytearray(1)
 
-if sys.platform == "linux" and _RWF_NOWAIT:  # some Linux builds of Python, such as conda's, lack it too
+if sys.platform == "linux":
+
+    def _read_nowait(fd: int, buffer: bytearray, position: int) -> int:
+        """Read cached data into a buffer and return its size. Raise BlockingIOError if it is not cached."""
+        if hasattr(os, "RWF_NOWAIT"):
+            return os.preadv(fd, (buffer,), position, _RWF_NOWAIT)
+        # This Python was built against an old C library, as conda's is. The library loaded at runtime is usually newer.
+        preadv2 = _linux_function("preadv64v2")
+        if preadv2 is None:
+            raise BlockingIOError
+        import ctypes
+
+        iovec = struct.pack("PN", ctypes.addressof(ctypes.c_char.from_buffer(buffer)) if buffer else 0, len(buffer))
+        size: int = preadv2(fd, iovec, 1, ctypes.c_int64(position), _RWF_NOWAIT)
+        if size < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return size
 
     def is_resident(fd: int, position: int, size: int) -> bool:
         """Estimate whether a file range is in the page cache, by reading sample bytes without blocking.
@@ -163,9 +179,9 @@ if sys.platform == "linux" and _RWF_NOWAIT:  # some Linux builds of Python, such
         last = position + size - 1
         try:
             while position < last:
-                os.preadv(fd, _probe_buffers, position, _RWF_NOWAIT)
+                _read_nowait(fd, _probe_buffer, position)
                 position += _PROBE_INTERVAL_BYTES
-            os.preadv(fd, _probe_buffers, last, _RWF_NOWAIT)
+            _read_nowait(fd, _probe_buffer, last)
         except BlockingIOError:
             return False
         except OSError as error:
@@ -185,7 +201,7 @@ if sys.platform == "linux" and _RWF_NOWAIT:  # some Linux builds of Python, such
         """
         data = bytearray(size)
         try:
-            return bytes(data) if os.preadv(fd, (data,), position, _RWF_NOWAIT) == size else None
+            return bytes(data) if _read_nowait(fd, data, position) == size else None
         except OSError:
             return None
 

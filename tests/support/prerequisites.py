@@ -9,6 +9,8 @@ from typing import NoReturn
 
 import pytest
 
+from odradek import _platform
+
 
 def is_ci() -> bool:
     """Return whether the tests are running on CI."""
@@ -33,13 +35,11 @@ def require_program(*names: str, package: str) -> str:
 
 def skip_if_in_memory(directory: Path) -> None:
     """Skip the test on an in-memory file system, which supports neither RWF_NOWAIT nor direct I/O."""
-    if not hasattr(os, "RWF_NOWAIT"):
-        pytest.skip("this Python was built without RWF_NOWAIT")
     file = directory / "probe"
     file.write_bytes(b"x")
     descriptor = os.open(file, os.O_RDONLY)
     try:
-        os.preadv(descriptor, [bytearray(1)], 0, os.RWF_NOWAIT)
+        _platform._read_nowait(descriptor, bytearray(1), 0)
     except BlockingIOError:
         pass
     except OSError:

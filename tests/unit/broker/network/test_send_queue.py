@@ -247,7 +247,7 @@ def test_small_uncached_region_is_not_copied(spy: SendfileSpy, monkeypatch: pyte
         raise BlockingIOError
 
     region = spy.region(0, 100)
-    monkeypatch.setattr(os, "preadv", raise_would_block)
+    monkeypatch.setattr("odradek._platform._read_nowait", raise_would_block)
     spy.send_queue.add([region])
     assert spy.send_queue.flush() is SendStatus.COLD
     assert spy.send_queue.cold_range() == (region, 0, 100)

@@ -82,6 +82,7 @@ def test_invalid_descriptor_is_ignored(hints):
     assert hints == []
 
 
+@pytest.mark.skipif(not hasattr(os, "RWF_NOWAIT"), reason="patches os.preadv, which is not used without RWF_NOWAIT")
 def test_is_resident_is_false_on_io_error_and_true_if_unsupported(monkeypatch):
     """The I/O error surfaces when the caller loads the range."""
     for code, expected in ((errno.EIO, False), (errno.EAGAIN, False), (errno.EOPNOTSUPP, True)):
@@ -93,6 +94,7 @@ def test_is_resident_is_false_on_io_error_and_true_if_unsupported(monkeypatch):
         assert is_resident(0, 0, 100) is expected
 
 
+@pytest.mark.skipif(not hasattr(os, "RWF_NOWAIT"), reason="patches os.preadv, which is not used without RWF_NOWAIT")
 def test_read_resident_returns_full_range_or_none(tmp_path, monkeypatch):
     skip_if_in_memory(tmp_path)
     path = tmp_path / "small"
@@ -116,3 +118,15 @@ def test_read_resident_returns_full_range_or_none(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "preadv", blocking_preadv)
     assert read_resident(fd, 3, 5) is None
     os.close(fd)
+
+
+def test_python_without_rwf_nowait_still_reads_cached_data(tmp_path, monkeypatch):
+    skip_if_in_memory(tmp_path)
+    monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    monkeypatch.delattr(os, "preadv")  # without the flag, it would block the event loop
+    with open(tmp_path / "small", "w+b", buffering=0) as file:
+        file.write(b"0123456789")
+        assert is_resident(file.fileno(), 0, 10)
+        assert read_resident(file.fileno(), 3, 5) == b"34567"
+        assert read_resident(file.fileno(), 3, 8) is None
+    assert read_resident(-1, 0, 1) is None
