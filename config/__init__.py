@@ -1,1 +1,1 @@
-"""Config key definitions, config sources, validation and typed config views."""
+"""Config key definitions, config sources, validation and typed configs."""

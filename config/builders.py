@@ -1,6 +1,6 @@
-"""Functions that build the broker-wide config views from a ConfigResolver.
+"""Functions that build the broker-wide typed configs from a ConfigResolver.
 
-A config view is an immutable, typed snapshot of the values that one component needs (see `views.py`). It must be
+A typed config is an immutable snapshot of the values that one component needs (see `views.py`). It must be
 rebuilt to pick up a dynamic config change.
 """
 

@@ -1,7 +1,7 @@
 """Rendering of the config reference and of a broker's effective config.
 
 Run this module to print the reference, or with --no-effect to list the unimplemented keys. A key counts as implemented
-if it is read to build a config view (one of the typed config classes in `views.py`) and is not in UNIMPLEMENTED_KEYS. A
+if it is read to build a typed config (one of the classes in `views.py`) and is not in UNIMPLEMENTED_KEYS. A
 test keeps that list in sync with the code.
 """
 
@@ -79,7 +79,7 @@ UNIMPLEMENTED_KEYS = {
         }
     ),
 }
-"""Keys that a config view reads but that have no effect. The broker keys that they inherit from have none either."""
+"""Keys that a typed config reads but that have no effect. The broker keys that they inherit from have none either."""
 
 
 class _RecordingResolver(ConfigResolver):
@@ -179,7 +179,7 @@ def _render_entry(config_key: ConfigKey) -> str:
     if config_key.scope == "broker" and not config_key.is_read_only:
         details.append(f"dynamic, {config_key.update_mode}")
     if config_key.synonyms:
-        label = "inherits from " if config_key.scope != "broker" else "alias "
+        label = "inherits from " if config_key.scope != "broker" else "synonym "
         details.append(label + ", ".join(_format_code(synonym.name) for synonym in config_key.synonyms))
     if config_key.internal:
         details.append("internal")

@@ -3,7 +3,7 @@
 Values come from these layers, highest precedence first: topic or group override, dynamic per-broker config, dynamic
 cluster-wide default, static config, built-in default. A topic key falls back to its broker synonyms in each layer.
 Within a layer the first synonym that is set wins, so log.retention.ms takes precedence over log.retention.minutes and
-log.retention.hours. A broker key takes precedence over its own aliases.
+log.retention.hours. If a layer sets both a broker key and one of its synonyms, the key wins.
 
 An unparsable dynamic value in the metadata log never stops the broker: it is logged and the next layer is used.
 """
@@ -85,6 +85,9 @@ class ConfigResolver:
 
         Args:
             layers: New contents by source. Layers that are not listed are unchanged.
+
+        Returns:
+            A new resolver with the same static config.
         """
         broker_layer, default_layer = (layers.get(source, current) for source, current in self._layers[:2])
         return ConfigResolver(self.static, broker_layer, default_layer)
@@ -94,6 +97,9 @@ class ConfigResolver:
 
         Args:
             name: A broker key, or a topic key to get the value that topics inherit.
+
+        Returns:
+            The value from the highest layer that sets it, or the default.
 
         Raises:
             KeyError: The key is unknown.
@@ -107,6 +113,12 @@ class ConfigResolver:
         Args:
             name: Topic config key.
             overrides: Stored topic configs. An invalid override is logged and ignored.
+
+        Returns:
+            The override if it is valid, otherwise the value inherited from the broker.
+
+        Raises:
+            KeyError: The key is unknown.
         """
         config_key = TOPIC_KEYS[name]
         if name in overrides:
@@ -117,15 +129,36 @@ class ConfigResolver:
         return self._inherited_value(config_key)
 
     def is_set(self, name: str) -> bool:
-        """Return whether the broker key is set in any layer."""
+        """Return whether the broker key is set in any layer.
+
+        Args:
+            name: Broker key. Its synonyms and its default are not considered.
+        """
         return any(name in layer for _, layer in self._layers)
 
     def keys_in_layer(self, source: ConfigSource) -> tuple[str, ...]:
-        """Return the keys set in a layer, including unknown ones."""
+        """Return the keys set in a layer, including unknown ones.
+
+        Args:
+            source: The layer.
+
+        Returns:
+            The keys, or an empty tuple if `source` is not a broker-level layer.
+        """
         return next((tuple(layer) for layer_source, layer in self._layers if layer_source is source), ())
 
     def get_listener_overrides(self, name: str) -> dict[str, Any]:
-        """Return a key's listener-prefixed values by lowercase listener name."""
+        """Return a key's listener-prefixed values by lowercase listener name.
+
+        Args:
+            name: Broker key without a listener prefix.
+
+        Returns:
+            The parsed values. Invalid ones are logged and omitted.
+
+        Raises:
+            KeyError: The key is unknown.
+        """
         config_key = BROKER_KEYS[name]
         by_listener: dict[str, Any] = {}
         for _, layer in reversed(self._layers):
@@ -145,6 +178,13 @@ class ConfigResolver:
         Args:
             name: Config key.
             topic_overrides: Stored topic configs to resolve a topic key, or None to resolve a broker key.
+
+        Returns:
+            The parsed value, its text, its source and its synonyms in order of precedence.
+
+        Raises:
+            KeyError: The topic key is unknown.
+            IndexError: The broker key is unknown or listener-prefixed, and no layer sets it.
         """
         if topic_overrides is None:
             return self._resolve_broker_key(name)
@@ -153,8 +193,19 @@ class ConfigResolver:
     def resolve_with_overrides(
         self, config_key: ConfigKey, overrides: Mapping[str, str], source: ConfigSource
     ) -> EffectiveValue:
-        """Resolve a topic, group or client metrics key. A value taken from `overrides` is attributed to `source`."""
-        synonym_chain = tuple(self._iter_synonyms_from_primary(tuple(synonym.name for synonym in config_key.synonyms)))
+        """Resolve a topic, group or client metrics key. A value taken from `overrides` is attributed to `source`.
+
+        Args:
+            config_key: The key's definition.
+            overrides: The resource's stored configs. An invalid override is logged and ignored.
+            source: The source to report for an override.
+
+        Returns:
+            The parsed value, its text, its source and its synonyms in order of precedence.
+        """
+        synonym_chain = tuple(
+            self._iter_synonyms_from_preferred_key(tuple(synonym.name for synonym in config_key.synonyms))
+        )
         value = self._inherited_value(config_key)
         effective_source = synonym_chain[0].source if synonym_chain else ConfigSource.DEFAULT
         if config_key.name in overrides:
@@ -185,8 +236,8 @@ class ConfigResolver:
         value = self._broker_value(config_key) if name == config_key.name else config_key.parse(synonyms[0].text or "")
         return EffectiveValue(name, value, format_value(value), source, tuple(synonyms))
 
-    def _iter_synonyms_from_primary(self, names: tuple[str, ...]) -> Iterator[ConfigSynonym]:
-        """Yield the values that `_iter_synonyms` yields, but skip any that precede the first value of `names[0]`.
+    def _iter_synonyms_from_preferred_key(self, names: tuple[str, ...]) -> Iterator[ConfigSynonym]:
+        """Yield the synonym chain from the first entry for the preferred key, `names[0]` (e.g. log.retention.ms).
 
         Nothing is yielded if `names[0]` is unset and has no default. As in Kafka, retention.ms therefore lists no
         synonyms if only log.retention.hours is set.

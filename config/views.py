@@ -1,10 +1,10 @@
-"""Config views: typed, immutable snapshots that other packages use instead of looking up keys by name.
+"""Typed configs: immutable snapshots that other packages use instead of looking up keys by name.
 
-Views are built from a ConfigResolver and compare by value. Most field names are key names with underscores for dots and
-without the prefix common to the view; `config/keys/` documents each key. Numbers follow Kafka's conventions: -1 means
+They are built from a ConfigResolver and compare by value. Most field names are key names with underscores for dots and
+without the prefix common to the class; `config/keys/` documents each key. Numbers follow Kafka's conventions: -1 means
 unlimited and 2^63-1 means never.
 
-Broker-wide views are NamedTuples because defining a frozen dataclass adds over a millisecond to startup.
+Broker-wide configs are NamedTuples because defining a frozen dataclass adds over a millisecond to startup.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ NO_DECOMPRESSED_LIMIT = INT_MAX - 8
 
 
 class ConfigLookup(Protocol):
-    """The subset of ConfigResolver needed to build a view."""
+    """The subset of ConfigResolver needed to build a typed config."""
 
     def get(self, name: str) -> Any:
         """Return the broker-level value of a key."""

@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from odradek.broker.network.connection import CloseConnection
 from odradek.broker.network.route import FALLBACK, EncodedResponse, FastPath, RequestContext, Route
 from odradek.broker.partition.purgatory import DelayedOperation
-from odradek.broker.quota.clients import ClientQuotas, RequestMeter
+from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.instruments import BrokerStats, RequestStats
 from odradek.broker.runtime.tasks import start_inline
@@ -154,9 +154,9 @@ class RequestDispatcher:
             raise
         coro = entry.handler(request, context)
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
-            meter = self._start_metering(entry, context, len(frame), started_ns)
+            request_quotas = self._attach_quotas(entry, context, len(frame), started_ns)
             if self._quotas.has_request_quota:
-                coro = meter.run_timed(coro)
+                coro = request_quotas.run_timed(coro)
         try:
             done, response_or_coro = start_inline(coro)
             if done:
@@ -182,11 +182,11 @@ class RequestDispatcher:
         context = connection.context
         context.begin_request(entry.api_key, request[0], request[1], request[2])
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
-            self._start_metering(entry, context, len(frame), started_ns)
+            self._attach_quotas(entry, context, len(frame), started_ns)
         try:
             response = fast_path.serve(request, context)
             if response is FALLBACK:
-                context.meter = None
+                context.request_quotas = None
                 return None
             if type(response) is list:
                 buffers = response
@@ -246,8 +246,8 @@ class RequestDispatcher:
     def _encode_response(self, entry: _RouteEntry, connection: DispatcherConnection, response: Any) -> list[Any]:
         """Encode a handler's result as size-prefixed response buffers."""
         context = connection.context
-        if context.meter is not None:
-            return self._encode_metered_response(context.meter, entry, connection, response)
+        if context.request_quotas is not None:
+            return self._encode_response_with_quotas(context.request_quotas, entry, connection, response)
         if context.should_close:
             raise CloseConnection("request failed and has no response to carry the error (acks=0)")
         if response is None:
@@ -268,30 +268,30 @@ class RequestDispatcher:
         if codes:
             entry.stats.count_errors(codes)
 
-    def _encode_metered_response(
-        self, meter: RequestMeter, entry: _RouteEntry, connection: DispatcherConnection, response: Any
+    def _encode_response_with_quotas(
+        self, request_quotas: RequestQuotas, entry: _RouteEntry, connection: DispatcherConnection, response: Any
     ) -> list[Any]:
         """Record quota usage, mute the connection if it is throttled, and encode the response."""
         context = connection.context
-        context.meter = None
-        throttle_ms = meter.record_and_get_throttle_ms()
+        context.request_quotas = None
+        throttle_ms = request_quotas.record_and_get_throttle_ms()
         if throttle_ms and not context.should_close:
             connection.mute(throttle_ms)
             response = _set_throttle_time(response, throttle_ms)
         buffers = self._encode_response(entry, connection, response)
-        meter.record_remaining_time()
+        request_quotas.record_remaining_time()
         return buffers
 
-    def _start_metering(
+    def _attach_quotas(
         self, entry: _RouteEntry, context: RequestContext, request_bytes: int, started_ns: int
-    ) -> RequestMeter:
-        """Attach a quota meter to the request."""
-        meter = context.meter = self._quotas.create_meter(
+    ) -> RequestQuotas:
+        """Attach the quotas to the request."""
+        request_quotas = context.request_quotas = self._quotas.create_request_quotas(
             context.principal, context.client_id, request_bytes, started_ns
         )
         if entry.is_quota_exempt:
-            meter.exempt_from_request_quota()
-        return meter
+            request_quotas.exempt_from_request_quota()
+        return request_quotas
 
     def _record_failure(self, entry: _RouteEntry, context: RequestContext, failure: Exception) -> CloseConnection:
         """Count a failed request and return the CloseConnection exception that the caller must raise.

@@ -390,7 +390,7 @@ class MetadataApi:
         missing = [n for n in names if n not in existing and n != CLUSTER_METADATA and is_valid_topic_name(n)]
         if not missing:
             return
-        quota = None if context.meter is None else context.meter.new_implicit_mutation_quota(strict=True)
+        quota = None if context.request_quotas is None else context.request_quotas.new_auto_create_quota(strict=True)
         try:
             results = await self._controller.auto_create_topics(
                 missing, unlimited_quota if quota is None else quota.try_record
@@ -480,7 +480,16 @@ def _build_invalid_request_entry(topic: MetadataRequestTopic) -> MetadataRespons
 
 
 def build_endpoint_type_error(requested_type: int, actual_type: int, version: int) -> DescribeClusterResponse:
-    """Build the DescribeCluster error for a mismatched or unknown endpoint type (INVALID_REQUEST in v0)."""
+    """Build the DescribeCluster error for a mismatched or unknown endpoint type (INVALID_REQUEST in v0).
+
+    Args:
+        requested_type: Endpoint type in the request.
+        actual_type: Endpoint type of the listener that received it.
+        version: Request version.
+
+    Returns:
+        A response without brokers.
+    """
     if requested_type in _ENDPOINT_TYPE_NAMES:
         code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
         message = (

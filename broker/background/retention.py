@@ -61,7 +61,7 @@ class RetentionManager:
         self._checkpoints = checkpoints
         self._is_cleaning = is_cleaning
         # Written by run_once.
-        self.last_run_seconds = 0.0
+        self.last_run_duration_seconds = 0.0
         self.checked_count = 0  # logs checked by the current or most recent run
         self.total_count = 0
 
@@ -90,7 +90,7 @@ class RetentionManager:
             if number % PARTITIONS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         await self._checkpoints.after_retention_check()
-        self.last_run_seconds = (self._clock.monotonic_ns() - started_ns) / 1e9
+        self.last_run_duration_seconds = (self._clock.monotonic_ns() - started_ns) / 1e9
 
     async def delete_old_segments(self, partition: Partition) -> int:
         """Delete the segments that breach retention, unless the log is being compacted.

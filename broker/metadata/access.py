@@ -141,7 +141,13 @@ class AccessImageBuilder:
 
 
 def quota_record(entity: QuotaEntity, key: str, value: float | None) -> ClientQuotaRecord:
-    """Return a record that sets a quota, or removes it if the value is None."""
+    """Return a record that sets a quota, or removes it if the value is None.
+
+    Args:
+        entity: The (entity type, name) pairs that the quota applies to.
+        key: Quota key, e.g. producer_byte_rate.
+        value: The new limit, or None.
+    """
     return ClientQuotaRecord(
         entity=[EntityData(entity_type=entity_type, entity_name=name) for entity_type, name in entity],
         key=key,
@@ -151,7 +157,12 @@ def quota_record(entity: QuotaEntity, key: str, value: float | None) -> ClientQu
 
 
 def credential_record(key: CredentialKey, credential: ScramCredential) -> UserScramCredentialRecord:
-    """Convert a credential to its metadata record."""
+    """Convert a credential to its metadata record.
+
+    Args:
+        key: User name and SCRAM mechanism.
+        credential: The salt, keys and iteration count.
+    """
     name, mechanism = key
     return UserScramCredentialRecord(
         name=name,
@@ -164,7 +175,12 @@ def credential_record(key: CredentialKey, credential: ScramCredential) -> UserSc
 
 
 def acl_record(acl_id: bytes, acl: Acl) -> AccessControlEntryRecord:
-    """Convert an ACL to its metadata record."""
+    """Convert an ACL to its metadata record.
+
+    Args:
+        acl_id: The ACL's UUID.
+        acl: The resource pattern and access control entry.
+    """
     return AccessControlEntryRecord(
         id=acl_id,
         resource_type=acl.resource_type,

@@ -77,13 +77,13 @@ class DynamicBrokerConfig:
         return apply_topic_overrides(self._default_log_config, resolver, overrides)
 
 
-class DynamicConfigView(Generic[V]):
-    """Caches a settings object (the view) and rebuilds it when the dynamic broker config changes.
+class DynamicConfigCache(Generic[V]):
+    """Caches a typed config and rebuilds it when the dynamic broker config changes.
 
     Args:
         dynamic_config: Resolves the effective config.
         image: Returns the current metadata image.
-        build: Builds the view from a resolver.
+        build: Builds the typed config from a resolver.
     """
 
     def __init__(
@@ -96,12 +96,12 @@ class DynamicConfigView(Generic[V]):
         self._get_image = image
         self._build = build
         self._resolver = dynamic_config.resolver(image())
-        self._view = build(self._resolver)
+        self._config = build(self._resolver)
 
     def __call__(self) -> V:
-        """Return the view for the current image."""
+        """Return the typed config for the current image."""
         resolver = self._dynamic_config.resolver(self._get_image())
         if resolver is not self._resolver:
-            self._view = self._build(resolver)
+            self._config = self._build(resolver)
             self._resolver = resolver
-        return self._view
+        return self._config

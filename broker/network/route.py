@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from odradek.broker.quota.clients import RequestMeter
+from odradek.broker.quota.clients import RequestQuotas
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 
@@ -45,7 +45,7 @@ class RequestContext:
 
     A handler sets this before it awaits in the middle of a state change that must not be left half done.
     """
-    meter: RequestMeter | None = None
+    request_quotas: RequestQuotas | None = None
     """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
 
     def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:

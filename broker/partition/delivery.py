@@ -184,13 +184,13 @@ class DeliverySearcher:
         try:
             remainder = await self._run_io(os.path.dirname(log.path), partial(scan.run, scan_stats.observe_many))
             if remainder is not None:
-                delivery.requeue_range(remainder)
+                delivery.requeue_lateness_scan(remainder)
         except StorageError:
             pass
         except Exception as failure:
             self._tasks.report_failure(str(partition.tp), failure)
         self._stats.lateness.add(scan_stats.lateness)
-        if delivery.has_unmeasured_ranges:
+        if delivery.has_pending_lateness_scan:
             self._lateness_queue[partition] = None
 
     async def close(self) -> None:
@@ -248,8 +248,8 @@ class DeliveryScheduler:
         self._clock = clock
         self.uncertainty_ms = uncertainty_ms
         self._stats = stats
-        self._due_times: dict[Partition, int] = {}  # next check per partition, in epoch milliseconds
-        self._heap: list[tuple[int, int, Partition]] = []  # ordered by due time; may contain stale entries
+        self._next_check_ms: dict[Partition, int] = {}  # next check per partition, in epoch milliseconds
+        self._heap: list[tuple[int, int, Partition]] = []  # ordered by check time; may contain stale entries
         self._heap_tiebreaker = count()
         self._due_partitions: deque[Partition] = deque()  # due partitions that are waiting to be processed
         self._timer: TimerHandle | None = None
@@ -261,7 +261,7 @@ class DeliveryScheduler:
         self._is_closed = False
 
     def __len__(self) -> int:
-        return len(self._due_times)
+        return len(self._next_check_ms)
 
     @property
     def stalled_partitions(self) -> list[Partition]:
@@ -271,43 +271,46 @@ class DeliveryScheduler:
     # --- tracking ---
 
     def reschedule(self, partition: Partition) -> None:
-        """Update a partition's next due time.
+        """Schedule a partition's next check for due batches.
 
         Stops tracking the partition if its topic no longer uses scheduled delivery, or if this broker is no longer its
         leader.
+
+        Args:
+            partition: A partition whose pending batches, config or leadership may have changed.
         """
         delivery = partition.delivery
         if delivery is None or self._is_closed:
-            if self._due_times.pop(partition, None) is not None:
+            if self._next_check_ms.pop(partition, None) is not None:
                 self._stalled.discard(partition)
-                if not self._due_times:
+                if not self._next_check_ms:
                     self._stop_timer()
             return
-        if delivery.has_unmeasured_ranges:
+        if delivery.has_pending_lateness_scan:
             self._searcher.request_lateness_scan(partition)
         if not delivery.is_lagging:
             self._stalled.discard(partition)
             due_ms = delivery.due_ms
-            self._set_due_time(partition, NEVER if due_ms is None else due_ms)
+            self._schedule_check(partition, NEVER if due_ms is None else due_ms)
         elif partition in self._searcher:
-            self._set_due_time(partition, NEVER)
+            self._schedule_check(partition, NEVER)
         elif partition not in self._stalled:
-            self._set_due_time(partition, IMMEDIATELY)
+            self._schedule_check(partition, IMMEDIATELY)
 
-    def _set_due_time(self, partition: Partition, due_ms: int) -> None:
-        if self._due_times.get(partition) == due_ms:
+    def _schedule_check(self, partition: Partition, due_ms: int) -> None:
+        if self._next_check_ms.get(partition) == due_ms:
             return
-        self._due_times[partition] = due_ms
+        self._next_check_ms[partition] = due_ms
         if due_ms < NEVER:
             heapq.heappush(self._heap, (due_ms, next(self._heap_tiebreaker), partition))
-            if len(self._heap) > STALE_HEAP_ENTRY_ALLOWANCE + 2 * len(self._due_times):
+            if len(self._heap) > STALE_HEAP_ENTRY_ALLOWANCE + 2 * len(self._next_check_ms):
                 self._heap = [entry for entry in self._heap if self._is_live_heap_entry(entry)]
                 heapq.heapify(self._heap)
         if not self._due_partitions:
             self._arm_timer()
 
     def _is_live_heap_entry(self, entry: tuple[int, int, Partition]) -> bool:
-        return self._due_times.get(entry[2]) == entry[0]
+        return self._next_check_ms.get(entry[2]) == entry[0]
 
     # --- timer ---
 
@@ -356,14 +359,14 @@ class DeliveryScheduler:
             if self._due_partitions and self._clock.monotonic_ns() >= deadline_ns:
                 self._timer = self._timers.call_later(0, self._process_due_partitions)
                 return
-        if self._due_times:
+        if self._next_check_ms:
             self._arm_timer()
 
     def _process_partition(self, partition: Partition) -> None:
         """Release a partition's due records. A failure does not affect other partitions."""
-        if partition not in self._due_times:
+        if partition not in self._next_check_ms:
             return
-        self._due_times[partition] = NEVER  # so that _set_due_time adds a heap entry even for the same due time
+        self._next_check_ms[partition] = NEVER  # so that _schedule_check adds a heap entry even for the same due time
         try:
             partition.release_due_records()
             delivery = partition.delivery
@@ -375,9 +378,9 @@ class DeliveryScheduler:
             self._schedule_retry(partition)
 
     def _schedule_retry(self, partition: Partition) -> None:
-        if partition in self._due_times:
+        if partition in self._next_check_ms:
             self._stalled.add(partition)
-            self._set_due_time(partition, self._clock.now_ms() + RETRY_BACKOFF_MS)
+            self._schedule_check(partition, self._clock.now_ms() + RETRY_BACKOFF_MS)
 
     def _detect_clock_jump(self) -> None:
         """Warn if the wall clock jumped by more than `uncertainty_ms`, the assumed maximum clock error."""
@@ -408,12 +411,12 @@ class DeliveryScheduler:
         """
         partition.release_due_records()
         delivery = partition.delivery
-        if delivery is not None and delivery.is_lagging and partition in self._due_times:
+        if delivery is not None and delivery.is_lagging and partition in self._next_check_ms:
             await self._searcher.wait_for_search(partition, deadline)
 
     async def close(self) -> None:
         """Stop the timer and cancel all searches."""
         self._is_closed = True
-        self._due_times.clear()
+        self._next_check_ms.clear()
         self._stop_timer()
         await self._searcher.close()

@@ -1,6 +1,6 @@
 """Client quotas for produce bytes, fetch bytes, request time and controller mutations.
 
-Each request from a client with a quota has a `RequestMeter`. A request's throttle time is the maximum over all quota
+Each request from a client with a quota has a `RequestQuotas`. A request's throttle time is the maximum over all quota
 types. Units are as in Kafka: bytes per second, percent of one thread, and partitions created or deleted per second.
 
 - Produce records the request size and Fetch the response size. A fetch that exceeds the quota gets an empty response
@@ -139,7 +139,7 @@ class ClientQuotas:
         self._has_quota_cache.clear()
 
     def has_quota(self, principal: str, client_id: str) -> bool:
-        """Return True if any quota applies to the client, so that its requests must be metered.
+        """Return True if any quota applies to the client, so that its usage must be recorded.
 
         Args:
             principal: The principal with its type prefix, such as "User:alice".
@@ -167,8 +167,10 @@ class ClientQuotas:
         """True if any request_percentage quota is set, so that requests must be timed."""
         return self.request.has_quotas
 
-    def create_meter(self, principal: str, client_id: str, request_bytes: int, started_ns: int) -> RequestMeter:
-        """Start metering a request.
+    def create_request_quotas(
+        self, principal: str, client_id: str, request_bytes: int, started_ns: int
+    ) -> RequestQuotas:
+        """Start recording a request's quota usage.
 
         Args:
             principal: The principal with its type prefix, such as "User:alice".
@@ -177,16 +179,16 @@ class ClientQuotas:
             started_ns: Monotonic time at which processing began.
 
         Returns:
-            A meter for this request only.
+            A request_quotas for this request only.
         """
-        return RequestMeter(self, _get_user_name(principal), client_id, request_bytes, started_ns)
+        return RequestQuotas(self, _get_user_name(principal), client_id, request_bytes, started_ns)
 
 
 def _get_user_name(principal: str) -> str:
     return principal.partition(":")[2]
 
 
-class RequestMeter:
+class RequestQuotas:
     """Records one request's quota usage and computes its throttle time.
 
     Args:
@@ -282,10 +284,10 @@ class RequestMeter:
         Returns:
             The quota, or None if the client has none.
         """
-        quota = self._mutation_quota = self.new_implicit_mutation_quota(strict=strict)
+        quota = self._mutation_quota = self.new_auto_create_quota(strict=strict)
         return quota
 
-    def new_implicit_mutation_quota(self, *, strict: bool) -> ControllerMutationQuota | None:
+    def new_auto_create_quota(self, *, strict: bool) -> ControllerMutationQuota | None:
         """Create a mutation quota for topic auto-creation. It does not add to the request's throttle time.
 
         Args:

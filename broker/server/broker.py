@@ -1,6 +1,6 @@
 """The broker: creates its components and defines the order of startup and shutdown.
 
-The components are grouped by layer into `*Stage` objects, each of which is built from the stages before it.
+The components are grouped by layer into `*Components` objects, each of which is built from the layers below it.
 """
 
 from __future__ import annotations
@@ -28,10 +28,15 @@ from odradek.broker.monitoring.server import MonitoringServer
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.server.coordinators import CoordinatorStage
+from odradek.broker.server.components import (
+    MaintenanceComponents,
+    NetworkComponents,
+    RuntimeComponents,
+    StorageComponents,
+)
+from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.handlers import build_routes
 from odradek.broker.server.publishers import DynamicConfigPublisher
-from odradek.broker.server.stages import MaintenanceStage, NetworkStage, RuntimeStage, StorageStage
 from odradek.config.builders import build_metrics_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
@@ -65,12 +70,12 @@ class Broker:
         self._shutdown_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._exit_status = 0
         self.listeners: tuple[ListenerConfig, ...] = ()  # set when their ports are bound
-        self._runtime = runtime = RuntimeStage(static_resolver=resolver)
-        self._storage = storage = StorageStage(
+        self._runtime = runtime = RuntimeComponents(static_resolver=resolver)
+        self._storage = storage = StorageComponents(
             runtime=runtime, open_files_limit=open_files_limit, on_fatal_error=self._on_fatal_error
         )
-        self._maintenance = MaintenanceStage(runtime=runtime, storage=storage)
-        self._network = NetworkStage(runtime=runtime, storage=storage, open_files_limit=open_files_limit)
+        self._maintenance = MaintenanceComponents(runtime=runtime, storage=storage)
+        self._network = NetworkComponents(runtime=runtime, storage=storage, open_files_limit=open_files_limit)
         self._config_publisher = DynamicConfigPublisher(
             dynamic_config=runtime.dynamic_config,
             logs=storage.logs,
@@ -80,7 +85,7 @@ class Broker:
             metrics_config=build_metrics_config(resolver),
         )
         self._fetch_api: FetchApi
-        self._coordinators: CoordinatorStage | None = None
+        self._coordinators: CoordinatorComponents | None = None
         self._monitoring: MonitoringServer
         self.lifecycle = Lifecycle(self._lifecycle_steps())
 
@@ -304,7 +309,7 @@ class Broker:
                 raise
 
     async def _start_coordinators(self) -> None:
-        self._coordinators = CoordinatorStage(runtime=self._runtime, partitions=self._storage.partitions)
+        self._coordinators = CoordinatorComponents(runtime=self._runtime, partitions=self._storage.partitions)
         self._coordinators.start()
 
     async def _stop_coordinators(self) -> None:

@@ -14,13 +14,13 @@ from odradek.broker.coordinator.runtime.internal_topics import (
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.markers import TransactionMarkerSender
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
-from odradek.broker.metadata.dynamic_config import DynamicConfigView
+from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter, TransactionVerifier
-from odradek.broker.server.stages import RuntimeStage
+from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
     build_group_coordinator_config,
@@ -32,10 +32,10 @@ COORDINATOR_EXECUTOR = "coordinators"
 """Name of the thread pool for large group assignments and for regex matching in the coordinators."""
 
 
-class CoordinatorStage:
+class CoordinatorComponents:
     """The group and transaction coordinators and the services they share."""
 
-    def __init__(self, *, runtime: RuntimeStage, partitions: PartitionManager) -> None:
+    def __init__(self, *, runtime: RuntimeComponents, partitions: PartitionManager) -> None:
         controller = runtime.controller
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
         self._controller = controller
@@ -67,7 +67,7 @@ class CoordinatorStage:
             partitions=partitions,
             verify=self.transactions.verify,
             is_ending=self.transactions.is_ending,
-            config=DynamicConfigView(runtime.dynamic_config, runtime.image, build_verification_config),
+            config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_verification_config),
             monotonic_ms=runtime.scheduler.now_ms,
         )
         self.groups = GroupCoordinator(
@@ -82,7 +82,7 @@ class CoordinatorStage:
             new_uuid=partial(random_member_uuid, runtime.rng),
             to_error_code=lookup_error_code,
             image=runtime.image,
-            consumer_config=DynamicConfigView(runtime.dynamic_config, runtime.image, build_consumer_group_config),
+            consumer_config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_consumer_group_config),
             run_in_executor=run_in_executor,
         )
         self.marker_writer.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)

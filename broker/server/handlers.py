@@ -28,8 +28,13 @@ from odradek.broker.api.transactions.producer import InitProducerIdApi, Transact
 from odradek.broker.api.versions import ApiVersionsApi, build_handler_table
 from odradek.broker.coordinator.runtime.internal_topics import INTERNAL_TOPICS
 from odradek.broker.network.route import Route
-from odradek.broker.server.coordinators import CoordinatorStage
-from odradek.broker.server.stages import MaintenanceStage, NetworkStage, RuntimeStage, StorageStage
+from odradek.broker.server.components import (
+    MaintenanceComponents,
+    NetworkComponents,
+    RuntimeComponents,
+    StorageComponents,
+)
+from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.config.builders import build_group_coordinator_config
 from odradek.config.describe import describe_topic
 from odradek.protocol.api_keys import ApiKey
@@ -39,11 +44,11 @@ from odradek.storage.env.clock import monotonic_ms
 
 def build_routes(
     *,
-    runtime: RuntimeStage,
-    storage: StorageStage,
-    maintenance: MaintenanceStage,
-    network: NetworkStage,
-    coordinators: CoordinatorStage,
+    runtime: RuntimeComponents,
+    storage: StorageComponents,
+    maintenance: MaintenanceComponents,
+    network: NetworkComponents,
+    coordinators: CoordinatorComponents,
 ) -> tuple[dict[ApiKey, Route], FetchApi]:
     """Create all API handlers.
 

@@ -46,7 +46,7 @@ _SYNONYM_NAMES = (
     *((config_key.name, *(synonym.name for synonym in config_key.synonyms)) for config_key in BROKER_KEYS.values()),
 )
 SYNONYM_GROUPS = {name: names for names in _SYNONYM_NAMES if len(names) > 1 for name in names}
-"""Maps a broker key to all names for the same config (other units or aliases), in order of precedence."""
+"""Maps a broker key to all names for the same config (other units or alternative names), in order of precedence."""
 
 LISTENER_PREFIX = "listener.name."
 

@@ -63,7 +63,7 @@ def broker_key(
     internal: bool = False,
     synonyms: tuple[Synonym, ...] = (),
 ) -> ConfigKey:
-    """Define a broker config key. If one source sets both `name` and an alias in `synonyms`, `name` wins."""
+    """Define a broker config key. If one source sets both `name` and one of its `synonyms`, `name` wins."""
     return ConfigKey(name, type, default, validator, importance, "broker", update_mode, synonyms, internal, doc)
 
 

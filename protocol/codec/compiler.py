@@ -38,7 +38,7 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
 
 _STRUCT_CODES = {"l": "i", "L": "I"}
-"""Maps construct's 32-bit format codes to those that are 32 bits wide in every `struct` mode."""
+"""Maps construct's 32-bit format codes to the equivalent codes that the generated code uses."""
 
 BYTES_LIKE = (bytes, bytearray, memoryview)
 

@@ -62,7 +62,7 @@ def decode_legacy_records(message: bytes) -> list[Record]:
         CorruptBatch: The message is malformed.
         DecompressedTooLarge: The inner messages exceed MAX_NESTED_BYTES.
     """
-    return _decode_message_set_checked(message).records
+    return _decode_message_set(message).records
 
 
 def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
@@ -73,8 +73,12 @@ def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
 
     Returns:
         Each record with its stored CRC and whether that CRC matches.
+
+    Raises:
+        CorruptBatch: The message is malformed.
+        DecompressedTooLarge: The inner messages exceed MAX_NESTED_BYTES.
     """
-    records, data, starts = _decode_message_set_checked(message)
+    records, data, starts = _decode_message_set(message)
     messages = []
     for record, start, end in zip(records, starts, [*starts[1:], len(data)], strict=True):
         crc = _UINT32.unpack_from(data, start + _CRC_OFFSET)[0]
@@ -82,15 +86,15 @@ def decode_legacy_messages(message: bytes) -> list[LegacyMessage]:
     return messages
 
 
-def _decode_message_set_checked(message: bytes) -> _MessageSet:
-    """Call `_decode_message_set`, reporting truncated data as CorruptBatch."""
+def _decode_message_set(message: bytes) -> _MessageSet:
+    """Decode a message and its inner messages, reporting truncated data as CorruptBatch."""
     try:
-        return _decode_message_set(message)
+        return _unwrap_message(message)
     except StructError as error:
         raise CorruptBatch("legacy message is truncated") from error
 
 
-def _decode_message_set(message: bytes) -> _MessageSet:
+def _unwrap_message(message: bytes) -> _MessageSet:
     wrapper, magic, attributes, _ = _decode_message(message, 0)
     codec = attributes & CODEC_MASK
     if not codec:
@@ -113,7 +117,7 @@ def _decode_message_set(message: bytes) -> _MessageSet:
     if magic == 1:
         base_offset = wrapper.offset - records[-1].offset if wrapper.offset else 0
         if base_offset < 0:
-            raise CorruptBatch(f"a compressed legacy message at offset {wrapper.offset} has a larger inner offset")
+            raise CorruptBatch(f"last inner offset {records[-1].offset} exceeds wrapper offset {wrapper.offset}")
         records = [record._replace(offset=record.offset + base_offset) for record in records]
         if attributes & LOG_APPEND_TIME_BIT:
             records = [record._replace(timestamp=wrapper.timestamp) for record in records]

@@ -68,10 +68,10 @@ def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
         raise CorruptCheckpoint(path, f"unsupported version {lines[0]!r}")
     if len(lines) < 2 or not lines[1].strip().isdigit():
         raise CorruptCheckpoint(path, "has no count line")
-    rows = [line.split() for line in lines[2:] if line.strip()]
-    if len(rows) != int(lines[1]):
-        raise CorruptCheckpoint(path, f"declares {lines[1].strip()} entries but has {len(rows)}")
-    return rows
+    entries = [line.split() for line in lines[2:] if line.strip()]
+    if len(entries) != int(lines[1]):
+        raise CorruptCheckpoint(path, f"declares {lines[1].strip()} entries but has {len(entries)}")
+    return entries
 
 
 def read_leader_epochs(fs: FileSystem, path: str) -> list[tuple[int, int]]:
@@ -88,11 +88,11 @@ def read_leader_epochs(fs: FileSystem, path: str) -> list[tuple[int, int]]:
         CorruptCheckpoint: The file is malformed or its entries are out of order.
     """
     entries: list[tuple[int, int]] = []
-    for row in read_entries(fs, path):
+    for fields in read_entries(fs, path):
         try:
-            epoch, start_offset = map(int, row)
+            epoch, start_offset = map(int, fields)
         except ValueError as error:
-            raise CorruptCheckpoint(path, f"malformed line {' '.join(row)!r}") from error
+            raise CorruptCheckpoint(path, f"malformed line {' '.join(fields)!r}") from error
         if epoch < 0 or start_offset < 0 or (entries and (epoch <= entries[-1][0] or start_offset < entries[-1][1])):
             raise CorruptCheckpoint(path, f"entry {epoch} {start_offset} is out of order")
         entries.append((epoch, start_offset))
@@ -138,12 +138,12 @@ def read_offsets(fs: FileSystem, path: str) -> dict[TopicPartition, int]:
         CorruptCheckpoint: The file is malformed.
     """
     offsets = {}
-    for row in read_entries(fs, path):
+    for fields in read_entries(fs, path):
         try:
-            topic, partition, offset = row
+            topic, partition, offset = fields
             offsets[TopicPartition(topic, int(partition))] = int(offset)
         except ValueError as error:
-            raise CorruptCheckpoint(path, f"malformed line {' '.join(row)!r}") from error
+            raise CorruptCheckpoint(path, f"malformed line {' '.join(fields)!r}") from error
     return offsets
 
 

@@ -20,8 +20,8 @@ from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import LOG_SUFFIX
-from odradek.storage.segment.segment import SegmentView
-from odradek.storage.segment.views import LogView, lookup_position
+from odradek.storage.segment.segment import SegmentSnapshot
+from odradek.storage.segment.snapshots import LogSnapshot, lookup_position
 
 MAX_STEPS: Final = 65_536
 """Work limit of one scan, where a step is the cost of checking one batch header.
@@ -50,13 +50,13 @@ class ReleasedRange(NamedTuple):
 class LatenessScan:
     """A background task that measures the lateness of one released range."""
 
-    __slots__ = ("_fs", "_log_view", "_released_range")
+    __slots__ = ("_fs", "_log_snapshot", "_released_range")
 
     def __init__(self, log: LocalLog, released: ReleasedRange) -> None:
         self._fs = log.fs
         self._released_range = released
         segments = log.segments.overlapping(released.first_offset, released.end_offset)
-        self._log_view = LogView(log, segments[:MAX_SEGMENTS])
+        self._log_snapshot = LogSnapshot(log, segments[:MAX_SEGMENTS])
 
     def run(self, record_lateness: Callable[[int, int], None]) -> ReleasedRange | None:
         """Scan the range, up to a work limit. Blocks on disk I/O and CPU; may run in any thread.
@@ -72,7 +72,7 @@ class LatenessScan:
             StorageFailure: A read failed.
             CorruptRecord: A batch header is corrupt.
         """
-        path = self._log_view.path
+        path = self._log_snapshot.path
         try:
             offset = self._scan(record_lateness)
         except FileNotFoundError as error:
@@ -87,23 +87,23 @@ class LatenessScan:
     def _scan(self, record_lateness: Callable[[int, int], None]) -> int:
         """Scan up to the work limit and return the offset reached."""
         offset, remaining_steps = self._released_range.first_offset, MAX_STEPS
-        for view in self._log_view.segment_views:
+        for snapshot in self._log_snapshot.segment_snapshots:
             if remaining_steps <= 0:
                 break
             offset, remaining_steps = self._scan_segment(
-                view, max(offset, view.base_offset), remaining_steps, record_lateness
+                snapshot, max(offset, snapshot.base_offset), remaining_steps, record_lateness
             )
         return offset
 
     def _scan_segment(
-        self, view: SegmentView, offset: int, remaining_steps: int, record_lateness: Callable[[int, int], None]
+        self, snapshot: SegmentSnapshot, offset: int, remaining_steps: int, record_lateness: Callable[[int, int], None]
     ) -> tuple[int, int]:
         """Measure one segment from `offset` and return (offset reached, remaining steps)."""
         released = self._released_range
         bounds = ScanBounds(released.cutoff_ms, released.end_offset)
-        file = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
+        file = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes)
         try:
-            position = file.find_batch(offset, lookup_position(self._fs, view, offset))
+            position = file.find_batch(offset, lookup_position(self._fs, snapshot, offset))
             while position is not None and position < file.size and remaining_steps > 0:
                 timestamps: list[int] = []
                 chunk_steps = min(remaining_steps, _CHUNK_STEPS)

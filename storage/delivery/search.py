@@ -6,7 +6,7 @@ unreadable data. It skips ahead using the time indexes and then scans batch head
 segment is scanned, which would be too slow for the event loop thread.
 
 The log can change during the search, so the event loop thread must check `is_valid` before using the result; see
-`odradek.storage.segment.views`.
+`odradek.storage.segment.snapshots`.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from odradek.storage.errors import CorruptIndex, LogClosed
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import LOG_SUFFIX
-from odradek.storage.segment.segment import LogSegment, SegmentView, TimeIndexState
-from odradek.storage.segment.views import LogView, lookup_position, open_time_index
+from odradek.storage.segment.segment import LogSegment, SegmentSnapshot, TimeIndexState
+from odradek.storage.segment.snapshots import LogSnapshot, lookup_position, open_time_index
 
 MAX_SEGMENTS: Final = 1024
 """Maximum number of segments per search. The next search covers the rest.
@@ -58,7 +58,7 @@ class PendingBatchSearch:
         "_cutoff_ms",
         "_end_offset",
         "_fs",
-        "_log_view",
+        "_log_snapshot",
         "_segments",
         "_start_offset",
         "_start_position",
@@ -80,11 +80,11 @@ class PendingBatchSearch:
         self._end_offset = segments[count].base_offset if count < len(segments) else log.offsets.log_end_offset
         is_position_known = cursor is not None and cursor[0] is self._segments[0]
         self._start_position = cursor[1] if cursor is not None and is_position_known else None
-        self._log_view = LogView(log, self._segments)
+        self._log_snapshot = LogSnapshot(log, self._segments)
 
     def is_valid(self, log: LocalLog) -> bool:
         """Return whether the captured segments are unchanged. Call on the event loop thread."""
-        return self._log_view.is_valid(log)
+        return self._log_snapshot.is_valid(log)
 
     def run(self) -> PendingSearchResult:
         """Run the search. Blocks on disk I/O and CPU; may run in any thread.
@@ -97,29 +97,31 @@ class PendingBatchSearch:
         """
         result = PendingSearchResult(self._start_offset, None, None, None)
         try:
-            for index, view in enumerate(self._log_view.segment_views):
-                result = self._search_segment(index, view, max(result.offset, view.base_offset))
+            for index, snapshot in enumerate(self._log_snapshot.segment_snapshots):
+                result = self._search_segment(index, snapshot, max(result.offset, snapshot.base_offset))
                 if result.pending_timestamp is not None or result.error_message is not None:
                     break
         except FileNotFoundError as error:
-            raise LogClosed(f"{self._log_view.path}: {error}") from error
+            raise LogClosed(f"{self._log_snapshot.path}: {error}") from error
         return result
 
-    def _search_segment(self, segment_number: int, view: SegmentView, offset: int) -> PendingSearchResult:
+    def _search_segment(self, segment_number: int, snapshot: SegmentSnapshot, offset: int) -> PendingSearchResult:
         """Scan one segment, starting at the first batch that ends at or above `offset`."""
-        segment, views = self._segments[segment_number], self._log_view.segment_views
-        end_offset = views[segment_number + 1].base_offset if segment_number + 1 < len(views) else self._end_offset
+        segment, snapshots = self._segments[segment_number], self._log_snapshot.segment_snapshots
+        end_offset = (
+            snapshots[segment_number + 1].base_offset if segment_number + 1 < len(snapshots) else self._end_offset
+        )
         try:
-            file = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
+            file = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes)
             try:
-                is_segment_due, time_index_entry = self._check_time_index(file, view, end_offset)
+                is_segment_due, time_index_entry = self._check_time_index(file, snapshot, end_offset)
                 if is_segment_due:
                     return PendingSearchResult(end_offset, None, None, None)
                 start = self._find_start(
-                    file, view, offset, self._start_position if segment_number == 0 else 0, time_index_entry
+                    file, snapshot, offset, self._start_position if segment_number == 0 else 0, time_index_entry
                 )
                 if start is None:
-                    return PendingSearchResult(offset, None, (segment, view.log_bytes), None)
+                    return PendingSearchResult(offset, None, (segment, snapshot.log_bytes), None)
                 position, offset = start
                 scan = scan_until_pending(
                     file, position, offset, ScanBounds(self._cutoff_ms, end_offset), UNLIMITED_STEPS
@@ -134,25 +136,29 @@ class PendingBatchSearch:
         return PendingSearchResult(scan.next_offset, scan.pending_timestamp, (segment, scan.position), error_message)
 
     def _check_time_index(
-        self, file: LogFile, view: SegmentView, end_offset: int
+        self, file: LogFile, snapshot: SegmentSnapshot, end_offset: int
     ) -> tuple[bool, tuple[int, int] | None]:
         """Return whether the whole segment is due and, if not, its last due time index entry, if any."""
-        if view.time_index_state is TimeIndexState.INVALID:
+        if snapshot.time_index_state is TimeIndexState.INVALID:
             return False, None
-        cutoff_ms, largest_timestamp, offset = self._cutoff_ms, view.largest_timestamp, view.offset_of_largest_timestamp
+        cutoff_ms, largest_timestamp, offset = (
+            self._cutoff_ms,
+            snapshot.largest_timestamp,
+            snapshot.offset_of_largest_timestamp,
+        )
         if (
             largest_timestamp is not None
             and largest_timestamp <= cutoff_ms
-            and view.time_index_state is TimeIndexState.VERIFIED
+            and snapshot.time_index_state is TimeIndexState.VERIFIED
         ):
             return True, None
-        with open_time_index(self._fs, view) as time_index:
+        with open_time_index(self._fs, snapshot) as time_index:
             if time_index is None:
                 return False, None
             if largest_timestamp is None:
                 largest_timestamp, offset = time_index.last_timestamp, time_index.last_offset
             if largest_timestamp <= cutoff_ms:
-                positions = lookup_position(self._fs, view, offset), lookup_position(self._fs, view, LONG_MAX)
+                positions = lookup_position(self._fs, snapshot, offset), lookup_position(self._fs, snapshot, LONG_MAX)
                 return not is_time_index_inconsistent(file, end_offset, (largest_timestamp, offset), positions), None
             try:
                 return False, time_index.lookup(cutoff_ms)
@@ -162,7 +168,7 @@ class PendingBatchSearch:
     def _find_start(
         self,
         file: LogFile,
-        view: SegmentView,
+        snapshot: SegmentSnapshot,
         offset: int,
         position: int | None,
         time_index_entry: tuple[int, int] | None,
@@ -171,12 +177,12 @@ class PendingBatchSearch:
         if time_index_entry is not None and time_index_entry[1] > offset:
             with suppress(CorruptBatch):
                 scan_start = resolve_time_index_entry(
-                    file, lookup_position(self._fs, view, time_index_entry[1]), time_index_entry
+                    file, lookup_position(self._fs, snapshot, time_index_entry[1]), time_index_entry
                 )
                 if scan_start is not None:
                     return scan_start.position, max(scan_start.next_offset, offset)
         if position is None:
-            position = _find_batch_position(file, offset, lookup_position(self._fs, view, offset))
+            position = _find_batch_position(file, offset, lookup_position(self._fs, snapshot, offset))
         return None if position is None else (position, offset)
 
 

@@ -77,7 +77,8 @@ def is_time_index_inconsistent(
     Args:
         log_file: The segment's `.log`.
         end_offset: Exclusive upper bound of the segment's offsets.
-        last_entry: The entry's (timestamp, offset). A missing timestamp is consistent only with an empty file.
+        last_entry: The entry's (timestamp, offset). A missing timestamp counts as a contradiction unless the file is
+            empty, because a lost index cannot be told from that of a valid segment without timestamps.
         positions: A batch boundary at or before the entry's batch, and one near the end of the file.
     """
     timestamp, offset = last_entry
@@ -143,7 +144,7 @@ def scan_until_pending(
     Args:
         log_file: The file to scan.
         position: Position of the first batch.
-        next_offset: Lower bound for the last offset of the first batch.
+        next_offset: Offset after the previous batch. A batch that ends below it is corrupt.
         bounds: The timestamp cutoff and offset limit.
         steps: Approximate work limit, where checking one header costs one step.
         due_timestamps: If given, receives the timestamp of each due batch. Transaction markers are left out, since they

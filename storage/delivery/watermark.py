@@ -93,12 +93,12 @@ class DeliveryTracker:
     __slots__ = (
         "_cursor",
         "_largest_timestamp",
+        "_lateness_scan_ranges",
         "_log",
         "_measured_offset",
         "_next_warning_ms",
         "_pending_since_ms",
         "_previous_cutoff_ms",
-        "_unmeasured_ranges",
         "has_read_error",
         "pending_timestamp",
         "watermark",
@@ -117,7 +117,7 @@ class DeliveryTracker:
         # next pending batch or the log end.
         self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
         self._measured_offset = 0  # the current advance has reported lateness below this offset
-        self._unmeasured_ranges: list[ReleasedRange] = []  # released without reading each batch
+        self._lateness_scan_ranges: list[ReleasedRange] = []  # released without reading each batch
         self._largest_timestamp: int | None = None  # The largest timestamp in the log; None until computed.
         self._next_warning_ms = 0  # rate-limits the warning about expired batches
         # set by a failed scan and cleared by a successful one, so that the error is logged only once
@@ -186,17 +186,17 @@ class DeliveryTracker:
             self.has_read_error = False
         if released_timestamps:
             self._report_lateness(cutoff_ms, released_timestamps)
-        self._queue_unmeasured_range(self._measured_offset, cutoff_ms)
+        self._queue_lateness_scan(self._measured_offset, cutoff_ms)
         if self.pending_timestamp is not None:
             self._pending_since_ms = now_ms
         return self.watermark > previous_watermark
 
-    def _queue_unmeasured_range(self, start_offset: int, cutoff_ms: int) -> None:
+    def _queue_lateness_scan(self, start_offset: int, cutoff_ms: int) -> None:
         """Queue [start_offset, watermark) for a lateness scan if a pending batch had been blocking that range."""
         if self._previous_cutoff_ms == _NO_PREVIOUS_CUTOFF:
             return
-        if start_offset < self.watermark and len(self._unmeasured_ranges) < MAX_UNMEASURED_RANGES:
-            self._unmeasured_ranges.append(
+        if start_offset < self.watermark and len(self._lateness_scan_ranges) < MAX_UNMEASURED_RANGES:
+            self._lateness_scan_ranges.append(
                 ReleasedRange(start_offset, self.watermark, self._previous_cutoff_ms, cutoff_ms)
             )
         if not self.is_lagging:
@@ -362,13 +362,13 @@ class DeliveryTracker:
                 self.has_read_error = False
             else:
                 self._record_failure(result.error_message)
-            self._queue_unmeasured_range(previous_watermark, self._cutoff_ms(search.now_ms))
+            self._queue_lateness_scan(previous_watermark, self._cutoff_ms(search.now_ms))
         return self.watermark > previous_watermark
 
     @property
-    def has_unmeasured_ranges(self) -> bool:
+    def has_pending_lateness_scan(self) -> bool:
         """Whether any released ranges are waiting for a lateness scan."""
-        return bool(self._unmeasured_ranges)
+        return bool(self._lateness_scan_ranges)
 
     def plan_lateness_scan(self) -> LatenessScan | None:
         """Remove the oldest unmeasured range from the queue and create a lateness scan for it.
@@ -377,20 +377,20 @@ class DeliveryTracker:
             A scan that may run in any thread, or None if no range is queued or the log is closed.
         """
         log = self._log
-        while self._unmeasured_ranges and not log.is_closed:
-            released_range = self._unmeasured_ranges.pop(0)
+        while self._lateness_scan_ranges and not log.is_closed:
+            released_range = self._lateness_scan_ranges.pop(0)
             first_offset = max(released_range.first_offset, log.offsets.log_start_offset)
             if first_offset < released_range.end_offset:
                 return LatenessScan(log, released_range._replace(first_offset=first_offset))
         return None
 
-    def requeue_range(self, released_range: ReleasedRange) -> None:
+    def requeue_lateness_scan(self, released_range: ReleasedRange) -> None:
         """Put the remainder of a lateness scan back at the front of the queue.
 
         Args:
             released_range: The unscanned range that `LatenessScan.run` returned.
         """
-        self._unmeasured_ranges.insert(0, released_range)
+        self._lateness_scan_ranges.insert(0, released_range)
 
     # --- appends ---
 
@@ -501,9 +501,9 @@ class DeliveryTracker:
             offset: The log end offset after the truncation.
         """
         self.watermark = min(self.watermark, offset)
-        self._unmeasured_ranges = [
+        self._lateness_scan_ranges = [
             released_range._replace(end_offset=min(released_range.end_offset, offset))
-            for released_range in self._unmeasured_ranges
+            for released_range in self._lateness_scan_ranges
             if released_range.first_offset < offset
         ]
         self._clear_cached_state()
@@ -535,7 +535,10 @@ class DeliveryTracker:
         self._clear_cached_state()
         self.watermark, self.pending_timestamp = previous.watermark, previous.pending_timestamp
         self._pending_since_ms, self._largest_timestamp = previous._pending_since_ms, previous._largest_timestamp
-        self._previous_cutoff_ms, self._unmeasured_ranges = previous._previous_cutoff_ms, previous._unmeasured_ranges
+        self._previous_cutoff_ms, self._lateness_scan_ranges = (
+            previous._previous_cutoff_ms,
+            previous._lateness_scan_ranges,
+        )
 
     def _clear_cached_state(self) -> None:
         self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF

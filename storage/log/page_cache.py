@@ -32,7 +32,7 @@ class PageCacheBudget:
     """A FIFO of clean page ranges.
 
     Args:
-        default_bytes: Budget for logs that do not configure one; -1 for unlimited.
+        default_budget_bytes: Budget for logs that do not configure one; -1 for unlimited.
     """
 
     __slots__ = (
@@ -40,13 +40,13 @@ class PageCacheBudget:
         "_last_range_id",
         "_range_ids_by_file",
         "_ranges",
-        "default_bytes",
+        "default_budget_bytes",
         "dropped_bytes",
         "size_bytes",
     )
 
-    def __init__(self, default_bytes: int = UNLIMITED_BUDGET) -> None:
-        self.default_bytes = default_bytes
+    def __init__(self, default_budget_bytes: int = UNLIMITED_BUDGET) -> None:
+        self.default_budget_bytes = default_budget_bytes
         self._ranges: OrderedDict[int, tuple[LogFile, int, int]] = OrderedDict()  # range ID -> (file, start, end)
         self._range_ids_by_file: dict[LogFile, list[int]] = {}  # ascending
         self._last_range_id = 0
@@ -67,7 +67,7 @@ class PageCacheBudget:
             The `start` for the next call.
         """
         aligned_start, aligned_end = _page_floor(start), _page_floor(end)
-        budget = self.default_bytes if budget_bytes is None else budget_bytes
+        budget = self.default_budget_bytes if budget_bytes is None else budget_bytes
         if budget == UNLIMITED_BUDGET or aligned_end <= aligned_start:
             return max(aligned_start, aligned_end)
         self._append(file, aligned_start, aligned_end)

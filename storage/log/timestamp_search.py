@@ -1,12 +1,12 @@
 """Lookups from timestamp to offset and from offset to timestamp.
 
 A lookup is created ("planned") on the event loop thread, which captures the state of the candidate segments (see
-`odradek.storage.segment.views`). It then runs in any thread, opening the files by path, while the log stays in use.
-Afterwards the event loop thread checks `is_valid` and repeats the lookup if the segments have changed.
+`odradek.storage.segment.snapshots`). It then runs in any thread, opening the files by path, while the log stays in use.
+Afterwards the event loop thread checks `is_valid` and discards the result if the segments have changed.
 
 A timestamp search reads the `.log` in chunks of odradek.log.timestamp.scan.window.bytes and reads only matching
-batches in full. Indexes provide a starting point; if one is missing or corrupt, the segment is scanned from the
-beginning.
+batches in full. Indexes provide a starting point; if one is missing or corrupt, the scan starts earlier, at
+worst at the beginning of the segment.
 
 Source: Kafka's LogSegment.findOffsetByTimestamp, UnifiedLog.fetchOffsetByTimestamp.
 """
@@ -34,18 +34,18 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import max_decompressed_size
 from odradek.storage.segment.log_file import LogFile, parse_header_any_magic
 from odradek.storage.segment.names import LOG_SUFFIX
-from odradek.storage.segment.segment import LogSegment, SegmentView
-from odradek.storage.segment.views import LogView, lookup_position, open_time_index
+from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
+from odradek.storage.segment.snapshots import LogSnapshot, lookup_position, open_time_index
 
 UNKNOWN_TIMESTAMP = -1
 """Reported for v0 records, which have no timestamp, and for a producer timestamp of 0."""
 
 
 class _LookupTarget(NamedTuple):
-    """An offset to look up, the index of its segment's view and, if known, the file position to scan from."""
+    """An offset to look up, its segment's position in the captured list and, if known, its file position."""
 
     offset: int
-    view_index: int
+    segment_number: int
     position: int | None
 
 
@@ -64,27 +64,27 @@ class RecordTimestampLookup:
         offsets: The offsets to look up, in any order.
     """
 
-    __slots__ = ("_fs", "_log_view", "_targets")
+    __slots__ = ("_fs", "_log_snapshot", "_targets")
 
     def __init__(self, state: LogState, offsets: Iterable[int]) -> None:
         """Plan the lookup. May block on an index page of the active segment."""
         self._fs = state.fs
         segments: list[LogSegment] = []
-        view_indexes: dict[int, int] = {}
+        segment_numbers: dict[int, int] = {}
         self._targets: list[_LookupTarget] = []
         for offset in offsets:
             segment = state.segments.floor(offset) or state.segments.first()
-            view_index = view_indexes.get(segment.base_offset)
-            if view_index is None:
-                view_index = view_indexes[segment.base_offset] = len(segments)
+            segment_number = segment_numbers.get(segment.base_offset)
+            if segment_number is None:
+                segment_number = segment_numbers[segment.base_offset] = len(segments)
                 segments += _with_next_segment(state, segment)
             position = segment.offset_index.lookup(offset) if segment.is_active else None
-            self._targets.append(_LookupTarget(offset, view_index, position))
-        self._log_view = LogView(state, segments)
+            self._targets.append(_LookupTarget(offset, segment_number, position))
+        self._log_snapshot = LogSnapshot(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
         """Return whether the captured segments are unchanged. Call on the event loop thread."""
-        return self._log_view.is_valid(state)
+        return self._log_snapshot.is_valid(state)
 
     def run(self) -> dict[int, int | None]:
         """Look up the timestamps. Blocks on disk I/O; may run in any thread.
@@ -105,13 +105,13 @@ class RecordTimestampLookup:
                 header = self._find_header(files, target)
                 timestamps[target.offset] = None if header is None else batch_timestamp(header)
         except FileNotFoundError as error:
-            raise LogClosed(f"{self._log_view.path}: {error}") from error
+            raise LogClosed(f"{self._log_snapshot.path}: {error}") from error
         except OSError as error:
             raise StorageFailure(
-                f"cannot read timestamps from {self._log_view.path}: {error}", self._log_view.path
+                f"cannot read timestamps from {self._log_snapshot.path}: {error}", self._log_snapshot.path
             ) from error
         except CorruptBatch as error:
-            raise CorruptRecord(f"{self._log_view.path}: {error}") from error
+            raise CorruptRecord(f"{self._log_snapshot.path}: {error}") from error
         finally:
             for file in files.values():
                 file.close()
@@ -119,23 +119,23 @@ class RecordTimestampLookup:
 
     def _find_header(self, files: dict[int, LogFile], target: _LookupTarget) -> BatchHeader | None:
         """Return the header of the first batch that ends at or above the offset, in its segment or the one after."""
-        views = self._log_view.segment_views
-        for view_index in (target.view_index, target.view_index + 1):
-            if view_index >= len(views):
+        snapshots = self._log_snapshot.segment_snapshots
+        for segment_number in (target.segment_number, target.segment_number + 1):
+            if segment_number >= len(snapshots):
                 break
-            view = views[view_index]
-            file = files.get(view_index)
+            snapshot = snapshots[segment_number]
+            file = files.get(segment_number)
             if file is None:
-                file = files[view_index] = LogFile(self._fs, view.path(LOG_SUFFIX), view.log_bytes)
-            position = file.find_batch(target.offset, self._start_position(view, target, view_index))
+                file = files[segment_number] = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes)
+            position = file.find_batch(target.offset, self._start_position(snapshot, target, segment_number))
             if position is not None:
                 return file.header_at(position)
         return None
 
-    def _start_position(self, view: SegmentView, target: _LookupTarget, view_index: int) -> int:
-        if view_index == target.view_index and target.position is not None:
+    def _start_position(self, snapshot: SegmentSnapshot, target: _LookupTarget, segment_number: int) -> int:
+        if segment_number == target.segment_number and target.position is not None:
             return target.position
-        return lookup_position(self._fs, view, target.offset)
+        return lookup_position(self._fs, snapshot, target.offset)
 
 
 def _with_next_segment(state: LogState, segment: LogSegment) -> list[LogSegment]:
@@ -179,7 +179,7 @@ class TimestampSearch:
     __slots__ = (
         "_config",
         "_fs",
-        "_log_view",
+        "_log_snapshot",
         "_max_offset",
         "_start_offset",
         "_timestamp",
@@ -199,13 +199,13 @@ class TimestampSearch:
         self._timestamp = timestamp  # None searches for the largest timestamp
         self._start_offset = start_offset
         self._max_offset = max_offset
-        self._log_view = LogView(state, segments)
+        self._log_snapshot = LogSnapshot(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
         """Return whether the captured segments and log start offset still apply. Call on the event loop thread."""
         if self._timestamp is not None and state.offsets.log_start_offset > self._start_offset:
             return False
-        return self._log_view.is_valid(state)
+        return self._log_snapshot.is_valid(state)
 
     def run(self) -> TimestampAndOffset | None:
         """Run the search. Blocks on disk I/O and CPU; may run in any thread.
@@ -219,7 +219,7 @@ class TimestampSearch:
             StorageFailure: A read failed.
             CorruptRecord: A batch is corrupt.
         """
-        path = self._log_view.path
+        path = self._log_snapshot.path
         try:
             result = self._find_max_timestamp() if self._timestamp is None else self._find_first(self._timestamp)
         except FileNotFoundError as error:
@@ -233,34 +233,34 @@ class TimestampSearch:
         return result if result is not None and result.offset < self._max_offset else None
 
     def _find_first(self, timestamp: int) -> TimestampAndOffset | None:
-        for view in self._log_view.segment_views:
-            lower_bound = view.base_offset
-            with open_time_index(self._fs, view) as time_index:
+        for snapshot in self._log_snapshot.segment_snapshots:
+            lower_bound = snapshot.base_offset
+            with open_time_index(self._fs, snapshot) as time_index:
                 if time_index is not None:
-                    if view.largest_timestamp is None and time_index.last_timestamp < timestamp:
+                    if snapshot.largest_timestamp is None and time_index.last_timestamp < timestamp:
                         continue
                     lower_bound = time_index.lookup(timestamp)[1]
-            result = self._scan(view, max(lower_bound, self._start_offset), timestamp)
+            result = self._scan(snapshot, max(lower_bound, self._start_offset), timestamp)
             if result is not None:
                 return result
         return None
 
     def _find_max_timestamp(self) -> TimestampAndOffset | None:
-        max_timestamp_view, timestamp, offset = None, NO_TIMESTAMP, 0
-        for view in self._log_view.segment_views:
-            segment_timestamp, segment_offset = self._segment_max_timestamp(view)
+        max_timestamp_snapshot, timestamp, offset = None, NO_TIMESTAMP, 0
+        for snapshot in self._log_snapshot.segment_snapshots:
+            segment_timestamp, segment_offset = self._segment_max_timestamp(snapshot)
             if segment_timestamp > timestamp:
-                max_timestamp_view, timestamp, offset = view, segment_timestamp, segment_offset
-        return self._scan(max_timestamp_view, offset, timestamp) if max_timestamp_view is not None else None
+                max_timestamp_snapshot, timestamp, offset = snapshot, segment_timestamp, segment_offset
+        return self._scan(max_timestamp_snapshot, offset, timestamp) if max_timestamp_snapshot is not None else None
 
-    def _segment_max_timestamp(self, view: SegmentView) -> tuple[int, int]:
+    def _segment_max_timestamp(self, snapshot: SegmentSnapshot) -> tuple[int, int]:
         """Return a segment's largest timestamp and the last offset of the first batch that has it."""
-        if view.largest_timestamp is not None:
-            return view.largest_timestamp, view.offset_of_largest_timestamp
-        with open_time_index(self._fs, view) as time_index:
+        if snapshot.largest_timestamp is not None:
+            return snapshot.largest_timestamp, snapshot.offset_of_largest_timestamp
+        with open_time_index(self._fs, snapshot) as time_index:
             if time_index is not None:
                 return time_index.last_timestamp, time_index.last_offset
-        timestamp, offset = NO_TIMESTAMP, view.base_offset
+        timestamp, offset = NO_TIMESTAMP, snapshot.base_offset
 
         def track_max(header: BatchHeader) -> bool:
             nonlocal timestamp, offset
@@ -268,36 +268,36 @@ class TimestampSearch:
                 timestamp, offset = header.max_timestamp, header.last_offset
             return False
 
-        for _ in self._iter_batches(view, 0, track_max):
+        for _ in self._iter_batches(snapshot, 0, track_max):
             raise AssertionError("the predicate must not match any batch")
         return timestamp, offset
 
     # --- one segment ---
 
-    def _scan(self, view: SegmentView, from_offset: int, timestamp: int) -> TimestampAndOffset | None:
+    def _scan(self, snapshot: SegmentSnapshot, from_offset: int, timestamp: int) -> TimestampAndOffset | None:
         """Return the first matching record in the batches that end at or above `from_offset`."""
-        position = lookup_position(self._fs, view, from_offset)
+        position = lookup_position(self._fs, snapshot, from_offset)
         start_offset = self._start_offset
 
         def may_match(header: BatchHeader) -> bool:
             return header.max_timestamp >= timestamp and header.last_offset >= from_offset
 
-        for header, batch in self._iter_batches(view, position, may_match):
+        for header, batch in self._iter_batches(snapshot, position, may_match):
             result = self._find_in_batch(header, batch, timestamp, start_offset)
             if result is not None:
                 return TimestampAndOffset(*result, header.partition_leader_epoch)
         return None
 
     def _iter_batches(
-        self, view: SegmentView, position: int, predicate: Callable[[BatchHeader], bool]
+        self, snapshot: SegmentSnapshot, position: int, predicate: Callable[[BatchHeader], bool]
     ) -> Iterator[tuple[BatchHeader, bytes]]:
         config = self._config
-        file = self._fs.open(view.path(LOG_SUFFIX), writable=False)
+        file = self._fs.open(snapshot.path(LOG_SUFFIX), writable=False)
         try:
             yield from _iter_matching_batches(
                 file,
                 position,
-                view.log_bytes,
+                snapshot.log_bytes,
                 predicate,
                 window_bytes=config.timestamp_scan_window_bytes,
                 buffer_bytes=config.read_buffer_cap_bytes,

@@ -28,7 +28,7 @@ _ENTRY = Struct(">qhiqiqiq")
 
 def encode_snapshot(entries: Iterable[ProducerStateEntry]) -> bytes:
     """Encode a snapshot. Only the last batch of each producer is stored."""
-    rows = [
+    packed_entries = [
         _ENTRY.pack(
             entry.producer_id,
             entry.producer_epoch,
@@ -41,7 +41,7 @@ def encode_snapshot(entries: Iterable[ProducerStateEntry]) -> bytes:
         )
         for entry in entries
     ]
-    payload = len(rows).to_bytes(4, "big") + b"".join(rows)
+    payload = len(packed_entries).to_bytes(4, "big") + b"".join(packed_entries)
     return VERSION.to_bytes(2, "big") + crc32c(payload).to_bytes(4, "big") + payload
 
 
@@ -67,9 +67,9 @@ def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
     if count < 0 or len(data) != _HEADER.size + count * _ENTRY.size:
         raise CorruptSnapshot(f"producer snapshot of {count} entries has {len(data)} bytes")
     entries = []
-    for row in _ENTRY.iter_unpack(memoryview(data)[_HEADER.size :]):
+    for fields in _ENTRY.iter_unpack(memoryview(data)[_HEADER.size :]):
         producer_id, epoch, last_sequence, last_offset, offset_delta, timestamp, coordinator_epoch, txn_first_offset = (
-            row
+            fields
         )
         entry = ProducerStateEntry(producer_id, epoch, coordinator_epoch, timestamp, max(txn_first_offset, -1))
         if last_offset >= 0:

@@ -1,4 +1,4 @@
-"""Log segments, their read-only views and the ordered collection of a log's segments.
+"""Log segments, their snapshots and the ordered collection of a log's segments.
 
 A segment is a `.log` file and three indexes, named after the base offset. Its invariants are:
 
@@ -66,8 +66,8 @@ class TimeIndexState(Enum):
     INVALID = "inconsistent with the batches, or built from a corrupt segment"
 
 
-class SegmentView(NamedTuple):
-    """An immutable point-in-time view of a segment, for reads outside the event loop thread.
+class SegmentSnapshot(NamedTuple):
+    """An immutable snapshot of a segment, for reads outside the event loop thread.
 
     The files have at least these sizes as long as the segment stays in the log with the same suffix.
     """
@@ -444,8 +444,8 @@ class LogSegment:
         """
         return self.log.size > 0 and (self._unloaded_index_sizes is not None or self.largest_timestamp >= timestamp)
 
-    def view(self) -> SegmentView:
-        """Return an immutable view for reads in other threads. It excludes data that is still only in memory."""
+    def snapshot(self) -> SegmentSnapshot:
+        """Return an immutable snapshot for reads in other threads. It excludes data that is still only in memory."""
         if self._unloaded_index_sizes is not None:
             index_bytes, time_index_bytes = self._unloaded_index_sizes
             largest_timestamp = None
@@ -453,7 +453,7 @@ class LogSegment:
             index_bytes = self.offset_index.file.written_bytes
             time_index_bytes = self.time_index.file.written_bytes
             largest_timestamp = self.largest_timestamp
-        return SegmentView(
+        return SegmentSnapshot(
             self.directory,
             self.base_offset,
             self.file_suffix,

@@ -56,7 +56,7 @@ def test_kafka_files_have_no_findings(kafka_files: Path, capsys: pytest.CaptureF
 def test_injected_fault_is_detected(fault: Fault, copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = fault.inject(copy)
     status, report = verify(capsys, *disks(copy))
-    assert [(row["kind"], row["path"]) for row in report if row["type"] == "fault"] == [(fault.kind, str(path))], report
+    assert [(row["kind"], row["path"]) for row in report if row["type"] == "error"] == [(fault.kind, str(path))], report
     assert status == 1
 
 
@@ -115,4 +115,4 @@ def test_unclean_shutdown_artifacts_are_not_reported_as_corruption(
     index.write_bytes(index.read_bytes() + bytes(1200))
     status, report = verify(capsys, *disks(copy))
     assert status == 0
-    assert [(row["type"], row["kind"], row["path"]) for row in report[:-1]] == [("note", "batch-torn", str(torn))]
+    assert [(row["type"], row["kind"], row["path"]) for row in report[:-1]] == [("info", "batch-torn", str(torn))]

@@ -82,7 +82,7 @@ def test_scheduled_records_survive_kills_and_are_delivered_once_when_due(
     assert producer.count <= len(acknowledged.records)
     assert broker.stop() == 0
     findings = LogDirVerifier(PosixFileSystem(), list(map(str, broker.log_directories))).run().findings
-    assert not [finding for finding in findings if finding.is_fault]
+    assert not [finding for finding in findings if finding.is_error]
 
 
 def collect_failures(workloads: list[Workload]) -> list[BaseException]:

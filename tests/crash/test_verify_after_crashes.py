@@ -1,4 +1,4 @@
-"""The verify tool must not report a fault for any state that a crash can leave."""
+"""The verify tool must not report an error for any state that a crash can leave."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def weights_without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[
     ],
     ids=["immediate", "scheduled"],
 )
-def test_verify_reports_no_fault_after_any_shutdown(
+def test_verify_reports_no_error_after_any_shutdown(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, simulate: Callable[..., LogSimulation]
 ) -> None:
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
@@ -61,10 +61,10 @@ def test_verify_reports_no_fault_after_any_shutdown(
         # Ignore "identity" findings, because the simulation does not give `meta.properties` real cluster IDs.
         findings = LogDirVerifier(PosixFileSystem(), simulation.directories).run().findings
         relevant = [finding for finding in findings if finding.kind != "identity"]
-        faults = [finding for finding in relevant if finding.is_fault and finding.kind not in EXPECTED_FINDINGS]
+        errors = [finding for finding in relevant if finding.is_error and finding.kind not in EXPECTED_FINDINGS]
         # The clean shutdown file can become durable before the data it covers; startup checks the rest.
         was_interrupted = is_clean and simulation.trace[-1] == "crash in stop"
-        assert not faults or was_interrupted, (simulation.trace[-3:], faults)
+        assert not errors or was_interrupted, (simulation.trace[-3:], errors)
         if not was_interrupted:
             shutdowns.append((is_clean, [finding for finding in relevant if finding.kind not in EXPECTED_FINDINGS]))
         reopen(simulation)

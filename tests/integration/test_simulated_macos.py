@@ -113,7 +113,7 @@ def test_metrics_status_page_and_verify(broker_factory, macos: SimulatedMacOS):
     assert run_module(macos, "odradek", "verify", broker.data_directory).returncode == 2, "the directory is locked"
     assert broker.stop() == 0
     result = run_module(macos, "odradek", "verify", broker.data_directory)
-    assert result.returncode == 0 and " 0 faults" in result.stdout, result.stdout + result.stderr
+    assert result.returncode == 0 and " 0 errors" in result.stdout, result.stdout + result.stderr
     assert broker.logged_errors() == []
 
 

@@ -196,7 +196,7 @@ def duplicate_record_offset(root: Path) -> Path:
     return patch_batch(path, 2, batches.HEADER_SIZE + 3, b"\x04")
 
 
-@fault("record-times")
+@fault("record-timestamps")
 def lower_batch_max_timestamp(root: Path) -> Path:
     return patch_batch(files(root, "spread-0", ".log")[0], 2, MAX_TIMESTAMP_POSITION, struct.pack(">q", 1000))
 

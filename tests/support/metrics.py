@@ -113,7 +113,7 @@ class MetricsHarness:
             config=BrokerConfig(node_id=1),
             clock=cast(Any, SimpleNamespace(monotonic_ns=lambda: self.now_ns)),
             started_ns=0,
-            retention=cast(Any, SimpleNamespace(last_run_seconds=0.25)),
+            retention=cast(Any, SimpleNamespace(last_run_duration_seconds=0.25)),
             get_coordinators=lambda: self.coordinators,
         )
         lag = LagMonitor(host.manager, host.executors, host.clock)
@@ -127,10 +127,10 @@ class MetricsHarness:
         quotas, connections = self.quotas.clients, self.quotas.connections
         quotas.update_quotas({(("client-id", None),): {"producer_byte_rate": 100.0, "controller_mutation_rate": 2.0}})
         for client_id, size in (("a", 2_000), ("b", 1_500), ("a", 0)):
-            meter = quotas.create_meter("User:ann", client_id, size, 0)
-            meter.record_produce(expects_response=True)
-            meter.record_and_get_throttle_ms()
-        quota = quotas.create_meter("User:ann", "a", 0, 0).new_mutation_quota(strict=True)
+            request_quotas = quotas.create_request_quotas("User:ann", client_id, size, 0)
+            request_quotas.record_produce(expects_response=True)
+            request_quotas.record_and_get_throttle_ms()
+        quota = quotas.create_request_quotas("User:ann", "a", 0, 0).new_mutation_quota(strict=True)
         assert quota is not None and quota.try_record(5)
         connections.update_limits(ConnectionLimits(max_connection_creation_rate=1))
         for _ in range(11):

@@ -110,7 +110,7 @@ class StatusHarness:
         self.moves: list[Any] = []
         self.spaces: dict[Any, DiskSpace] = {}
         self.cleaner = CleanerHarness(self.host).cleaner
-        self.retention = SimpleNamespace(checked_count=0, total_count=0, last_run_seconds=0.0)
+        self.retention = SimpleNamespace(checked_count=0, total_count=0, last_run_duration_seconds=0.0)
         self.stats = BrokerStats()
         self.stats.deliveries = self.host.delivery_stats
         listener = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)

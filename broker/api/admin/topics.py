@@ -176,9 +176,9 @@ class TopicsApi:
 
 def _create_quota_callback(context: RequestContext, strict_since_version: int) -> ChargeMutationQuota:
     """Return a callback that charges created or deleted partitions to the client's controller mutation quota."""
-    if context.meter is None:
+    if context.request_quotas is None:
         return unlimited_quota
-    quota = context.meter.new_mutation_quota(strict=context.api_version >= strict_since_version)
+    quota = context.request_quotas.new_mutation_quota(strict=context.api_version >= strict_since_version)
     return unlimited_quota if quota is None else quota.try_record
 
 

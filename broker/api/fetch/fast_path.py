@@ -100,7 +100,7 @@ class FetchFastPath:
             session epoch has not been incremented yet.
         """
         fetch_request = parsed[3]
-        if context.meter is not None:
+        if context.request_quotas is not None:
             return FALLBACK
         session: FetchSession | None = None
         if fetch_request.session_epoch > 0:

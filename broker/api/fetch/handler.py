@@ -39,7 +39,7 @@ from odradek.broker.partition.errors import InconsistentTopicIdRequested, Unknow
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import AwaitableOperation, DelayedOperation, Purgatory
-from odradek.broker.quota.clients import RequestMeter
+from odradek.broker.quota.clients import RequestQuotas
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ErrorCode
@@ -129,8 +129,8 @@ class FetchApi:
             if fetch_context.is_stale():
                 reader.release()
                 return FetchResponse(error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH)
-            if context.meter is not None:
-                return self._build_metered_response(context.meter, reader, fetch_context, context)
+            if context.request_quotas is not None:
+                return self._build_response_with_quotas(context.request_quotas, reader, fetch_context, context)
             return self._build_response(reader, fetch_context, context)
         except BaseException:
             reader.release()
@@ -155,8 +155,8 @@ class FetchApi:
             for partition in partitions:
                 partition.waiters.discard(waiter)
 
-    def _build_metered_response(
-        self, meter: RequestMeter, reader: _FetchReader, fetch_context: FetchContext, context: RequestContext
+    def _build_response_with_quotas(
+        self, request_quotas: RequestQuotas, reader: _FetchReader, fetch_context: FetchContext, context: RequestContext
     ) -> FetchResponse:
         """Build the response for a client that has a quota.
 
@@ -169,7 +169,7 @@ class FetchApi:
             response = self._build_response(reader, fetch_context, context, update_state=False)
             return SIZE_PREFIX_BYTES + sum(map(len, encode(response, context.api_version)))
 
-        if meter.try_record_fetch(compute_response_size):
+        if request_quotas.try_record_fetch(compute_response_size):
             return self._build_response(reader, fetch_context, context)
         reader.release()
         return FetchResponse(session_id=fetch_context.session.id if fetch_context.session is not None else 0)
@@ -308,8 +308,8 @@ class _FetchReader:
         requested_partitions: dict[FetchPartitionKey, CachedPartition],
     ) -> None:
         max_bytes = min(request.max_bytes, api.max_bytes)
-        if context.meter is not None:
-            max_bytes = min(max_bytes, context.meter.fetch_limit_bytes())
+        if context.request_quotas is not None:
+            max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
         self._api = api
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._context = context

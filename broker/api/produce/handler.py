@@ -236,7 +236,7 @@ class ProduceApi:
                 self._partitions.topic_stats.record_produce_error(partition.tp[0], failure)
                 failures[len(results)] = failure
                 results.append(_NOT_APPENDED)
-        if failures or context.meter is not None:
+        if failures or context.request_quotas is not None:
             partition_responses = [
                 self._build_exception_response(*partition.tp, failures[position], context)
                 if position in failures
@@ -281,8 +281,8 @@ class ProduceApi:
 
         With acks=0, return None instead, and mark the connection for closing if any partition failed.
         """
-        if context.meter is not None:
-            context.meter.record_produce(expects_response=acks != 0)
+        if context.request_quotas is not None:
+            context.request_quotas.record_produce(expects_response=acks != 0)
         if acks == 0:
             context.should_close = has_errors
             return None

@@ -42,7 +42,7 @@ from odradek.storage.log.retention import SegmentDeletionReason
 
 def log_dir_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     """Yield the sources for log directory and log maintenance metrics."""
-    yield scalar_source(custom.RETENTION_RUN_SECONDS, lambda: components.retention.last_run_seconds)
+    yield scalar_source(custom.RETENTION_RUN_SECONDS, lambda: components.retention.last_run_duration_seconds)
     yield MetricSource(
         custom.DELETED_SEGMENTS, lambda: _deletion_reason_samples(components.log_manager.stats.deleted_segments)
     )

@@ -27,7 +27,7 @@ from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 def delivery_sources(
     partitions: PartitionManager, scheduler: DeliveryScheduler, stats: DeliveryStats
 ) -> Iterator[AnySource]:
-    """Yield the sources for delivery watermarks and for how long after its due time a batch became visible."""
+    """Yield the sources for delivery watermarks and for how long after its due time a batch was released."""
     yield TableSource(
         (custom.DELIVERY_WATERMARK, custom.DELIVERY_PENDING_RECORDS, custom.DELIVERY_NEXT_DUE_TIMESTAMP),
         lambda: _delivery_rows(partitions),

@@ -20,7 +20,12 @@ from odradek.broker.monitoring.metrics.sources import AnySource, MetricSource, S
 
 
 def process_sources(loop_monitor: EventLoopMonitor, durability: DurabilityManager) -> Iterator[AnySource]:
-    """Yield the sources for process metrics."""
+    """Yield the sources for process metrics.
+
+    Args:
+        loop_monitor: Provides the event loop statistics.
+        durability: Provides the limit on written log data kept in the page cache.
+    """
     get_memory_limit_bytes = cache(memory_limit_bytes)
     yield MetricSource(
         custom.BUILD_INFO, lambda: (((VERSION, _compiled.build_type(), ".".join(map(str, sys.version_info[:3]))), 1),)
@@ -30,7 +35,7 @@ def process_sources(loop_monitor: EventLoopMonitor, durability: DurabilityManage
     yield scalar_source(jmx.NETWORK_IDLE, lambda: 1 - loop_monitor.busy_ratio)
     yield scalar_source(jmx.HANDLERS_IDLE, lambda: 1 - loop_monitor.busy_ratio)
     yield scalar_source(custom.MEMORY_LIMIT, lambda: get_memory_limit_bytes())
-    yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: durability.page_cache.default_bytes)
+    yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: durability.page_cache.default_budget_bytes)
     yield MetricSource(jmx.DISK_READ_BYTES, lambda: _io_counter_samples("read_bytes"))
     yield MetricSource(jmx.DISK_WRITE_BYTES, lambda: _io_counter_samples("write_bytes"))
 

@@ -137,9 +137,11 @@ class PartitionTimestamps:
     def estimate_append_time_ms(self, offset: int) -> int | None:
         """Estimate when a record was appended: its timestamp, clamped to the bounds from the end offset history.
 
-        If the timestamp is not known, the estimate is the midpoint of the two bounds. If a bound is missing too, the
-        estimate depends on the lookup. After a lookup that found no timestamp, it is the upper bound. While the lookup
-        is pending, it is the previously cached timestamp of the nearest earlier offset.
+        If the timestamp is not known, the first fallback that applies is used:
+
+        1. Both bounds are known: their midpoint.
+        2. The lookup found no timestamp: the upper bound.
+        3. The lookup is pending: the previously cached timestamp of the nearest earlier offset.
 
         Returns:
             Epoch milliseconds, or None if nothing is known about the offset yet.
@@ -175,7 +177,7 @@ class RecordTimestampCache:
         self._executors = executors
         self._monotonic_ns = monotonic_ns
         self._on_failure = on_failure
-        self._tasks = TaskOwner("record-times")
+        self._tasks = TaskOwner("record-timestamps")
         self._previous_refresh_partitions: dict[Partition, PartitionTimestamps] = {}
         self._requested_partitions: dict[Partition, PartitionTimestamps] = {}
         self._queue: list[tuple[PartitionTimestamps, list[int]]] = []  # pending lookups

@@ -116,7 +116,7 @@ class PartitionRow(NamedTuple):
     size_bytes: int | None = None
     pending_count: int | None = None
     next_due_ms: int | None = None
-    """When the first pending record becomes visible, in epoch milliseconds."""
+    """When the first pending record is released, in epoch milliseconds."""
 
 
 class GroupRow(NamedTuple):
@@ -194,7 +194,7 @@ class BackgroundJobRow(NamedTuple):
 class DeliverySummary(NamedTuple):
     """Totals over all partitions with scheduled delivery.
 
-    `mean_lateness_seconds` is the average time from when a batch was due until it became visible to consumers.
+    `mean_lateness_seconds` is the average time from when a batch was due until it was released to consumers.
     """
 
     partition_count: int
@@ -203,7 +203,7 @@ class DeliverySummary(NamedTuple):
     pending_count: int
     next_due_ms: int | None
     released_batch_count: int
-    """The number of pending batches that have become visible since startup."""
+    """The number of pending batches that have been released since startup."""
     mean_lateness_seconds: float | None
 
 

@@ -52,14 +52,14 @@ def describe_credentials(client: ClusterClient, user: str | None) -> list[tuple[
     raise_for_error(response.error_code, response.error_message)
     mechanism_names = {mechanism_id: name for name, mechanism_id in SCRAM_MECHANISM_IDS.items()}
     credentials = []
-    for row in response.results:
-        if row.error_code != ErrorCode.RESOURCE_NOT_FOUND:
-            raise_for_error(row.error_code, row.error_message)
+    for result in response.results:
+        if result.error_code != ErrorCode.RESOURCE_NOT_FOUND:
+            raise_for_error(result.error_code, result.error_message)
             iterations_by_mechanism = {
                 mechanism_names.get(info.mechanism, str(info.mechanism)): info.iterations
-                for info in row.credential_infos
+                for info in result.credential_infos
             }
-            credentials.append((row.user, iterations_by_mechanism))
+            credentials.append((result.user, iterations_by_mechanism))
     return sorted(credentials)
 
 
@@ -74,10 +74,10 @@ def alter_credentials(
     response = client.request_with_retries(
         request,
         broker=client.find_controller(),
-        get_error_codes=lambda response: [row.error_code for row in response.results],
+        get_error_codes=lambda response: [result.error_code for result in response.results],
     )
-    for row in response.results:
-        raise_for_error(row.error_code, row.error_message)
+    for result in response.results:
+        raise_for_error(result.error_code, result.error_message)
 
 
 def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUpsertion:
@@ -161,10 +161,10 @@ def alter(
     response = client.request_with_retries(
         AlterClientQuotasRequest(entries=[entry]),
         broker=client.find_controller(),
-        get_error_codes=lambda response: [row.error_code for row in response.entries],
+        get_error_codes=lambda response: [result.error_code for result in response.entries],
     )
-    for row in response.entries:
-        raise_for_error(row.error_code, row.error_message)
+    for result in response.entries:
+        raise_for_error(result.error_code, result.error_message)
 
 
 def _check_keys(entities: list[ConfigEntity], keys: Any, operation: str) -> None:
@@ -209,9 +209,9 @@ def _describe_quotas(
     raise_for_error(response.error_code, response.error_message)
     quotas = []
     for entry in response.entries or ():
-        names = {row.entity_type: row.entity_name for row in entry.entity}
-        quotas.append((names, dict(sorted((row.key, row.value) for row in entry.values))))
-    return sorted(quotas, key=lambda row: [(type_, name or "") for type_, name in sorted(row[0].items())])
+        names = {component.entity_type: component.entity_name for component in entry.entity}
+        quotas.append((names, dict(sorted((quota.key, quota.value) for quota in entry.values))))
+    return sorted(quotas, key=lambda quota: [(type_, name or "") for type_, name in sorted(quota[0].items())])
 
 
 def _parse_quota_value(key: str, text: str) -> float:

@@ -95,7 +95,7 @@ def alter(
     [entity] = entities
     assert entity.name is not None, "validated during option parsing"
     if entity.type == LOGGERS:
-        existing_names = {row.name for row in _describe_configs(client, entity, include_all=True)}
+        existing_names = {config.name for config in _describe_configs(client, entity, include_all=True)}
         unknown_loggers = [name for name in (*keys_to_delete, *configs_to_set) if name not in existing_names]
         if unknown_loggers:
             raise CommandError(f"Invalid broker logger(s): {','.join(unknown_loggers)}")
@@ -113,8 +113,8 @@ def alter(
         broker=client.find_controller() if broker is None else broker,
         get_error_codes=lambda response: [single_result(response.responses).error_code],
     )
-    [row] = response.responses
-    raise_for_error(row.error_code, row.error_message)
+    [result] = response.responses
+    raise_for_error(result.error_code, result.error_message)
 
 
 def _target_broker(entity: ConfigEntity) -> int | None:
@@ -143,8 +143,10 @@ def _describe_configs(client: ClusterClient, entity: ConfigEntity, include_all: 
         if entity.type == BROKERS and entity.name == DEFAULT_ENTITY_NAME
         else kind.override_source
     )
-    config_entries = [row for row in result.configs if include_all or source is None or row.config_source == source]
-    return sorted(config_entries, key=lambda row: row.name)
+    config_entries = [
+        config for config in result.configs if include_all or source is None or config.config_source == source
+    ]
+    return sorted(config_entries, key=lambda config: config.name)
 
 
 def _list_entities(client: ClusterClient, type_: str) -> list[str]:
@@ -168,7 +170,7 @@ def _list_config_resources(client: ClusterClient, resource_type: int) -> set[str
     except UnsupportedApiError:
         return set()
     raise_for_error(response.error_code)
-    return {row.resource_name for row in response.config_resources if row.resource_type == resource_type}
+    return {resource.resource_name for resource in response.config_resources if resource.resource_type == resource_type}
 
 
 def _print_configs(entity: ConfigEntity, config_entries: list[Any], include_all: bool) -> None:
@@ -176,12 +178,13 @@ def _print_configs(entity: ConfigEntity, config_entries: list[Any], include_all:
         print(f"Default configs for {entity.type} in the cluster are:")
     else:
         print(f"{'All' if include_all else 'Dynamic'} configs for {entity.singular_type} {entity.name} are:")
-    for row in config_entries:
+    for config in config_entries:
         synonyms = ", ".join(
-            f"{_source_name(synonym.source)}:{synonym.name}={_format_value(synonym.value)}" for synonym in row.synonyms
+            f"{_source_name(synonym.source)}:{synonym.name}={_format_value(synonym.value)}"
+            for synonym in config.synonyms
         )
-        sensitive = str(row.is_sensitive).lower()
-        print(f"  {row.name}={_format_value(row.value)} sensitive={sensitive} synonyms={{{synonyms}}}")
+        sensitive = str(config.is_sensitive).lower()
+        print(f"  {config.name}={_format_value(config.value)} sensitive={sensitive} synonyms={{{synonyms}}}")
 
 
 def _source_name(source_id: int) -> str:
@@ -198,16 +201,16 @@ def _as_json(type_: str, name: str, config_entries: list[Any]) -> dict[str, Any]
         "name": name,
         "configs": [
             {
-                "name": row.name,
-                "value": row.value,
-                "source": _source_name(row.config_source),
-                "sensitive": row.is_sensitive,
-                "readOnly": row.read_only,
+                "name": config.name,
+                "value": config.value,
+                "source": _source_name(config.config_source),
+                "sensitive": config.is_sensitive,
+                "readOnly": config.read_only,
                 "synonyms": [
                     {"name": synonym.name, "value": synonym.value, "source": _source_name(synonym.source)}
-                    for synonym in row.synonyms
+                    for synonym in config.synonyms
                 ],
             }
-            for row in config_entries
+            for config in config_entries
         ],
     }

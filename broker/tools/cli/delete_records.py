@@ -57,8 +57,8 @@ def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> Deleti
         topics: dict[str, DeleteRecordsTopic] = {}
         for partition in leader_partitions:
             topic = topics.setdefault(partition.topic, DeleteRecordsTopic(name=partition.topic))
-            row = DeleteRecordsPartition(partition_index=partition.partition, offset=offsets[partition])
-            topic.partitions.append(row)
+            partition_data = DeleteRecordsPartition(partition_index=partition.partition, offset=offsets[partition])
+            topic.partitions.append(partition_data)
         return DeleteRecordsRequest(topics=list(topics.values()), timeout_ms=TIMEOUT_MS)
 
     return client.request_from_leaders(offsets, build_request, _partition_results)
@@ -66,23 +66,23 @@ def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> Deleti
 
 def _partition_results(response: DeleteRecordsResponse) -> Iterator[PartitionResult[int]]:
     for topic in response.topics:
-        for row in topic.partitions:
-            yield TopicPartition(topic.name, row.partition_index), row.error_code, row.low_watermark
+        for result in topic.partitions:
+            yield TopicPartition(topic.name, result.partition_index), result.error_code, result.low_watermark
 
 
 def _as_json(partition: TopicPartition, error: ResponseError | None, low_watermark: int | None) -> dict[str, Any]:
-    row: dict[str, Any] = {"topic": partition.topic, "partition": partition.partition}
-    return row | ({"error": error.message} if error else {"lowWatermark": low_watermark})
+    entry: dict[str, Any] = {"topic": partition.topic, "partition": partition.partition}
+    return entry | ({"error": error.message} if error else {"lowWatermark": low_watermark})
 
 
 def _read_offsets_file(path: str) -> dict[TopicPartition, int]:
     """Parse the offset JSON file, raising CommandError if it is invalid."""
     offsets: dict[TopicPartition, int] = {}
-    for row in read_partition_entries(path):
+    for entry in read_partition_entries(path):
         try:
-            partition, offset = TopicPartition(str(row["topic"]), int(row["partition"])), int(row["offset"])
+            partition, offset = TopicPartition(str(entry["topic"]), int(entry["partition"])), int(entry["offset"])
         except (KeyError, TypeError, ValueError) as error:
-            raise CommandError(f"{path}: expected topic, partition and offset in {row}") from error
+            raise CommandError(f"{path}: expected topic, partition and offset in {entry}") from error
         if partition in offsets:
             raise CommandError(f"Offset json file contains duplicate topic partitions: {partition}")
         offsets[partition] = offset

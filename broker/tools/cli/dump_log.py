@@ -87,7 +87,10 @@ def _build_parser() -> CommandParser:
     parser.add_argument("--cluster-metadata-decoder", action="store_true", help="decode __cluster_metadata records")
     for name in ("--key-decoder-class", "--value-decoder-class"):
         parser.add_argument(
-            name, nargs="?", const=STRING_DECODER_CLASS, help=f"decoder class; only {STRING_DECODER_CLASS} is supported"
+            name,
+            nargs="?",
+            const=STRING_DECODER_CLASS,
+            help=f"decoder class; must be {' or '.join(_SUPPORTED_DECODER_CLASSES)}",
         )
     for name in _UNSUPPORTED_DECODER_OPTIONS:
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true", help=SUPPRESS)

@@ -51,12 +51,14 @@ def run(arguments: Sequence[str]) -> int:
         if not partitions:
             raise CommandError("Could not match any topic-partitions with the specified filters")
         offsets = _look_up_offsets(client, partitions, timestamp)
-    rows = sorted(offsets.items(), key=lambda row: str(row[0]))
+    sorted_offsets = sorted(offsets.items(), key=lambda item: str(item[0]))
     if options.json:
         keys = ("topic", "partition", "offset")
-        print_json({"offsets": [dict(zip(keys, (*partition, offset), strict=True)) for partition, offset in rows]})
+        print_json(
+            {"offsets": [dict(zip(keys, (*partition, offset), strict=True)) for partition, offset in sorted_offsets]}
+        )
     else:
-        print_lines(f"{partition.topic}:{partition.partition}:{offset}" for partition, offset in rows)
+        print_lines(f"{partition.topic}:{partition.partition}:{offset}" for partition, offset in sorted_offsets)
     return 0
 
 

@@ -120,7 +120,7 @@ def build_parser() -> CommandParser:
         type=int,
         default=DEFAULT_TIMEOUT_MS,
         metavar="MS",
-        help="request timeout in milliseconds (default: 5000)",
+        help="timeout for each request, including its retries, in milliseconds (default: 5000)",
     )
     add(
         "--dry-run",
@@ -590,7 +590,7 @@ def _describe(client: ClusterClient, options: Namespace) -> int:
 
 
 def _selected_group_ids(client: ClusterClient, options: Namespace) -> list[str]:
-    return [row.group_id for row in list_groups(client)] if options.all_groups else sorted(set(options.group))
+    return [listing.group_id for listing in list_groups(client)] if options.all_groups else sorted(set(options.group))
 
 
 def _show_offsets(client: ClusterClient, group: ConsumerGroupDescription, options: Namespace) -> None:

@@ -36,12 +36,12 @@ def run(arguments: Sequence[str]) -> int:
         # --json suppresses the status lines.
         if not options.json:
             print("Querying brokers for log directories information")
-        rows = [
+        broker_entries = [
             {"broker": broker_id, "logDirs": _describe_log_dirs(client, broker_id, topics)} for broker_id in broker_ids
         ]
     if not options.json:
         print(f"Received log directory information from brokers {format_broker_ids(broker_ids)}")
-    print_json({"brokers": rows, "version": 1})
+    print_json({"brokers": broker_entries, "version": 1})
     return 0
 
 
@@ -68,21 +68,23 @@ def _describe_log_dirs(client: ClusterClient, broker_id: int, topics: set[str]) 
 
 
 def _log_dir_to_json(result: DescribeLogDirsResult, topics: set[str]) -> dict[str, Any]:
-    rows = [
-        (topic.name, row.partition_index, row)
+    replicas = [
+        (topic.name, replica.partition_index, replica)
         for topic in result.topics
         if not topics or topic.name in topics
-        for row in topic.partitions
+        for replica in topic.partitions
     ]
     return {
         "partitions": [
             {
                 "partition": f"{topic}-{partition}",
-                "size": row.partition_size,
-                "offsetLag": row.offset_lag,
-                "isFuture": row.is_future_key,
+                "size": replica.partition_size,
+                "offsetLag": replica.offset_lag,
+                "isFuture": replica.is_future_key,
             }
-            for topic, partition, row in sorted(rows, key=lambda row: (row[0], row[1], row[2].is_future_key))
+            for topic, partition, replica in sorted(
+                replicas, key=lambda replica: (replica[0], replica[1], replica[2].is_future_key)
+            )
         ],
         "error": _java_exception_name(result.error_code) if result.error_code else None,
         "logDir": result.log_dir,

@@ -23,7 +23,7 @@ def read_partition_entries(path: str) -> list[Any]:
         raise CommandError(f"{path}: expected an object with a list of partitions")
     if content.get("version", FORMAT_VERSION) != FORMAT_VERSION:
         raise CommandError(f"{path}: Not supported version field value {content['version']}")
-    rows = content.get("partitions")
-    if not isinstance(rows, list):
+    entries = content.get("partitions")
+    if not isinstance(entries, list):
         raise CommandError(f"{path}: Missing partitions field")
-    return rows
+    return entries

@@ -70,7 +70,7 @@ def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
         response = client.request(DescribeConfigsRequest(resources=[resource]))
     except ClientError:
         return  # the warning is optional, so a failed lookup must not fail the command
-    modes = [row.value for result in response.results if not result.error_code for row in result.configs]
+    modes = [config.value for result in response.results if not result.error_code for config in result.configs]
     if modes != ["scheduled"]:
         print(
             f"odradek: topic {topic} does not have {DELIVERY_MODE_CONFIG}=scheduled, so its records are visible "

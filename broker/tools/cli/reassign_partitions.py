@@ -80,20 +80,20 @@ class ReassignmentPlan(NamedTuple):
 def read_plan(path: str) -> ReassignmentPlan:
     """Parse a reassignment JSON file, raising CommandError if it is invalid."""
     plan = ReassignmentPlan({}, {})
-    for row in read_partition_entries(path):
+    for entry in read_partition_entries(path):
         try:
-            _add_plan_entry(plan, row)
+            _add_plan_entry(plan, entry)
         except (KeyError, TypeError, ValueError) as error:
-            raise CommandError(f"{path}: expected topic, partition and replicas in {row}") from error
+            raise CommandError(f"{path}: expected topic, partition and replicas in {entry}") from error
     if not plan.replicas:
         raise CommandError("Partition reassignment list cannot be empty")
     return plan
 
 
-def _add_plan_entry(plan: ReassignmentPlan, row: Any) -> None:
-    partition = TopicPartition(str(row["topic"]), int(row["partition"]))
-    replicas = [int(broker_id) for broker_id in row["replicas"]]
-    log_dirs = [str(path) for path in row.get("log_dirs", [ANY_LOG_DIR] * len(replicas))]
+def _add_plan_entry(plan: ReassignmentPlan, entry: Any) -> None:
+    partition = TopicPartition(str(entry["topic"]), int(entry["partition"]))
+    replicas = [int(broker_id) for broker_id in entry["replicas"]]
+    log_dirs = [str(path) for path in entry.get("log_dirs", [ANY_LOG_DIR] * len(replicas))]
     if not replicas:
         raise CommandError("Partition replica list cannot be empty")
     if len(log_dirs) != len(replicas):
@@ -115,7 +115,7 @@ def format_plan(
     replicas: Mapping[TopicPartition, list[int]], log_dirs: Mapping[TopicPartitionReplica, str | None]
 ) -> str:
     """Format a plan as Kafka's reassignment JSON, using "any" for unknown log directories."""
-    rows = [
+    entries = [
         {
             "topic": partition.topic,
             "partition": partition.partition,
@@ -126,7 +126,7 @@ def format_plan(
         }
         for partition, broker_ids in sorted(replicas.items())
     ]
-    return json.dumps({"version": FORMAT_VERSION, "partitions": rows}, separators=(",", ":"))
+    return json.dumps({"version": FORMAT_VERSION, "partitions": entries}, separators=(",", ":"))
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -282,23 +282,25 @@ def _cancel(client: ClusterClient, plan: ReassignmentPlan, options: Namespace) -
 def _list(client: ClusterClient, options: Namespace) -> None:
     ongoing = list_partition_reassignments(client)
     if options.json:
-        rows = [
+        entries = [
             {
                 "topic": partition.topic,
                 "partition": partition.partition,
-                "replicas": row.replicas,
-                "adding": row.adding_replicas,
-                "removing": row.removing_replicas,
+                "replicas": reassignment.replicas,
+                "adding": reassignment.adding_replicas,
+                "removing": reassignment.removing_replicas,
             }
-            for partition, row in sorted(ongoing.items())
+            for partition, reassignment in sorted(ongoing.items())
         ]
-        print_json({"reassignments": rows})
+        print_json({"reassignments": entries})
         return
     print("Current partition reassignments:" if ongoing else "No partition reassignments found.")
-    for partition, row in sorted(ongoing.items()):
-        adding = f" adding: {format_broker_ids(row.adding_replicas)}." if row.adding_replicas else ""
-        removing = f" removing: {format_broker_ids(row.removing_replicas)}." if row.removing_replicas else ""
-        print(f"{partition}: replicas: {format_broker_ids(row.replicas)}.{adding}{removing}")
+    for partition, reassignment in sorted(ongoing.items()):
+        adding = f" adding: {format_broker_ids(reassignment.adding_replicas)}." if reassignment.adding_replicas else ""
+        removing = (
+            f" removing: {format_broker_ids(reassignment.removing_replicas)}." if reassignment.removing_replicas else ""
+        )
+        print(f"{partition}: replicas: {format_broker_ids(reassignment.replicas)}.{adding}{removing}")
 
 
 _ACTION_HANDLERS = {"execute": _execute, "verify": _verify, "cancel": _cancel}
@@ -365,11 +367,11 @@ def _fetch_current_assignment(client: ClusterClient, plan: ReassignmentPlan) -> 
     current_replicas = {}
     missing = []
     for partition in plan.replicas:
-        row = cluster.partition(partition)
-        if row is None:
+        metadata = cluster.partition(partition)
+        if metadata is None:
             missing.append(partition)
         else:
-            current_replicas[partition] = list(row.replica_nodes)
+            current_replicas[partition] = list(metadata.replica_nodes)
     if missing:
         raise CommandError(f"Unable to find partition: {', '.join(map(str, sorted(missing)))}")
     return current_replicas

@@ -67,12 +67,12 @@ def create(client: ClusterClient, options: Namespace) -> None:
         configs=[CreatableTopicConfig(name=name, value=value) for name, value in map(_parse_config, options.config)],
     )
     request = CreateTopicsRequest(topics=[topic], timeout_ms=TIMEOUT_MS)
-    [row] = client.request_with_retries(
+    [result] = client.request_with_retries(
         request, broker=client.find_controller(), get_error_codes=_error_code_getter("topics")
     ).topics
-    already_exists = row.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
+    already_exists = result.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
     if not (already_exists and options.if_not_exists):
-        raise_for_error(row.error_code, row.error_message)
+        raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"topic": options.topic, "created": not already_exists})
     elif not already_exists:
@@ -103,8 +103,8 @@ def alter(client: ClusterClient, options: Namespace) -> None:
         response = client.request_with_retries(
             request, broker=client.find_controller(), get_error_codes=_error_code_getter("results")
         )
-        for row in response.results:
-            raise_for_error(row.error_code, row.error_message)
+        for result in response.results:
+            raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"topics": names, "partitions": options.partitions})
 
@@ -119,15 +119,15 @@ def delete(client: ClusterClient, options: Namespace) -> None:
         response = client.request_with_retries(
             request, broker=client.find_controller(), get_error_codes=_error_code_getter("responses")
         )
-        for row in response.responses:
-            raise_for_error(row.error_code, row.error_message)
+        for result in response.responses:
+            raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"deleted": names})
 
 
 def _error_code_getter(field: str) -> Any:
     """Return a function that extracts the per-topic error codes from a response field."""
-    return lambda response: [row.error_code for row in getattr(response, field)]
+    return lambda response: [result.error_code for result in getattr(response, field)]
 
 
 def _parse_config(text: str) -> tuple[str, str]:
@@ -206,7 +206,11 @@ def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:
     except ValueError as error:
         raise CommandError(str(error)) from error
     topics = client.fetch_metadata().topics.values()
-    names = [row.name for row in topics if row.topic_id == topic_id and row.name and topic_id != ZERO_UUID]
+    names = [
+        metadata.name
+        for metadata in topics
+        if metadata.topic_id == topic_id and metadata.name and topic_id != ZERO_UUID
+    ]
     if not names and not options.if_exists:
         raise CommandError(f"TopicId '{options.topic_id}' does not exist as expected")
     return names
@@ -222,17 +226,17 @@ def _fetch_topics(client: ClusterClient, names: list[str], max_partitions_per_pa
         for name in names
     ]
     response = client.request(DescribeConfigsRequest(resources=resources))
-    for row in response.results:
-        raise_for_error(row.error_code, row.error_message)
-        if row.resource_name not in partitions:
+    for result in response.results:
+        raise_for_error(result.error_code, result.error_message)
+        if result.resource_name not in partitions:
             continue  # created or deleted between the two requests
-        topic_id, topic_partitions = partitions[row.resource_name]
-        values = {config.name: config.value for config in row.configs}
+        topic_id, topic_partitions = partitions[result.resource_name]
+        values = {config.name: config.value for config in result.configs}
         overrides = {
-            config.name: config.value for config in row.configs if config.config_source != DEFAULT_CONFIG_SOURCE
+            config.name: config.value for config in result.configs if config.config_source != DEFAULT_CONFIG_SOURCE
         }
         yield TopicDescription(
-            row.resource_name,
+            result.resource_name,
             topic_id,
             topic_partitions,
             dict(sorted(overrides.items())),
@@ -248,13 +252,13 @@ def _fetch_partitions(
     Uses DescribeTopicPartitions, or Metadata if the broker does not support that API.
     """
     try:
-        rows = _fetch_all_pages(client, names, max_partitions_per_page)
+        topics = _fetch_all_pages(client, names, max_partitions_per_page)
     except UnsupportedApiError:
-        rows = list(client.fetch_metadata(names).topics.values())
+        topics = list(client.fetch_metadata(names).topics.values())
     by_topic: dict[str, tuple[bytes, list[PartitionDescription]]] = {}
-    for row in rows:
-        raise_for_error(row.error_code)
-        _, partitions = by_topic.setdefault(row.name, (row.topic_id, []))
+    for topic in topics:
+        raise_for_error(topic.error_code)
+        _, partitions = by_topic.setdefault(topic.name, (topic.topic_id, []))
         partitions += [
             PartitionDescription(
                 partition.partition_index,
@@ -264,7 +268,7 @@ def _fetch_partitions(
                 getattr(partition, "eligible_leader_replicas", None),
                 getattr(partition, "last_known_elr", None),
             )
-            for partition in row.partitions
+            for partition in topic.partitions
         ]
     for _, partitions in by_topic.values():
         partitions.sort()
@@ -272,17 +276,17 @@ def _fetch_partitions(
 
 
 def _fetch_all_pages(client: ClusterClient, names: list[str], max_partitions_per_page: int) -> list[Any]:
-    rows: list[Any] = []
+    topics: list[Any] = []
     cursor = None
     while True:
-        topics = [TopicRequest(name=name) for name in names if cursor is None or name >= cursor.topic_name]
+        requested = [TopicRequest(name=name) for name in names if cursor is None or name >= cursor.topic_name]
         request = DescribeTopicPartitionsRequest(
-            topics=topics, response_partition_limit=max_partitions_per_page, cursor=cursor
+            topics=requested, response_partition_limit=max_partitions_per_page, cursor=cursor
         )
         response = client.request(request)
-        rows += response.topics
+        topics += response.topics
         if response.next_cursor is None:
-            return rows
+            return topics
         next_cursor = response.next_cursor
         cursor = RequestCursor(topic_name=next_cursor.topic_name, partition_index=next_cursor.partition_index)
 
@@ -391,10 +395,10 @@ def _as_json(
     show_summary, partitions = _select_output(topic, reassignments, options, live_brokers)
     if not show_summary and not partitions:
         return None
-    rows = []
+    entries = []
     for partition in partitions:
         reassignment = reassignments.get(TopicPartition(topic.name, partition.partition_id))
-        row: dict[str, Any] = {
+        entry: dict[str, Any] = {
             "partition": partition.partition_id,
             "leader": partition.leader if partition.leader >= 0 else None,
             "replicas": partition.replicas,
@@ -403,13 +407,16 @@ def _as_json(
             "lastKnownElr": partition.last_known_elr,
         }
         if reassignment:
-            row |= {"addingReplicas": reassignment.adding_replicas, "removingReplicas": reassignment.removing_replicas}
-        rows.append(row)
+            entry |= {
+                "addingReplicas": reassignment.adding_replicas,
+                "removingReplicas": reassignment.removing_replicas,
+            }
+        entries.append(entry)
     return {
         "topic": topic.name,
         "topicId": format_uuid(topic.topic_id),
         "partitionCount": len(topic.partitions),
         "replicationFactor": _replication_factor(topic, topic.partitions[0], reassignments) if topic.partitions else 0,
         "configs": topic.configs,
-        "partitions": rows,
+        "partitions": entries,
     }

@@ -35,8 +35,8 @@ class TopicFilter:
 def filter_topics(cluster: ClusterMetadata, pattern: str | None, *, include_internal: bool = True) -> list[str]:
     """Return the sorted names of the matching topics."""
     topic_filter = TopicFilter(pattern)
-    rows = cluster.topics.values()
-    names = (row.name for row in rows if row.name and (include_internal or not row.is_internal))
+    topics = cluster.topics.values()
+    names = (topic.name for topic in topics if topic.name and (include_internal or not topic.is_internal))
     return sorted(filter(topic_filter.matches, names))
 
 

@@ -1,8 +1,8 @@
 """`odradek verify`: check the log directories of a stopped broker, or a copy, for corruption.
 
-Prints one line per finding, with one of two severities. A "fault" is corrupt or inconsistent data. A "note" is
-harmless, for example a partial write that the next startup repairs. The command exits with 1 if there are faults and
-with 2 if verification could not run; notes do not affect the exit status.
+Prints one line per finding, with one of two severities. An "error" is corrupt or inconsistent data. "info" is
+harmless, for example a partial write that the next startup repairs. The command exits with 1 if there are errors and
+with 2 if verification could not run; info findings do not affect the exit status.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ DESCRIPTION = (
     "Check the log directories of a stopped broker, or a copy of them, for corrupt or inconsistent batches, records, "
     "indexes, snapshots and checkpoints. No files are modified. Pass all of a broker's log directories to enable "
     "cross-directory checks, or a partition directory to check only that partition. Each finding has the severity "
-    "'fault' (corrupt or inconsistent data) or 'note' (harmless, e.g. a partial write that the next startup "
-    "repairs). Exit status: 0 if there are no faults, 1 if there are faults, 2 on a usage error or if a directory is "
+    "'error' (corrupt or inconsistent data) or 'info' (harmless, e.g. a partial write that the next startup "
+    "repairs). Exit status: 0 if there are no errors, 1 if there are errors, 2 on a usage error or if a directory is "
     "missing or in use."
 )
-EXIT_FAULTS_FOUND = 1
+EXIT_ERRORS_FOUND = 1
 EXIT_CANNOT_VERIFY = 2
 
 
@@ -62,11 +62,11 @@ def run(arguments: Sequence[str]) -> int:
     except VerificationError as error:
         raise CommandError(str(error), status=EXIT_CANNOT_VERIFY) from error
     _print_report(report, time.monotonic() - start_time_s, as_json=options.json)
-    return EXIT_FAULTS_FOUND if report.fault_count else 0
+    return EXIT_ERRORS_FOUND if report.error_count else 0
 
 
 def _print_report(report: VerificationReport, duration_s: float, *, as_json: bool) -> None:
-    note_count = len(report.findings) - report.fault_count
+    info_count = len(report.findings) - report.error_count
     stats = {
         "logs": len(report.results),
         "segments": sum(result.segment_count for result in report.results),
@@ -77,11 +77,11 @@ def _print_report(report: VerificationReport, duration_s: float, *, as_json: boo
     if as_json:
         for finding in report.findings:
             print_json(finding.to_json())
-        totals = {"faults": report.fault_count, "notes": note_count, "seconds": round(duration_s, 3)}
+        totals = {"errors": report.error_count, "info": info_count, "seconds": round(duration_s, 3)}
         print_json({"type": "summary", **stats, **totals})
         return
     sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
     print_lines(finding.format_line() for finding in report.findings)
     counts = ", ".join(f"{count} {name}" for name, count in stats.items())
     rate = format_si(stats["bytes"] / max(duration_s, 1e-3))
-    print_lines([f"{counts} in {duration_s:.1f} s ({rate}B/s): {report.fault_count} faults, {note_count} notes"])
+    print_lines([f"{counts} in {duration_s:.1f} s ({rate}B/s): {report.error_count} errors, {info_count} info"])

@@ -347,11 +347,11 @@ class ClusterClient:
         response = self.request_with_retries(
             request, get_error_codes=lambda response: [_extract_coordinator(response).error_code]
         )
-        row = _extract_coordinator(response)
-        raise_for_error(row.error_code, row.error_message)
-        self._brokers[row.node_id] = BrokerNode(row.node_id, row.host, row.port, None)
-        self._coordinators[key_type, key] = row.node_id
-        node_id: int = row.node_id
+        coordinator = _extract_coordinator(response)
+        raise_for_error(coordinator.error_code, coordinator.error_message)
+        self._brokers[coordinator.node_id] = BrokerNode(coordinator.node_id, coordinator.host, coordinator.port, None)
+        self._coordinators[key_type, key] = coordinator.node_id
+        node_id: int = coordinator.node_id
         return node_id
 
     # --- connections

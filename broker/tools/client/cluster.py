@@ -37,23 +37,40 @@ class ClusterMetadata:
     def __init__(self, response: MetadataResponse) -> None:
         self.cluster_id = response.cluster_id
         self.controller_id = response.controller_id
-        self.brokers = {row.node_id: BrokerNode(row.node_id, row.host, row.port, row.rack) for row in response.brokers}
-        self.topics: dict[str, MetadataResponseTopic] = {row.name: row for row in response.topics if row.name}
+        self.brokers = {
+            broker.node_id: BrokerNode(broker.node_id, broker.host, broker.port, broker.rack)
+            for broker in response.brokers
+        }
+        self.topics: dict[str, MetadataResponseTopic] = {topic.name: topic for topic in response.topics if topic.name}
 
     def partition(self, partition: TopicPartition) -> MetadataResponsePartition | None:
-        """Return a partition's metadata, or None if the topic or partition is unknown."""
+        """Return a partition's metadata, or None if the topic or partition is unknown.
+
+        Args:
+            partition: Partition to look up.
+        """
         topic = self.topics.get(partition.topic)
         if topic is None:
             return None
-        return next((row for row in topic.partitions if row.partition_index == partition.partition), None)
+        return next(
+            (metadata for metadata in topic.partitions if metadata.partition_index == partition.partition), None
+        )
 
     def leader(self, partition: TopicPartition) -> int:
-        """Return the broker id of a partition's leader, or NO_LEADER."""
-        row = self.partition(partition)
-        return NO_LEADER if row is None else row.leader_id
+        """Return the broker id of a partition's leader, or NO_LEADER.
+
+        Args:
+            partition: Partition to look up. An unknown one has no leader.
+        """
+        metadata = self.partition(partition)
+        return NO_LEADER if metadata is None else metadata.leader_id
 
     def partitions_for_topic(self, topic: str) -> list[TopicPartition]:
-        """Return a topic's partitions in order, or an empty list if the topic is unknown."""
-        row = self.topics.get(topic)
-        indexes = sorted(part.partition_index for part in row.partitions) if row is not None else []
+        """Return a topic's partitions in order, or an empty list if the topic is unknown.
+
+        Args:
+            topic: Topic name.
+        """
+        metadata = self.topics.get(topic)
+        indexes = sorted(part.partition_index for part in metadata.partitions) if metadata is not None else []
         return [TopicPartition(topic, index) for index in indexes]

@@ -63,11 +63,11 @@ class BrokerConnection:
         self.request_count = 0  # excludes version negotiation
         self.api_versions: dict[int, tuple[int, int]] = {}
         try:
-            rows = self._negotiate_versions().api_keys
+            apis = self._negotiate_versions().api_keys
         except BaseException:
             self.close()
             raise
-        self.api_versions = {row.api_key: (row.min_version, row.max_version) for row in rows}
+        self.api_versions = {api.api_key: (api.min_version, api.max_version) for api in apis}
         self.request_count = 0
 
     def close(self) -> None:
@@ -110,8 +110,8 @@ class BrokerConnection:
         frame = self._request_api_versions(request, version)
         response = self._decode(frame, self._in_flight.popleft())
         if response.error_code == ErrorCode.UNSUPPORTED_VERSION:
-            rows = [row for row in response.api_keys if row.api_key == ApiKey.API_VERSIONS]
-            version = min(version, rows[0].max_version) if rows else 0
+            apis = [api for api in response.api_keys if api.api_key == ApiKey.API_VERSIONS]
+            version = min(version, apis[0].max_version) if apis else 0
             frame = self._request_api_versions(request, version)
             response = self._decode(frame, self._in_flight.popleft())
         raise_for_error(response.error_code)

@@ -119,11 +119,11 @@ def fetch(
         raise
     for connection, response in zip(connections, responses, strict=True):
         for topic in response.responses:
-            for row in topic.partitions:
-                partition = TopicPartition(topic.topic, row.partition_index)
+            for partition_data in topic.partitions:
+                partition = TopicPartition(topic.topic, partition_data.partition_index)
                 if partition not in positions:
                     raise ClientError(f"{connection.address} returned unrequested partition {partition}")
-                results.append(_parse_partition_data(partition, row, positions[partition], isolation_level))
+                results.append(_parse_partition_data(partition, partition_data, positions[partition], isolation_level))
     return results
 
 
@@ -150,8 +150,10 @@ def _build_fetch_request(
     topics: dict[str, FetchTopic] = {}
     for (name, index), offset in positions.items():
         topic = topics.setdefault(name, FetchTopic(topic=name, partitions=[]))
-        row = FetchPartition(partition=index, fetch_offset=offset, partition_max_bytes=MAX_PARTITION_FETCH_BYTES)
-        topic.partitions.append(row)
+        partition_data = FetchPartition(
+            partition=index, fetch_offset=offset, partition_max_bytes=MAX_PARTITION_FETCH_BYTES
+        )
+        topic.partitions.append(partition_data)
     return FetchRequest(
         max_wait_ms=max_wait_ms,
         min_bytes=FETCH_MIN_BYTES,
@@ -192,7 +194,7 @@ class _AbortedBatchFilter:
     """Identifies control batches and aborted batches in a fetch. Mirrors Kafka's CompletedFetch."""
 
     def __init__(self, aborted_transactions: list[Any] | None) -> None:
-        self._aborted_transactions = sorted(aborted_transactions or (), key=lambda row: row.first_offset)
+        self._aborted_transactions = sorted(aborted_transactions or (), key=lambda txn: txn.first_offset)
         self._aborted_producer_ids: set[int] = set()
         self._is_read_committed = aborted_transactions is not None
 
@@ -260,7 +262,9 @@ class MembershipManager:
         raise_for_error(response.error_code, response.error_message)
         self.member_epoch = response.member_epoch
         if response.assignment is not None:
-            self._assignment = {row.topic_id: list(row.partitions) for row in response.assignment.topic_partitions}
+            self._assignment = {
+                topic.topic_id: list(topic.partitions) for topic in response.assignment.topic_partitions
+            }
             self.assigned_partitions = self._resolve_topic_names(self._assignment)
         interval_s = response.heartbeat_interval_ms / 1000
         self._next_heartbeat_s = self._client.config.now_s() + (
@@ -296,7 +300,7 @@ class MembershipManager:
         """Resolve topic ids to names, omitting deleted topics."""
         if not partitions:
             return []
-        names = {row.topic_id: name for name, row in self._client.fetch_metadata().topics.items()}
+        names = {topic.topic_id: name for name, topic in self._client.fetch_metadata().topics.items()}
         return sorted(
             TopicPartition(names[topic_id], index)
             for topic_id, indexes in partitions.items()
@@ -349,8 +353,8 @@ class TopicSubscription:
         cluster = self._client.fetch_metadata(None if self._topic is None else [self._topic], allow_auto_create=True)
         matched = [
             partition
-            for name, row in cluster.topics.items()
-            if self._topic is not None or (not row.is_internal and self._topic_filter(name))
+            for name, topic in cluster.topics.items()
+            if self._topic is not None or (not topic.is_internal and self._topic_filter(name))
             for partition in cluster.partitions_for_topic(name)
         ]
         if self._topic is not None and not matched:
@@ -362,11 +366,11 @@ class StartPosition(NamedTuple):
     """Where to start in a partition that has no committed offset.
 
     Attributes:
-        timestamp: EARLIEST or LATEST. Used if `offset` is None, and whenever the fetch offset is out of range.
+        reset_strategy: EARLIEST or LATEST. Used if `offset` is None, and whenever the fetch offset is out of range.
         offset: An explicit offset to start at, or None.
     """
 
-    timestamp: int = LATEST
+    reset_strategy: int = LATEST
     offset: int | None = None
 
 
@@ -457,7 +461,7 @@ class SimpleConsumer:
         results = fetch(self._client, self._positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
         out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
         if out_of_range:
-            self._seek(self._look_up_offsets(out_of_range, self._start_position.timestamp))
+            self._seek(self._look_up_offsets(out_of_range, self._start_position.reset_strategy))
         return results
 
     def mark_processed(self, message: ConsumerRecord) -> None:
@@ -529,7 +533,7 @@ class SimpleConsumer:
         if self._start_position.offset is not None:
             self._seek(dict.fromkeys(uncommitted, self._start_position.offset))
         else:
-            self._seek(self._look_up_offsets(uncommitted, self._start_position.timestamp))
+            self._seek(self._look_up_offsets(uncommitted, self._start_position.reset_strategy))
 
     def _seek(self, positions: dict[TopicPartition, int]) -> None:
         """Set the fetch positions and queue them for commit.

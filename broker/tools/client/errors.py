@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from odradek.protocol.errors import ErrorCode
 
-Row = TypeVar("Row")
+Result = TypeVar("Result")
 
 _ERRORS_BY_CODE: dict[int, ErrorCode] = {int(error): error for error in ErrorCode}
 
@@ -46,7 +46,14 @@ class UnknownPartitionError(ResponseError):
 
 
 def format_error_code(code: int) -> str:
-    """Return the default message and the name of a Kafka error code."""
+    """Return the default message and the name of a Kafka error code.
+
+    Args:
+        code: Error code from a response.
+
+    Returns:
+        "message (NAME)", or a generic message for an unknown code.
+    """
     error = _ERRORS_BY_CODE.get(code)
     if error is None:
         return f"The broker returned unknown error code {code}."
@@ -54,7 +61,14 @@ def format_error_code(code: int) -> str:
 
 
 def is_retriable(code: int) -> bool:
-    """Return whether a Kafka error code is retriable."""
+    """Return whether a Kafka error code is retriable.
+
+    Args:
+        code: Error code from a response.
+
+    Returns:
+        True if a retry may succeed. False for an unknown code.
+    """
     error = _ERRORS_BY_CODE.get(code)
     return error is not None and error.retriable
 
@@ -73,12 +87,15 @@ def raise_for_error(code: int, message: str | None = None) -> None:
         raise ResponseError(code, message)
 
 
-def single_result(rows: Sequence[Row]) -> Row:
+def single_result(results: Sequence[Result]) -> Result:
     """Return the only result in the response to a single-item request.
+
+    Args:
+        results: The response's array of results.
 
     Raises:
         ClientError: There is not exactly one result.
     """
-    if len(rows) != 1:
-        raise ClientError(f"Expected 1 result from the broker, but received {len(rows)}.")
-    return rows[0]
+    if len(results) != 1:
+        raise ClientError(f"Expected 1 result from the broker, but received {len(results)}.")
+    return results[0]

@@ -113,13 +113,13 @@ def list_groups(
     for broker in client.fetch_metadata([]).brokers:
         response = client.request_with_retries(request, broker=broker)
         raise_for_error(response.error_code)
-        for row in response.groups:
-            if row.protocol_type in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
-                listings[row.group_id] = ConsumerGroupListing(
-                    row.group_id,
-                    row.protocol_type,
-                    row.group_state or "Unknown",
-                    row.group_type.title() or CLASSIC_GROUP_TYPE,
+        for group in response.groups:
+            if group.protocol_type in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
+                listings[group.group_id] = ConsumerGroupListing(
+                    group.group_id,
+                    group.protocol_type,
+                    group.group_state or "Unknown",
+                    group.group_type.title() or CLASSIC_GROUP_TYPE,
                 )
     return [listings[name] for name in sorted(listings)]
 
@@ -136,23 +136,23 @@ def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescrip
     """
     try:
         request = ConsumerGroupDescribeRequest(group_ids=[group_id])
-        row = single_result(
+        group = single_result(
             client.request_from_coordinator(
                 GROUP_KEY_TYPE, group_id, request, get_error_codes=_group_error_codes
             ).groups
         )
-        if row.error_code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
-            raise_for_error(row.error_code, row.error_message)
-            return _parse_consumer_group(row, _find_coordinator_node(client, group_id))
+        if group.error_code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
+            raise_for_error(group.error_code, group.error_message)
+            return _parse_consumer_group(group, _find_coordinator_node(client, group_id))
     except UnsupportedApiError:
         pass  # an older broker has classic groups only
-    row = single_result(
+    group = single_result(
         client.request_from_coordinator(
             GROUP_KEY_TYPE, group_id, DescribeGroupsRequest(groups=[group_id]), get_error_codes=_group_error_codes
         ).groups
     )
-    raise_for_error(row.error_code, row.error_message)
-    return _parse_classic_group(row, _find_coordinator_node(client, group_id))
+    raise_for_error(group.error_code, group.error_message)
+    return _parse_classic_group(group, _find_coordinator_node(client, group_id))
 
 
 def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, OffsetAndMetadata]:
@@ -178,12 +178,12 @@ def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicP
     group_offsets = _extract_group_offsets(response)
     raise_for_error(group_offsets.error_code)
     committed = {
-        TopicPartition(topic.name, row.partition_index): OffsetAndMetadata(
-            row.committed_offset, row.committed_leader_epoch, row.metadata or ""
+        TopicPartition(topic.name, result.partition_index): OffsetAndMetadata(
+            result.committed_offset, result.committed_leader_epoch, result.metadata or ""
         )
         for topic in group_offsets.topics
-        for row in topic.partitions
-        if not row.error_code and row.committed_offset >= 0
+        for result in topic.partitions
+        if not result.error_code and result.committed_offset >= 0
     }
     return dict(sorted(committed.items()))
 
@@ -211,8 +211,10 @@ def commit_offsets(
     topics: dict[str, OffsetCommitRequestTopic] = {}
     for (name, index), offset in offsets.items():
         topic = topics.setdefault(name, OffsetCommitRequestTopic(name=name, partitions=[]))
-        row = OffsetCommitRequestPartition(partition_index=index, committed_offset=offset, committed_metadata="")
-        topic.partitions.append(row)
+        partition_data = OffsetCommitRequestPartition(
+            partition_index=index, committed_offset=offset, committed_metadata=""
+        )
+        topic.partitions.append(partition_data)
     request = OffsetCommitRequest(
         group_id=group_id,
         member_id=member_id,
@@ -251,9 +253,9 @@ def delete_offsets(
     )
     raise_for_error(response.error_code)
     return {
-        TopicPartition(topic.name, row.partition_index): row.error_code
+        TopicPartition(topic.name, result.partition_index): result.error_code
         for topic in response.topics
-        for row in topic.partitions
+        for result in topic.partitions
     }
 
 
@@ -269,7 +271,10 @@ def delete_group(client: ClusterClient, group_id: str) -> None:
     """
     request = DeleteGroupsRequest(groups_names=[group_id])
     response = client.request_from_coordinator(
-        GROUP_KEY_TYPE, group_id, request, get_error_codes=lambda response: [row.error_code for row in response.results]
+        GROUP_KEY_TYPE,
+        group_id,
+        request,
+        get_error_codes=lambda response: [result.error_code for result in response.results],
     )
     raise_for_error(single_result(response.results).error_code)
 
@@ -282,7 +287,7 @@ def _find_coordinator_node(client: ClusterClient, group_id: str) -> BrokerNode:
     return broker
 
 
-def _parse_consumer_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
+def _parse_consumer_group(group: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
     members = [
         MemberDescription(
             member.member_id,
@@ -291,29 +296,29 @@ def _parse_consumer_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDes
             member.client_host,
             _flatten_assignment(member.assignment),
             member.member_epoch,
-            row.assignment_epoch,
+            group.assignment_epoch,
             tuple(_flatten_assignment(member.target_assignment)),
             None if member.member_type < 0 else member.member_type == CONSUMER_MEMBER_TYPE,
         )
-        for member in row.members
+        for member in group.members
     ]
     return ConsumerGroupDescription(
-        row.group_id,
+        group.group_id,
         coordinator,
         "Consumer",
-        row.group_state,
-        row.assignor_name,
+        group.group_state,
+        group.assignor_name,
         members,
-        row.group_epoch,
-        row.assignment_epoch,
+        group.group_epoch,
+        group.assignment_epoch,
     )
 
 
-def _parse_classic_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
-    if row.protocol_type not in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
+def _parse_classic_group(group: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
+    if group.protocol_type not in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
         raise ResponseError(
             ErrorCode.INCONSISTENT_GROUP_PROTOCOL,
-            f"GroupId {row.group_id} is not a consumer group ({row.protocol_type}).",
+            f"GroupId {group.group_id} is not a consumer group ({group.protocol_type}).",
         )
     members = [
         MemberDescription(
@@ -323,10 +328,10 @@ def _parse_classic_group(row: Any, coordinator: BrokerNode) -> ConsumerGroupDesc
             member.client_host,
             _decode_classic_assignment(member.member_assignment),
         )
-        for member in row.members
+        for member in group.members
     ]
     return ConsumerGroupDescription(
-        row.group_id, coordinator, CLASSIC_GROUP_TYPE, row.group_state, row.protocol_data, members
+        group.group_id, coordinator, CLASSIC_GROUP_TYPE, group.group_state, group.protocol_data, members
     )
 
 
@@ -339,18 +344,18 @@ def _decode_classic_assignment(data: bytes) -> list[TopicPartition]:
     except ProtocolError:
         return []
     return sorted(
-        TopicPartition(row.topic, index) for row in assignment.assigned_partitions for index in row.partitions
+        TopicPartition(topic.topic, index) for topic in assignment.assigned_partitions for index in topic.partitions
     )
 
 
 def _flatten_assignment(assignment: Any) -> list[TopicPartition]:
     return sorted(
-        TopicPartition(row.topic_name, index) for row in assignment.topic_partitions for index in row.partitions
+        TopicPartition(topic.topic_name, index) for topic in assignment.topic_partitions for index in topic.partitions
     )
 
 
 def _group_error_codes(response: Any) -> list[int]:
-    return [row.error_code for row in response.groups]
+    return [group.error_code for group in response.groups]
 
 
 def _extract_group_offsets(response: Any) -> Any:
@@ -359,4 +364,4 @@ def _extract_group_offsets(response: Any) -> Any:
 
 
 def _partition_error_codes(response: Any) -> list[int]:
-    return [row.error_code for topic in response.topics for row in topic.partitions]
+    return [partition.error_code for topic in response.topics for partition in topic.partitions]

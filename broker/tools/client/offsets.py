@@ -45,8 +45,8 @@ def list_offsets(
         topics: dict[str, ListOffsetsTopic] = {}
         for partition in leader_partitions:
             topic = topics.setdefault(partition.topic, ListOffsetsTopic(name=partition.topic, partitions=[]))
-            row = ListOffsetsPartition(partition_index=partition.partition, timestamp=timestamps[partition])
-            topic.partitions.append(row)
+            partition_data = ListOffsetsPartition(partition_index=partition.partition, timestamp=timestamps[partition])
+            topic.partitions.append(partition_data)
         return ListOffsetsRequest(
             replica_id=CONSUMER_REPLICA_ID,
             isolation_level=isolation_level,
@@ -58,16 +58,38 @@ def list_offsets(
 
 
 def end_offsets(client: ClusterClient, partitions: Iterable[TopicPartition]) -> OffsetResults:
-    """Look up the latest offset of each partition. See `list_offsets`."""
+    """Look up the latest offset of each partition.
+
+    Args:
+        client: Cluster client.
+        partitions: Partitions to look up.
+
+    Returns:
+        An (error, offset) pair for each partition. The error is None on success.
+
+    Raises:
+        BrokerConnectionError: A leader is unreachable.
+    """
     return list_offsets(client, dict.fromkeys(partitions, LATEST))
 
 
 def start_offsets(client: ClusterClient, partitions: Iterable[TopicPartition]) -> OffsetResults:
-    """Look up the earliest offset of each partition. See `list_offsets`."""
+    """Look up the earliest offset of each partition.
+
+    Args:
+        client: Cluster client.
+        partitions: Partitions to look up.
+
+    Returns:
+        An (error, offset) pair for each partition. The error is None on success.
+
+    Raises:
+        BrokerConnectionError: A leader is unreachable.
+    """
     return list_offsets(client, dict.fromkeys(partitions, EARLIEST))
 
 
 def _partition_results(response: ListOffsetsResponse) -> Iterator[PartitionResult[int]]:
     for topic in response.topics:
-        for row in topic.partitions:
-            yield TopicPartition(topic.name, row.partition_index), row.error_code, row.offset
+        for result in topic.partitions:
+            yield TopicPartition(topic.name, result.partition_index), result.error_code, result.offset

@@ -165,9 +165,9 @@ class ProducerBatch:
         )
 
 
-def _error_message(row: PartitionProduceResponse) -> str:
+def _error_message(result: PartitionProduceResponse) -> str:
     """Join the batch error message and the first record error message, if present."""
-    messages = [row.error_message, *(error.batch_index_error_message for error in row.record_errors[:1])]
+    messages = [result.error_message, *(error.batch_index_error_message for error in result.record_errors[:1])]
     return ": ".join(text for text in messages if text)
 
 
@@ -300,7 +300,7 @@ class TopicProducer:
         if self._retry_batches:
             self._retry_batches += batches  # queue after the pending retries to preserve ordering
             return
-        rows = [
+        partition_data = [
             PartitionProduceData(
                 index=batch.partition, records=batch.encode(self._producer_id_and_epoch, self._config.codec)
             )
@@ -309,7 +309,7 @@ class TopicProducer:
         request = ProduceRequest(
             acks=self._config.acks,
             timeout_ms=int(self._client.config.request_timeout_s * 1000),
-            topic_data=[TopicProduceData(name=self._topic, topic_id=self._topic_id, partition_data=rows)],
+            topic_data=[TopicProduceData(name=self._topic, topic_id=self._topic_id, partition_data=partition_data)],
         )
         expect_response = self._config.acks != ACKS_NONE
         try:
@@ -339,12 +339,12 @@ class TopicProducer:
             return
         batches = {batch.partition: batch for batch in self._in_flight[leader].popleft()}
         for topic in response.responses:
-            for row in topic.partition_responses:
-                batch = batches.pop(row.index, None)
+            for result in topic.partition_responses:
+                batch = batches.pop(result.index, None)
                 if batch is None:
                     continue
-                batch.error_code, batch.error_message = row.error_code, _error_message(row)
-                if row.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
+                batch.error_code, batch.error_message = result.error_code, _error_message(result)
+                if result.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
                     self._complete_batches([batch])
                 else:
                     self._handle_batch_error(batch)

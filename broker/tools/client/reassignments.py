@@ -48,7 +48,9 @@ def list_partition_reassignments(
     response = client.request_with_retries(request, broker=client.find_controller())
     raise_for_error(response.error_code, response.error_message)
     return {
-        TopicPartition(topic.name, row.partition_index): row for topic in response.topics for row in topic.partitions
+        TopicPartition(topic.name, result.partition_index): result
+        for topic in response.topics
+        for result in topic.partitions
     }
 
 
@@ -78,10 +80,10 @@ def alter_partition_reassignments(
     response = client.request_with_retries(request, broker=client.find_controller())
     raise_for_error(response.error_code, response.error_message)
     return {
-        TopicPartition(topic.name, row.partition_index): row.error_message or format_error_code(row.error_code)
+        TopicPartition(topic.name, result.partition_index): result.error_message or format_error_code(result.error_code)
         for topic in response.responses
-        for row in topic.partitions
-        if row.error_code
+        for result in topic.partitions
+        if result.error_code
     }
 
 
@@ -119,12 +121,12 @@ def describe_replica_log_dirs(
     raise_for_error(response.error_code)
     for result in response.results:
         for topic in result.topics:
-            for row in topic.partitions:
-                partition = TopicPartition(topic.name, row.partition_index)
+            for replica in topic.partitions:
+                partition = TopicPartition(topic.name, replica.partition_index)
                 dir_info = dir_infos.get(partition, ReplicaLogDirInfo())
                 dir_infos[partition] = (
                     dir_info._replace(future=result.log_dir)
-                    if row.is_future_key
+                    if replica.is_future_key
                     else dir_info._replace(current=result.log_dir)
                 )
     return dir_infos
@@ -153,7 +155,7 @@ def alter_replica_log_dirs(
         topic.partitions.append(partition.partition)
     response = client.request(AlterReplicaLogDirsRequest(dirs=list(dirs.values())), broker=broker)
     return {
-        TopicPartition(topic.topic_name, row.partition_index): row.error_code
+        TopicPartition(topic.topic_name, result.partition_index): result.error_code
         for topic in response.results
-        for row in topic.partitions
+        for result in topic.partitions
     }

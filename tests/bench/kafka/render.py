@@ -26,10 +26,10 @@ def format_number(value: float | None) -> str:
 
 
 def ratio_text(value: float | None) -> str:
-    """Format a ratio, as a fraction if it is small."""
+    """Format a ratio, with three decimals if it is small."""
     if value is None or value == math.inf:
         return "-"
-    return f"{value:.2f}" if value >= 0.2 else f"1/{1 / value:.1f}" if value > 0 else "0"
+    return f"{value:.2f}" if value >= 0.2 else f"{value:.3f}"
 
 
 def verdict(row: Row, ratio: float | None, failures: Iterable[str] = ()) -> str:
@@ -45,12 +45,12 @@ def verdict(row: Row, ratio: float | None, failures: Iterable[str] = ()) -> str:
     return "ahead" if row.is_met(ratio, 1.0) else "behind"
 
 
-def goal_text(row: Row) -> str:
+def target_cells(row: Row) -> tuple[str, str]:
     """Format the target and the stretch target."""
     if row.target is None or row.stretch_target is None:
-        return ""
+        return "", ""
     sign = "≤" if row.lower_is_better else "≥"
-    return f"{sign} {ratio_text(row.target)}; {ratio_text(row.stretch_target)}"
+    return f"{sign} {ratio_text(row.target)}", f"{sign} {ratio_text(row.stretch_target)}"
 
 
 def cells(row: Row, results: Results) -> list[str]:
@@ -58,14 +58,15 @@ def cells(row: Row, results: Results) -> list[str]:
     measured = results.keys.get(row.key, Measurement())
     cpu_used = results.keys.get(row.key + CPU_KEY_SUFFIX, Measurement())
     ratio = measured.ratio(ODRADEK, row.compared_with)
+    are_both_zero = measured.median(ODRADEK) == measured.median(row.compared_with) == 0
     return [
         row.title,
         row.unit,
         _with_spread(measured, ODRADEK),
         _with_spread(measured, row.compared_with),
-        ratio_text(ratio),
-        goal_text(row),
-        verdict(row, ratio, results.failures_of(row.key)),
+        "-" if are_both_zero else ratio_text(ratio),
+        *target_cells(row),
+        "below resolution" if are_both_zero else verdict(row, ratio, results.failures_of(row.key)),
         format_number(cpu_used.median(ODRADEK)),
         format_number(cpu_used.median(row.compared_with)),
         ratio_text(cpu_used.ratio(ODRADEK, row.compared_with)),
@@ -83,8 +84,8 @@ def section_lines(section: Section, results: Results) -> list[str]:
     """Write a section as a table."""
     other = section.compared_with.capitalize()
     cpu_headings = ("Odradek CPU", f"{other} CPU", "CPU ratio")
-    headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Target; stretch", "Result", *cpu_headings)
-    rulers = ("---", "---", "---:", "---:", "---:", "---", "---", "---:", "---:", "---:")
+    headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Target", "Stretch", "Result", *cpu_headings)
+    rulers = ("---", "---", "---:", "---:", "---:", "---", "---", "---", "---:", "---:", "---:")
     rows = (_line(cells(row, results)) for row in section.rows)
     return [f"### {section.title}", "", _line(headings), _line(rulers), *rows, ""]
 
@@ -100,7 +101,7 @@ def table(results: Results) -> str:
         for row in section.rows:
             measured = results.keys.get(row.key)
             if measured is not None:
-                title, unit, ours, theirs, ratio, _, verdict_text, *cpu_used = cells(row, results)
+                title, unit, ours, theirs, ratio, _, _, verdict_text, *cpu_used = cells(row, results)
                 lines.append(
                     f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<17} {ratio:>6} {verdict_text:<11} cpu "
                     f"{' '.join(cpu_used)}"
@@ -152,12 +153,14 @@ def _provenance_lines(results: Results) -> list[str]:
             item = results.keys.get(row.key)
             if item is not None:
                 origin = f"measured {item.date} at commit {item.commit} by `{item.command}`, {item.rounds} rounds"
-                by_origin.setdefault(origin, []).append(row.key)
-    ordered = sorted(by_origin.items(), key=lambda item: -len(item[1]))
+                by_origin.setdefault(origin, []).append(f"{row.title} ({section.title})")
+    ordered = sorted(by_origin.items(), key=lambda item: len(item[1]))
     lines = []
-    for index, (origin, keys) in enumerate(ordered):
-        what = "all rows" if len(ordered) == 1 else "all other rows" if index == 0 else ", ".join(keys)
-        lines.append(f"- {origin}: {what}")
+    for index, (origin, titles) in enumerate(ordered):
+        if index < len(ordered) - 1:
+            lines += [f"- {origin}:", *(f"    - {title}" for title in titles)]
+        else:
+            lines.append(f"- {origin}: {'all other rows' if index else 'all rows'}")
     return lines
 
 

@@ -52,8 +52,8 @@ def test_numbers_have_three_significant_digits(value: float | None, text: str) -
     assert render.format_number(value) == text
 
 
-@pytest.mark.parametrize(("value", "text"), [(1.456, "1.46"), (0.21, "0.21"), (0.1, "1/10.0"), (None, "-")])
-def test_small_ratios_are_fractions(value: float | None, text: str) -> None:
+@pytest.mark.parametrize(("value", "text"), [(1.456, "1.46"), (0.21, "0.21"), (0.1, "0.100"), (None, "-")])
+def test_small_ratios_have_three_decimals(value: float | None, text: str) -> None:
     assert render.ratio_text(value) == text
 
 
@@ -85,7 +85,15 @@ def test_rows_from_other_commits_are_listed() -> None:
     results.merge(later)
     text = render.document(results)
     assert "- measured 2026-01-01 at commit abc by `make bench-kafka`, 1 rounds: all other rows" in text
-    assert "- measured 2026-02-02 at commit def by `make bench-kafka ARGS=x`, 1 rounds: compaction" in text
+    assert "- measured 2026-02-02 at commit def by `make bench-kafka ARGS=x`, 1 rounds:\n    - compaction of" in text
+    assert text.index("commit def") < text.index("all other rows")
+
+
+def test_zero_medians_have_no_ratio() -> None:
+    results = Results()
+    for side in (ODRADEK, KAFKA):
+        results.add_sample(LOWER_IS_BETTER.key, side, 0.0)
+    assert render.cells(LOWER_IS_BETTER, results)[4:8] == ["-", "≤ 0.167", "≤ 0.100", "below resolution"]
 
 
 def test_report_contains_all_rows_and_static_sections() -> None:

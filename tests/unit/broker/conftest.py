@@ -14,7 +14,7 @@ from odradek.broker.metadata.controller.topics import TopicPolicy
 from odradek.broker.metadata.image import EndpointImage
 from odradek.broker.metadata.log import MAX_BATCH_BYTES, MetadataLog, Voter, format_metadata_dir
 from odradek.broker.network.route import EncodedResponse, RequestContext
-from odradek.broker.quota.clients import RequestMeter
+from odradek.broker.quota.clients import RequestQuotas
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ListenerConfig, LogConfig
@@ -129,12 +129,12 @@ def send_request() -> SendRequest:
         request: Any,
         version: int,
         listener: ListenerConfig = PLAINTEXT_LISTENER,
-        meter: RequestMeter | None = None,
+        request_quotas: RequestQuotas | None = None,
     ) -> Any:
         route = next(route for route in handler.routes() if route.api_key == request.API_KEY)
         assert route.supports(version)
         context = RequestContext(1, listener, "127.0.0.1", int(request.API_KEY), version, 7, "test")
-        context.meter = meter
+        context.request_quotas = request_quotas
         received = decode(type(request), version, encode_bytes(request, version))
         response = await route.handler(received, context)
         body = response.body if isinstance(response, EncodedResponse) else encode_bytes(response, version)

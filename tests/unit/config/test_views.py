@@ -1,4 +1,4 @@
-"""Typed config views and their defaults."""
+"""Typed typed configs and their defaults."""
 
 from __future__ import annotations
 

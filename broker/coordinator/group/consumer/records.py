@@ -303,6 +303,12 @@ class ConsumerGroupReplayer:
 
     Compaction can leave a group's records in any order, so each record creates its group and member if they are
     missing.
+
+    Args:
+        groups: The groups by id, updated in place.
+        on_created: Called with the id of each new group.
+        on_member_removed: Called with the group id and member id of each removed member.
+        on_deleted: Called with the id of each deleted group.
     """
 
     def __init__(
@@ -318,7 +324,15 @@ class ConsumerGroupReplayer:
         self._on_deleted = on_deleted
 
     def apply(self, record_type: int, record: CoordinatorRecord) -> None:
-        """Decode and apply a consumer group record, raising ProtocolError if it is malformed."""
+        """Decode and apply a consumer group record.
+
+        Args:
+            record_type: The type in the record's key.
+            record: The encoded key and value. A null value is a tombstone.
+
+        Raises:
+            ProtocolError: The record is malformed.
+        """
         key_type, value_type = _SCHEMAS_BY_RECORD_TYPE[record_type]
         key = decode_key(record.key, (key_type,))
         value = None if record.value is None else decode_versioned(value_type, record.value)[0]

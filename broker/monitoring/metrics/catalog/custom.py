@@ -410,7 +410,7 @@ DELIVERY_NEXT_DUE_TIMESTAMP = _metric(
 DELIVERY_LATENESS = _metric(
     "odradek_delivery_activation_lateness_seconds",
     MetricType.HISTOGRAM,
-    "How long after it was due (its timestamp plus the clock uncertainty) a scheduled batch became visible",
+    "How long after it was due (its timestamp plus the clock uncertainty) a scheduled batch was released",
 )
 DELIVERY_WAKEUPS = _metric("odradek_delivery_scheduler_wakeups", MetricType.COUNTER, "Runs of the delivery scheduler")
 DELIVERY_CLOCK_UNCERTAINTY = _metric(

@@ -130,7 +130,8 @@ def _retention_job(components: MonitoredComponents) -> BackgroundJobRow:
     return BackgroundJobRow(
         name="Retention",
         state="idle",
-        detail=detail + (f", last run {format_run_time(retention.last_run_seconds)}" if total_count else ""),
+        detail=detail
+        + (f", last run took {format_run_time(retention.last_run_duration_seconds)}" if total_count else ""),
     )
 
 

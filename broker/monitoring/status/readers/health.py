@@ -105,7 +105,7 @@ def _check_cleaner(components: MonitoredComponents) -> Iterator[HealthIssue]:
 
 
 def _check_scheduled_delivery(components: MonitoredComponents) -> Iterator[HealthIssue]:
-    """Report partitions with `delivery.mode=scheduled` whose due records cannot be made visible to consumers."""
+    """Report partitions with `delivery.mode=scheduled` whose due records cannot be released to consumers."""
     stalled = components.delivery_scheduler.stalled_partitions
     for partition in stalled[:MAX_LISTED_ISSUES]:
         yield HealthIssue(

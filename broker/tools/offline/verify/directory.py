@@ -1,7 +1,7 @@
 """Checks of a log directory's meta.properties, clean shutdown marker and checkpoints.
 
-A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
-with the severity "note", and all others with the severity "fault". Findings about meta.properties have the kind
+Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
+with the severity "info", and all other damage with the severity "error". Findings about meta.properties have the kind
 "identity".
 """
 
@@ -92,7 +92,7 @@ def is_partition_dir(fs: FileSystem, path: str) -> bool:
 def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDirContents:
     """Read and check the files at the top level of a log directory, and list its logs.
 
-    Problems with individual files are added to `findings`. Raises OSError if the directory cannot be listed.
+    Errors in individual files are added to `findings`. Raises OSError if the directory cannot be listed.
     """
     checkpoints = {name: _read_checkpoint(fs, os.path.join(path, name), findings) for name in _OFFSET_CHECKPOINT_NAMES}
     logs = []
@@ -101,11 +101,11 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
         if entry.is_dir:
             parsed = parse_partition_dir(entry.name)
             if parsed is not None and parsed.suffix in _INACTIVE_DIR_SUFFIXES:
-                findings.add_note("leftover", full_path, f"log is no longer in use ({parsed.suffix})")
+                findings.add_info("leftover", full_path, f"log is no longer in use ({parsed.suffix})")
             elif parsed is not None and parsed.tp is not None:
                 logs.append(DiscoveredLog(parsed.tp, full_path, parsed.suffix))
         elif entry.name.endswith(TMP_SUFFIX):
-            findings.add_note("leftover", full_path, "temporary file from an interrupted write")
+            findings.add_info("leftover", full_path, "temporary file from an interrupted write")
         elif entry.name == _BOOTSTRAP_SNAPSHOT:
             _check_bootstrap_snapshot(fs, full_path, findings)
     properties = _read_properties(fs, path, findings, has_logs=bool(logs))
@@ -123,7 +123,7 @@ def _read_checkpoint(fs: FileSystem, path: str, findings: FindingCollector) -> d
     try:
         return read_offsets(fs, path)
     except CorruptCheckpoint as error:
-        findings.add_problem("checkpoint", path, error.reason)
+        findings.add_error("checkpoint", path, error.reason)
     except OSError as error:
         findings.add_io_error(path, error)
     return {}
@@ -134,18 +134,18 @@ def _read_properties(fs: FileSystem, path: str, findings: FindingCollector, *, h
     try:
         properties = read_meta_properties(fs, path)
     except CorruptCheckpoint as error:
-        findings.add_problem("identity", full_path, error.reason)
+        findings.add_error("identity", full_path, error.reason)
         return None
     except OSError as error:
         findings.add_io_error(full_path, error)
         return None
     if properties is None and has_logs:
-        findings.add_problem("identity", full_path, "file is missing, so the cluster and node ids are unknown")
+        findings.add_error("identity", full_path, "file is missing, so the cluster and node ids are unknown")
     return properties
 
 
 def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingCollector) -> bool:
-    """Return whether the clean shutdown file exists, and report a fault if it is malformed."""
+    """Return whether the clean shutdown file exists, and report an error if it is malformed."""
     full_path = os.path.join(path, CLEAN_SHUTDOWN_FILE)
     try:
         content = fs.read_file(full_path)
@@ -156,9 +156,9 @@ def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingColle
         return True
     try:
         if content.strip() and not isinstance(json.loads(content), dict):
-            findings.add_problem("clean-shutdown", full_path, "not a JSON object")
+            findings.add_error("clean-shutdown", full_path, "not a JSON object")
     except (ValueError, RecursionError) as error:
-        findings.add_problem("clean-shutdown", full_path, f"invalid JSON: {error}")
+        findings.add_error("clean-shutdown", full_path, f"invalid JSON: {error}")
     return True
 
 
@@ -174,17 +174,17 @@ def check_meta_properties(directories: Iterable[LogDirContents], findings: Findi
         if first is None:
             first = path, properties
         elif properties.cluster_id != first[1].cluster_id:
-            findings.add_problem(
+            findings.add_error(
                 "identity", path, f"cluster.id is {properties.cluster_id}, but {first[0]} has {first[1].cluster_id}"
             )
         elif properties.node_id != first[1].node_id:
-            findings.add_problem(
+            findings.add_error(
                 "identity", path, f"node.id is {properties.node_id}, but {first[0]} has {first[1].node_id}"
             )
         if properties.directory_id is None:
             continue
         if properties.directory_id in path_by_directory_id:
-            findings.add_problem(
+            findings.add_error(
                 "identity", path, f"same directory.id as {path_by_directory_id[properties.directory_id]}"
             )
         path_by_directory_id.setdefault(properties.directory_id, path)
@@ -205,12 +205,12 @@ def check_checkpoint_offsets(
             result = results.get(tp)
             description = f"{tp.topic}-{tp.partition}: " + _CHECKPOINT_DESCRIPTIONS[name].format(offset=offset)
             if offset < 0:
-                findings.add_problem("checkpoint-offset", path, description)
+                findings.add_error("checkpoint-offset", path, description)
             elif result is None:
                 if all_topics_checked and tp not in existing_partitions:
-                    findings.add_note("checkpoint-unknown", path, f"{description}, but there is no such log")
+                    findings.add_info("checkpoint-unknown", path, f"{description}, but there is no such log")
             elif offset > result.end_offset and not result.is_corrupt:
                 # Data below the recovery point must exist even after an unclean shutdown.
                 is_recoverable = not directory.had_clean_shutdown and name != RECOVERY_POINT_CHECKPOINT
                 description += f", but the log ends at {result.end_offset}"
-                findings.add_problem("checkpoint-offset", path, description, is_recoverable=is_recoverable)
+                findings.add_error("checkpoint-offset", path, description, is_recoverable=is_recoverable)

@@ -1,6 +1,6 @@
 """Verification findings and their effect on broker startup.
 
-A finding has one of two severities. A "fault" is corrupt or inconsistent data that a crash cannot explain. A "note" is
+A finding has one of two severities. An "error" is corrupt or inconsistent data that a crash cannot explain. "info" is
 harmless, such as a partial write that log recovery repairs or a leftover file that startup removes.
 
 A finding's kind, such as "batch-crc", names the check that failed.
@@ -28,7 +28,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "batch-epoch": f"{_NOT_CHECKED}; OffsetForLeaderEpoch returns a wrong offset",
     "records": f"{_NOT_CHECKED}; consumers fail at this batch",
     "records-count": f"{_NOT_CHECKED}; consumers fail at this batch",
-    "record-times": f"{_NOT_CHECKED}; timestamp lookups miss records",
+    "record-timestamps": f"{_NOT_CHECKED}; timestamp lookups miss records",
     "control": f"{_NOT_CHECKED}; read_committed consumers fail at this batch",
     "record-decode": "replay of this topic fails or skips the record",
     "producer-sequence": f"{_NOT_CHECKED}; the producer's records are duplicated or missing",
@@ -79,13 +79,13 @@ RECOVERY_EFFECTS: dict[str, str] = {
     **dict.fromkeys((kind for kind in STARTUP_EFFECTS if kind.startswith(("index-", "timeindex-"))), _REBUILT),
     "segment-overlap": _TRUNCATED,
 }
-"""Texts that replace those of STARTUP_EFFECTS for a note, whose cause log recovery repairs."""
+"""Texts that replace those of STARTUP_EFFECTS for an info finding, whose cause log recovery repairs."""
 
 
 class Finding(NamedTuple):
-    """A fault or note about a file. `position` is a byte position, or None for the whole file."""
+    """A finding about a file. `position` is a byte position, or None for the whole file."""
 
-    is_fault: bool
+    is_error: bool
     kind: str
     path: str
     position: int | None
@@ -95,19 +95,19 @@ class Finding(NamedTuple):
     def startup_effect(self) -> str:
         """How the next broker startup handles this finding."""
         return (
-            STARTUP_EFFECTS[self.kind] if self.is_fault else RECOVERY_EFFECTS.get(self.kind, STARTUP_EFFECTS[self.kind])
+            STARTUP_EFFECTS[self.kind] if self.is_error else RECOVERY_EFFECTS.get(self.kind, STARTUP_EFFECTS[self.kind])
         )
 
     def format_line(self) -> str:
         """Return the finding as one line of text."""
         location = self.path if self.position is None else f"{self.path}:{self.position}"
-        severity = "fault" if self.is_fault else "note"
+        severity = "error" if self.is_error else "info"
         return f"{severity}: {location}: {self.description} [{self.kind}]; on startup: {self.startup_effect}"
 
     def to_json(self) -> dict[str, Any]:
         """Return the finding as a JSON-serializable dict."""
         return {
-            "type": "fault" if self.is_fault else "note",
+            "type": "error" if self.is_error else "info",
             "kind": self.kind,
             "path": self.path,
             "position": self.position,
@@ -123,30 +123,30 @@ class FindingCollector:
         self._findings: list[Finding] = []
         self._counts: Counter[tuple[bool, str, str]] = Counter()
 
-    def add_problem(
+    def add_error(
         self, kind: str, path: str, description: str, position: int | None = None, *, is_recoverable: bool = False
     ) -> None:
-        """Record a problem as a note if `is_recoverable` is true, and as a fault otherwise.
+        """Record damage with the severity "info" if `is_recoverable` is true, and "error" otherwise.
 
         Args:
             kind: A key of STARTUP_EFFECTS.
             path: The affected file or directory.
             description: What is wrong.
-            position: Byte position in the file, or None if the problem concerns the whole file.
-            is_recoverable: Whether a crash explains the problem and the next startup repairs it.
+            position: Byte position in the file, or None if the damage concerns the whole file.
+            is_recoverable: Whether a crash explains the damage and the next startup repairs it.
         """
         key = (not is_recoverable, kind, path)
         self._counts[key] += 1
         if self._counts[key] <= MAX_FINDINGS_PER_KIND:
             self._findings.append(Finding(not is_recoverable, kind, path, position, description))
 
-    def add_note(self, kind: str, path: str, description: str, position: int | None = None) -> None:
+    def add_info(self, kind: str, path: str, description: str, position: int | None = None) -> None:
         """Record a harmless finding."""
-        self.add_problem(kind, path, description, position, is_recoverable=True)
+        self.add_error(kind, path, description, position, is_recoverable=True)
 
     def add_io_error(self, path: str, error: OSError) -> None:
-        """Record a fault for an unreadable file or directory."""
-        self.add_problem("unreadable", error.filename or path, str(error.strerror))
+        """Record an error for an unreadable file or directory."""
+        self.add_error("unreadable", error.filename or path, str(error.strerror))
 
     def extend(self, findings: Iterable[Finding]) -> None:
         """Add the findings of another collector."""
@@ -155,8 +155,8 @@ class FindingCollector:
     def to_list(self) -> list[Finding]:
         """Return the recorded findings, followed by summaries of the suppressed ones."""
         summaries = [
-            Finding(is_fault, kind, path, None, f"{count - MAX_FINDINGS_PER_KIND} similar findings omitted")
-            for (is_fault, kind, path), count in self._counts.items()
+            Finding(is_error, kind, path, None, f"{count - MAX_FINDINGS_PER_KIND} similar findings omitted")
+            for (is_error, kind, path), count in self._counts.items()
             if count > MAX_FINDINGS_PER_KIND
         ]
         return self._findings + summaries

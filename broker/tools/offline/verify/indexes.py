@@ -25,7 +25,7 @@ class IndexToCheck(NamedTuple):
     may_be_preallocated: bool
     """True for the active segment after an unclean shutdown."""
     is_recoverable: bool
-    """Whether log recovery will repair the index, which makes any problem in it harmless."""
+    """Whether log recovery will repair the index, which makes any damage in it harmless."""
 
 
 def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix: str) -> list[tuple[int, ...]]:
@@ -34,7 +34,7 @@ def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix:
     trailing_bytes = len(data) % entry_struct.size
     if trailing_bytes:
         description = f"size {len(data)} is not a multiple of {entry_struct.size}"
-        index.findings.add_problem(
+        index.findings.add_error(
             f"{finding_kind_prefix}-size",
             index.path,
             description,
@@ -47,7 +47,7 @@ def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix:
     if aligned_size > used_size:
         if not index.may_be_preallocated:
             description = f"{aligned_size - used_size} unexpected trailing zero bytes"
-            index.findings.add_problem(
+            index.findings.add_error(
                 f"{finding_kind_prefix}-size", index.path, description, used_size, is_recoverable=index.is_recoverable
             )
         aligned_size = used_size
@@ -129,7 +129,7 @@ class OffsetIndexChecker:
 
     def _report(self, kind: str, entry_index: int, description: str) -> None:
         index = self._index
-        index.findings.add_problem(
+        index.findings.add_error(
             kind, index.path, description, entry_index * OFFSET_ENTRY.size, is_recoverable=index.is_recoverable
         )
 
@@ -197,6 +197,6 @@ class TimeIndexChecker:
 
     def _report(self, kind: str, entry_index: int, description: str) -> None:
         index = self._index
-        index.findings.add_problem(
+        index.findings.add_error(
             kind, index.path, description, entry_index * TIME_ENTRY.size, is_recoverable=index.is_recoverable
         )

@@ -2,8 +2,8 @@
 
 Each batch is compared with the indexes, the producer state and the leader epoch checkpoint.
 
-A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
-with the severity "note", and all others with the severity "fault".
+Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
+with the severity "info", and all other damage with the severity "error".
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class LeaderEpochChecker:
             entries = read_leader_epochs(fs, self._path)
         except CorruptCheckpoint as error:
             self._is_readable = False
-            findings.add_problem("leader-epochs", self._path, error.reason)
+            findings.add_error("leader-epochs", self._path, error.reason)
             return
         self._epochs = [epoch for epoch, _ in entries]
         self._start_offsets = [start for _, start in entries]
@@ -72,10 +72,10 @@ class LeaderEpochChecker:
                 description = (
                     f"leader epoch decreases from {self._last_epoch} to {epoch} at offset {header.base_offset}"
                 )
-                self._findings.add_problem("batch-epoch", path, description, position)
+                self._findings.add_error("batch-epoch", path, description, position)
             elif self._last_epoch < 0 and self._is_readable:
                 description = f"no entries, but the log contains epoch {epoch}"
-                self._findings.add_note("leader-epochs", self._path, description)
+                self._findings.add_info("leader-epochs", self._path, description)
             self._last_epoch = max(epoch, self._last_epoch)
             return
         entry_index = bisect_right(self._start_offsets, header.base_offset) - 1
@@ -86,7 +86,7 @@ class LeaderEpochChecker:
             description = (
                 f"epoch {epoch} at offset {header.base_offset}, but {LEADER_EPOCH_CHECKPOINT} has {checkpoint_epoch}"
             )
-            self._findings.add_problem("batch-epoch", path, description, position, is_recoverable=is_recoverable)
+            self._findings.add_error("batch-epoch", path, description, position, is_recoverable=is_recoverable)
 
     def finish(self, end_offset: int) -> None:
         """Report an epoch that starts after the log end offset."""
@@ -94,7 +94,7 @@ class LeaderEpochChecker:
             description = (
                 f"epoch {self._epochs[-1]} begins at {self._start_offsets[-1]}, but the log ends at {end_offset}"
             )
-            self._findings.add_problem(
+            self._findings.add_error(
                 "leader-epochs", self._path, description, is_recoverable=not self._context.had_clean_shutdown
             )
 
@@ -198,7 +198,7 @@ class SegmentChecker:
         if not batch.is_crc_valid:
             self._process_pending_batch()
             is_recoverable = self._is_recoverable() and state.context.content_type is not LogContentType.METADATA
-            state.findings.add_problem(
+            state.findings.add_error(
                 "batch-crc", self._path, "CRC mismatch", batch.position, is_recoverable=is_recoverable
             )
             self._mark_corrupt()
@@ -249,7 +249,7 @@ class SegmentChecker:
         return False
 
     def _report_invalid_offsets(self, position: int, description: str) -> None:
-        self._state.findings.add_problem(
+        self._state.findings.add_error(
             "batch-offsets", self._path, description, position, is_recoverable=self._is_recoverable()
         )
         self._mark_corrupt()
@@ -295,14 +295,14 @@ class SegmentChecker:
             # trimmed but its new size had not been flushed.
             is_recoverable = not state.context.had_clean_shutdown
             description = f"{trailing_bytes} bytes of zeros follow the last batch"
-            state.findings.add_problem(
+            state.findings.add_error(
                 "unused-space", self._path, description, reader.end_position, is_recoverable=is_recoverable
             )
             return
         kind = "batch-torn" if reader.has_incomplete_batch else "batch-structure"
         description = f"{reader.corruption_reason}; {trailing_bytes} bytes cannot be read"
         is_recoverable = self._is_recoverable()
-        state.findings.add_problem(kind, self._path, description, reader.end_position, is_recoverable=is_recoverable)
+        state.findings.add_error(kind, self._path, description, reader.end_position, is_recoverable=is_recoverable)
         self._mark_corrupt()
 
 
@@ -322,7 +322,7 @@ class LogChecker:
         self.metadata_records: list[tuple[int, object]] = []
 
     def run(self) -> LogCheckResult:
-        """Check the log. I/O errors are recorded as faults instead of being raised."""
+        """Check the log. I/O errors are recorded as findings instead of being raised."""
         try:
             return self._run()
         except OSError as error:
@@ -382,7 +382,7 @@ class LogChecker:
             else:
                 self._offsets_by_extension[parsed.extension].add(parsed.base_offset)
         for suffix, count in leftovers.items():
-            self._findings.add_note("leftover", self._context.directory, f"{count} leftover {suffix} files")
+            self._findings.add_info("leftover", self._context.directory, f"{count} leftover {suffix} files")
 
     def _path(self, base_offset: int, suffix: str) -> str:
         return os.path.join(self._context.directory, f"{base_offset:020d}{suffix}")
@@ -392,21 +392,21 @@ class LogChecker:
         try:
             topic_id = read_partition_metadata(self._fs, self._context.directory)
         except CorruptCheckpoint as error:
-            self._findings.add_problem("partition-metadata", path, error.reason)
+            self._findings.add_error("partition-metadata", path, error.reason)
             return
         expected_id = self._context.topic_id
         if topic_id == ZERO_UUID:
-            self._findings.add_problem("partition-metadata", path, "topic id is not set")
+            self._findings.add_error("partition-metadata", path, "topic id is not set")
         elif topic_id is not None and expected_id is not None and topic_id != expected_id:
             description = f"topic id {format_uuid(topic_id)}, but the cluster metadata has {format_uuid(expected_id)}"
-            self._findings.add_problem("partition-metadata", path, description)
+            self._findings.add_error("partition-metadata", path, description)
 
     def _check_orphaned_indexes(self, base_offsets: list[int]) -> None:
         for suffix in (INDEX_SUFFIX, TIME_INDEX_SUFFIX, TXN_INDEX_SUFFIX):
             for base_offset in sorted(self._offsets_by_extension[suffix].difference(base_offsets)):
                 path = self._path(base_offset, suffix)
                 is_recoverable = not self._context.had_clean_shutdown
-                self._findings.add_problem(
+                self._findings.add_error(
                     "segment-missing", path, "no matching .log file", is_recoverable=is_recoverable
                 )
 
@@ -416,7 +416,7 @@ class LogChecker:
         if is_overlapping:
             description = f"starts at {base_offset}, but the previous segment ends at {state.next_offset}"
             is_recoverable = self._context.is_recoverable(base_offset)
-            self._findings.add_problem("segment-overlap", path, description, is_recoverable=is_recoverable)
+            self._findings.add_error("segment-overlap", path, description, is_recoverable=is_recoverable)
             state.is_corrupt = True
             state.producer_checker.is_replayed_state_valid = False
         elif base_offset > state.next_offset and not state.is_corrupt and state.batch_count:
@@ -451,7 +451,7 @@ class LogChecker:
                 )
             else:
                 indexes.append(None)
-                self._findings.add_problem(f"{kind}-missing", path, "file is missing", is_recoverable=is_recoverable)
+                self._findings.add_error(f"{kind}-missing", path, "file is missing", is_recoverable=is_recoverable)
         index, timeindex = indexes
         return (
             None if index is None else OffsetIndexChecker(index),
@@ -468,6 +468,6 @@ class LogChecker:
             is_recoverable = (
                 self._context.is_recoverable(gap.expected_offset) or gap.actual_offset <= self._context.log_start_offset
             )
-            self._findings.add_problem(
+            self._findings.add_error(
                 gap.finding_kind, gap.path, description, gap.position, is_recoverable=is_recoverable
             )

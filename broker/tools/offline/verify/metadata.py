@@ -1,6 +1,6 @@
 """Checks metadata snapshots and replays the cluster metadata to determine which logs should exist.
 
-Corruption is reported with the severity "fault", and harmless leftover files with the severity "note".
+Corruption is reported with the severity "error", and harmless leftover files with the severity "info".
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class MetadataDirChecker:
         self._findings = findings
 
     def run(self, log_start_offset: int) -> tuple[int, list[tuple[int, object]]]:
-        """Check the files, and report a fault if records are missing between the snapshot and the log.
+        """Check the files, and report an error if records are missing between the snapshot and the log.
 
         Args:
             log_start_offset: Base offset of the metadata log's first segment.
@@ -135,12 +135,12 @@ class MetadataDirChecker:
                 if metadata_records is not None:
                     latest_snapshot = (int(match[1]), metadata_records)
             elif entry.name.endswith((_PART_SUFFIX, _DELETED_SUFFIX)) and ".checkpoint" in entry.name:
-                self._findings.add_note("leftover", path, "file left by an interrupted snapshot operation")
+                self._findings.add_info("leftover", path, "file left by an interrupted snapshot operation")
         if log_start_offset > latest_snapshot[0]:
             description = (
                 f"the log begins at {log_start_offset}, but the latest valid snapshot ends at {latest_snapshot[0]}"
             )
-            self._findings.add_problem("metadata-snapshot", self._directory, description)
+            self._findings.add_error("metadata-snapshot", self._directory, description)
         self._check_quorum_state()
         return latest_snapshot
 
@@ -149,11 +149,11 @@ class MetadataDirChecker:
         try:
             content = json.loads(self._fs.read_file(path))
             if not isinstance(content, dict) or not isinstance(content.get("leaderEpoch"), int):
-                self._findings.add_problem("quorum-state", path, "leaderEpoch is missing")
+                self._findings.add_error("quorum-state", path, "leaderEpoch is missing")
         except FileNotFoundError:
             return
         except (ValueError, RecursionError) as error:
-            self._findings.add_problem("quorum-state", path, f"invalid JSON: {error}")
+            self._findings.add_error("quorum-state", path, f"invalid JSON: {error}")
 
 
 def check_metadata_snapshot(
@@ -173,16 +173,16 @@ def check_metadata_snapshot(
     next_offset = 0
     for batch in reader:
         if not batch.is_crc_valid:
-            findings.add_problem("batch-crc", path, "CRC mismatch", batch.position)
+            findings.add_error("batch-crc", path, "CRC mismatch", batch.position)
             continue
         if batch.header.base_offset != next_offset:
             description = f"expected offset {next_offset}, found {batch.header.base_offset}"
-            findings.add_problem("batch-offsets", path, description, batch.position)
+            findings.add_error("batch-offsets", path, description, batch.position)
         next_offset = batch.header.next_offset
         record_checker.check(batch)
         metadata_records += record_checker.metadata_records
     if reader.end_position < reader.file_size:
-        findings.add_problem(
+        findings.add_error(
             "batch-structure",
             path,
             f"{reader.corruption_reason}; {reader.file_size - reader.end_position} bytes cannot be read",
@@ -191,7 +191,7 @@ def check_metadata_snapshot(
     elif require_header_and_footer and len(findings.to_list()) == initial_finding_count:
         contents = [record for _, record in metadata_records]
         if not contents or contents[0] is not ControlRecordType.SNAPSHOT_HEADER:
-            findings.add_problem("metadata-snapshot", path, "snapshot header is missing")
+            findings.add_error("metadata-snapshot", path, "snapshot header is missing")
         elif contents[-1] is not ControlRecordType.SNAPSHOT_FOOTER:
-            findings.add_problem("metadata-snapshot", path, "snapshot is incomplete: footer is missing")
+            findings.add_error("metadata-snapshot", path, "snapshot is incomplete: footer is missing")
     return metadata_records if len(findings.to_list()) == initial_finding_count else None

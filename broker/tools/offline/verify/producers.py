@@ -4,8 +4,8 @@ Every batch is replayed into a `ProducerStateManager`, as in the broker. The ini
 the first segment's base offset, which reflects the batches that retention has deleted. If there is no such snapshot,
 the replay starts with no producers.
 
-A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
-with the severity "note", and all others with the severity "fault".
+Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
+with the severity "info", and all other damage with the severity "error".
 """
 
 from __future__ import annotations
@@ -57,9 +57,7 @@ class ProducerStateChecker:
             return decode_snapshot(self._fs.read_file(path))
         except CorruptSnapshot as error:
             # A crash can corrupt a snapshot that was not fsynced yet. The broker then rebuilds the state from the log.
-            self._findings.add_problem(
-                "snapshot", path, str(error), is_recoverable=not self._context.had_clean_shutdown
-            )
+            self._findings.add_error("snapshot", path, str(error), is_recoverable=not self._context.had_clean_shutdown)
             return None
 
     def load_initial_state(self, first_segment_base_offset: int) -> None:
@@ -92,7 +90,7 @@ class ProducerStateChecker:
         producer = f"producer {header.producer_id}"
         if header.producer_epoch < entry.producer_epoch:
             description = f"{producer} epoch decreases from {entry.producer_epoch} to {header.producer_epoch}"
-            self._findings.add_problem("producer-epoch", path, description, position)
+            self._findings.add_error("producer-epoch", path, description, position)
             return
         continues_sequence = (
             entry.batches and header.producer_epoch == entry.producer_epoch and header.base_sequence > 0
@@ -102,10 +100,10 @@ class ProducerStateChecker:
         expected_sequence = (entry.last_sequence + 1) & MAX_SEQUENCE
         if header.base_sequence < expected_sequence:
             description = f"{producer} repeats sequence {header.base_sequence} after {entry.last_sequence}"
-            self._findings.add_problem("producer-sequence", path, description, position)
+            self._findings.add_error("producer-sequence", path, description, position)
         elif header.base_sequence > expected_sequence and not self._context.may_have_gaps:
             description = f"{producer} skips to sequence {header.base_sequence} after {entry.last_sequence}"
-            self._findings.add_note("producer-sequence", path, description, position)
+            self._findings.add_info("producer-sequence", path, description, position)
 
     # --- snapshots
 
@@ -153,7 +151,7 @@ class ProducerStateChecker:
             )
 
     def _report_snapshot_mismatch(self, path: str, offset: int, description: str) -> None:
-        self._findings.add_problem(
+        self._findings.add_error(
             "snapshot-state", path, description, is_recoverable=not self._context.had_clean_shutdown
         )
 
@@ -163,7 +161,7 @@ class ProducerStateChecker:
             if offset > end_offset and self.is_replayed_state_valid:
                 path = snapshot_path(self._context.directory, offset)
                 description = f"snapshot offset is {offset}, but the log ends at {end_offset}"
-                self._findings.add_problem(
+                self._findings.add_error(
                     "snapshot", path, description, is_recoverable=not self._context.had_clean_shutdown
                 )
 
@@ -178,7 +176,7 @@ class ProducerStateChecker:
         if trailing_bytes:
             description = f"size {len(data or b'')} is not a multiple of {ENTRY.size}"
             is_recoverable = not self._context.had_clean_shutdown  # rebuilt even below the recovery point
-            self._findings.add_problem(
+            self._findings.add_error(
                 "txnindex", path, description, len(data or b"") - trailing_bytes, is_recoverable=is_recoverable
             )
             return
@@ -186,23 +184,23 @@ class ProducerStateChecker:
         for entry_index, (version, producer_id, first_offset, last_offset, last_stable_offset) in enumerate(
             ENTRY.iter_unpack(data or b"")
         ):
-            problem = ""
+            mismatch = ""
             if version != VERSION:
-                problem = f"has version {version}"
+                mismatch = f"has version {version}"
             elif not (
                 first_offset < last_offset
                 and previous_offset < last_offset < end_offset
                 and 0 <= last_stable_offset <= last_offset + 1
             ):
-                problem = "is out of order or outside of its segment"
+                mismatch = "is out of order or outside of its segment"
             elif self.is_replayed_state_valid and not self._context.may_have_gaps:
-                problem = self._describe_marker_mismatch(
+                mismatch = self._describe_marker_mismatch(
                     abort_markers.pop(last_offset, None), producer_id, first_offset
                 )
             previous_offset = last_offset
-            if problem:
-                description = f"transaction {first_offset} to {last_offset} of producer {producer_id} {problem}"
-                self._findings.add_problem(
+            if mismatch:
+                description = f"transaction {first_offset} to {last_offset} of producer {producer_id} {mismatch}"
+                self._findings.add_error(
                     "txnindex", path, description, entry_index * ENTRY.size, is_recoverable=is_recoverable
                 )
                 return
@@ -213,7 +211,7 @@ class ProducerStateChecker:
                         f"missing aborted transaction {abort_marker.first_offset} to {offset} of producer "
                         f"{abort_marker.producer_id}"
                     )
-                    self._findings.add_problem("txnindex", path, description, is_recoverable=is_recoverable)
+                    self._findings.add_error("txnindex", path, description, is_recoverable=is_recoverable)
 
     def _describe_marker_mismatch(self, abort_marker: _AbortMarker | None, producer_id: int, first_offset: int) -> str:
         """Return how a transaction index entry differs from its abort marker, or an empty string if they match."""

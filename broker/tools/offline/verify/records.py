@@ -40,14 +40,14 @@ class RecordChecker:
         self.marker = None
         self.metadata_records = []
         if batch.data is None:
-            self._findings.add_note("records", self._path, "batch is too large to check its records", batch.position)
+            self._findings.add_info("records", self._path, "batch is too large to check its records", batch.position)
             return batch.header.record_count
         try:
             if batch.header.magic < MAGIC_V2:
                 return len(decode_legacy_records(bytes(batch.data)))
             return self._check_v2_batch(batch, batch.data)
         except RecordsError as error:
-            self._findings.add_problem("records", self._path, str(error), batch.position)
+            self._findings.add_error("records", self._path, str(error), batch.position)
         return None
 
     def _check_v2_batch(self, batch: FileBatch, data: memoryview) -> int | None:
@@ -56,7 +56,7 @@ class RecordChecker:
             description = (
                 f"invalid record count {header.record_count} for a batch of {header.last_offset_delta + 1} offsets"
             )
-            self._findings.add_problem("records-count", self._path, description, batch.position)
+            self._findings.add_error("records-count", self._path, description, batch.position)
             return None
         records_data = read_uncompressed_records(data, 0, header, max_size=MAX_BUFFERED_BYTES)
         is_contiguous = header.record_count == header.last_offset_delta + 1
@@ -72,7 +72,7 @@ class RecordChecker:
                     f"a record has offset {record.offset} after {previous_offset}, in a batch ending at "
                     f"{header.last_offset}"
                 )
-                self._findings.add_problem("records", self._path, description, batch.position)
+                self._findings.add_error("records", self._path, description, batch.position)
                 return None
             previous_offset = record.offset
         if records:
@@ -88,14 +88,14 @@ class RecordChecker:
         header = batch.header
         if header.timestamp_type is TimestampType.CREATE_TIME and max_timestamp > header.max_timestamp:
             description = f"record timestamp {max_timestamp} exceeds the batch's max timestamp {header.max_timestamp}"
-            self._findings.add_problem("record-times", self._path, description, batch.position)
+            self._findings.add_error("record-timestamps", self._path, description, batch.position)
 
     def _check_control(self, position: int, header: BatchHeader, records: list[Record]) -> bool:
         """Check control records. Return False if their effect on transactions cannot be determined."""
         is_valid = True
         if header.is_transactional and len(records) > 1:
             is_valid = False
-            self._findings.add_problem("control", self._path, f"{len(records)} markers in one batch", position)
+            self._findings.add_error("control", self._path, f"{len(records)} markers in one batch", position)
         for record in records:
             control_type = parse_control_type(record.key)
             if control_type in TXN_MARKER_TYPES:
@@ -105,22 +105,20 @@ class RecordChecker:
                     decode_kraft_control_value(KRAFT_CONTROL_TYPES[control_type][2], record.value or b"")
                     self.metadata_records.append((record.offset, ControlRecordType(control_type)))
                 except (ProtocolError, ValueError) as error:
-                    self._findings.add_problem(
-                        "record-decode", self._path, f"offset {record.offset}: {error}", position
-                    )
+                    self._findings.add_error("record-decode", self._path, f"offset {record.offset}: {error}", position)
             elif control_type in KRAFT_CONTROL_TYPES:
                 is_valid = False
                 description = f"offset {record.offset}: control type {control_type} belongs to the metadata log"
-                self._findings.add_problem("control", self._path, description, position)
+                self._findings.add_error("control", self._path, description, position)
         return is_valid
 
     def _check_marker(self, position: int, header: BatchHeader, control_type: ControlRecordType, value: bytes) -> bool:
         if len(value) < _MARKER_VALUE_BYTES:
-            self._findings.add_problem(
+            self._findings.add_error(
                 "control", self._path, f"transaction marker is too short: {len(value)} bytes", position
             )
         elif not header.is_transactional or not header.has_producer_id:
-            self._findings.add_problem(
+            self._findings.add_error(
                 "control", self._path, "marker batch is not transactional or has no producer id", position
             )
         else:
@@ -143,4 +141,4 @@ class RecordChecker:
             except UnknownRecord:
                 continue  # written by a newer release or for an unsupported group type
             except (ProtocolError, ValueError) as error:
-                self._findings.add_problem("record-decode", self._path, f"offset {record.offset}: {error}", position)
+                self._findings.add_error("record-decode", self._path, f"offset {record.offset}: {error}", position)

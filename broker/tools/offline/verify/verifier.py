@@ -4,8 +4,8 @@ Processes are used because CRC and record checks are CPU-bound. Each worker is f
 Over a pipe, the parent sends it the list index of the next log to check, and the worker sends back progress and
 results. EOF on the pipe tells the parent that the worker has died.
 
-A problem is "recoverable" if a crash explains it and the next startup repairs it. Recoverable problems are reported
-with the severity "note", and all others with the severity "fault".
+Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
+with the severity "info", and all other damage with the severity "error".
 """
 
 from __future__ import annotations
@@ -153,9 +153,9 @@ class VerificationReport(NamedTuple):
     results: list[LogCheckResult]
 
     @property
-    def fault_count(self) -> int:
-        """Number of findings that are faults."""
-        return sum(finding.is_fault for finding in self.findings)
+    def error_count(self) -> int:
+        """Number of findings that are errors."""
+        return sum(finding.is_error for finding in self.findings)
 
 
 class LogDirVerifier:
@@ -221,7 +221,7 @@ class LogDirVerifier:
         )
 
     def run(self, on_progress: Callable[[int], None] = lambda count: None) -> VerificationReport:
-        """Run all checks. I/O errors are recorded as faults instead of being raised.
+        """Run all checks. I/O errors are recorded as findings instead of being raised.
 
         Args:
             on_progress: Called with the number of bytes read since the previous call.
@@ -340,7 +340,7 @@ class LogDirVerifier:
             for log in directory.logs:
                 first_path = path_by_log.setdefault((log.tp, log.dir_suffix), log.path)
                 if first_path != log.path:
-                    self._findings.add_problem("duplicate-log", log.path, f"partition also exists at {first_path}")
+                    self._findings.add_error("duplicate-log", log.path, f"partition also exists at {first_path}")
         if not self._metadata.is_complete:
             return
         topic_ids = self._metadata.topic_ids()
@@ -348,14 +348,14 @@ class LogDirVerifier:
         for directory in self._log_dirs:
             for log in self._selected_topic_logs(directory):
                 if log.tp.topic not in topic_ids:
-                    self._findings.add_note("stray-log", log.path, "the cluster metadata has no such topic")
+                    self._findings.add_info("stray-log", log.path, "the cluster metadata has no such topic")
             properties = directory.meta_properties
             if properties is None or properties.directory_id is None:
                 continue
             for tp in self._metadata.assigned_partitions(properties.node_id, properties.directory_id):
                 if tp not in existing_partitions and (not self._topics or tp.topic in self._topics):
                     description = f"{tp.topic}-{tp.partition} is assigned to this directory but is missing"
-                    self._findings.add_problem(
+                    self._findings.add_error(
                         "missing-log", directory.path, description, is_recoverable=not directory.had_clean_shutdown
                     )
 

@@ -276,7 +276,7 @@ def test_a_client_without_a_quota_is_not_metered(harness: DispatcherHarness, mut
     assert harness.get_response(LIST_GROUPS_V1) and not mutes
     harness.quotas.update_quotas({(("client-id", "app"),): {"request_percentage": 0.001}})
     assert harness.get_response(LIST_GROUPS_V1) and mutes
-    assert CONNECTION.context.meter is None, "the meter is cleared after the response"
+    assert CONNECTION.context.request_quotas is None, "the request_quotas is cleared after the response"
 
 
 async def test_suspended_request_is_throttled_for_processing_time(harness: DispatcherHarness, mutes: list[int]) -> None:

@@ -274,10 +274,10 @@ async def test_listing_five_thousand_partitions_builds_each_topic_once(
 async def test_auto_creation_respects_mutation_quota(send_request: SendRequest, api: MetadataApi) -> None:
     quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
     quotas.update_quotas({(("client-id", None),): {"controller_mutation_rate": 0.1}})
-    meter = quotas.create_meter("User:ann", "app", 0, 0)
-    response = await send_request(api, metadata_request("n1", "n2"), 12, meter=meter)
+    request_quotas = quotas.create_request_quotas("User:ann", "app", 0, 0)
+    response = await send_request(api, metadata_request("n1", "n2"), 12, request_quotas=request_quotas)
     assert [topic.error_code for topic in response.topics] == [0, 3]
-    assert meter.record_and_get_throttle_ms() == 0, "auto-creation must not throttle the request"
+    assert request_quotas.record_and_get_throttle_ms() == 0, "auto-creation must not throttle the request"
 
 
 @pytest.mark.parametrize("version", range(14))

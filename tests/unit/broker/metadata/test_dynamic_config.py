@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig, DynamicConfigView
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig, DynamicConfigCache
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataImage
 from odradek.config.builders import build_consumer_group_config
 from odradek.config.resolver import ConfigResolver
@@ -23,7 +23,7 @@ def test_view_is_rebuilt_only_after_config_change() -> None:
         built.append(resolver)
         return build_consumer_group_config(resolver)
 
-    view = DynamicConfigView(DynamicBrokerConfig(ConfigResolver({}), 1), lambda: image, build)
+    view = DynamicConfigCache(DynamicBrokerConfig(ConfigResolver({}), 1), lambda: image, build)
     assert view().defaults.assignment_interval_ms == 1_000
     image = image_with(**{"": {INTERVAL: "5000"}})
     assert [view().defaults.assignment_interval_ms for _ in range(2)] == [5_000, 5_000]

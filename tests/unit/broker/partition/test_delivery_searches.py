@@ -93,7 +93,7 @@ async def test_bulk_release_is_eventually_counted_in_lateness(tmp_path: Path) ->
     assert delivery is not None and delivery.watermark == 2000
     assert lateness.count < 2000
     await wait_until(lambda: lateness.count == 2000)
-    assert (lateness.counts[0], lateness.total) == (2000, 0.0) and not delivery.has_unmeasured_ranges
+    assert (lateness.counts[0], lateness.total) == (2000, 0.0) and not delivery.has_pending_lateness_scan
     await broker.close()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.quota import clients as clients_module
 from odradek.broker.quota import manager as manager_module
-from odradek.broker.quota.clients import ClientQuotas, RequestMeter
+from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, SensorKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows
 from odradek.broker.runtime.tasks import start_inline
@@ -28,13 +28,15 @@ class QuotaHarness:
     def set_default_quotas(self, **values: float) -> None:
         self.quotas.update_quotas({DEFAULT_CLIENT_ENTITY: values} if values else {})
 
-    def meter(self, request_bytes: int = 0, client_id: str = "app", principal: str = PRINCIPAL) -> RequestMeter:
-        return self.quotas.create_meter(principal, client_id, request_bytes, self.now_ns)
+    def request_quotas(
+        self, request_bytes: int = 0, client_id: str = "app", principal: str = PRINCIPAL
+    ) -> RequestQuotas:
+        return self.quotas.create_request_quotas(principal, client_id, request_bytes, self.now_ns)
 
     def produce(self, request_bytes: int, *, expects_response: bool = True, **client: Any) -> int:
-        meter = self.meter(request_bytes, **client)
-        meter.record_produce(expects_response=expects_response)
-        return meter.record_and_get_throttle_ms()
+        request_quotas = self.request_quotas(request_bytes, **client)
+        request_quotas.record_produce(expects_response=expects_response)
+        return request_quotas.record_and_get_throttle_ms()
 
     def advance_ms(self, duration_ms: float) -> None:
         self.now_ns += int(duration_ms * 1_000_000)
@@ -101,10 +103,10 @@ def test_updated_quota_applies_to_recorded_usage(harness: QuotaHarness) -> None:
 
 def test_longest_throttle_wins_and_is_attributed_to_its_quota(harness: QuotaHarness) -> None:
     harness.set_default_quotas(producer_byte_rate=100, request_percentage=1)
-    meter = harness.meter(1_100)
+    request_quotas = harness.request_quotas(1_100)
     harness.advance_ms(200)
-    meter.record_produce(expects_response=True)
-    assert meter.record_and_get_throttle_ms() == 1_000  # a tie, and the byte rate was recorded first
+    request_quotas.record_produce(expects_response=True)
+    assert request_quotas.record_and_get_throttle_ms() == 1_000  # a tie, and the byte rate was recorded first
     assert harness.quotas.produce.most_throttled(1)[0][1].throttled_ms == 1_000
     assert harness.quotas.request.most_throttled(1)[0][1].throttled_count == 0
 
@@ -117,40 +119,42 @@ def test_acks_0_is_exempt_only_from_request_time_quota(harness: QuotaHarness) ->
 
 def test_request_time_throttle_is_capped_at_one_window(harness: QuotaHarness) -> None:
     harness.set_default_quotas(request_percentage=1)
-    meter = harness.meter()
+    request_quotas = harness.request_quotas()
     harness.advance_ms(100)
-    assert meter.record_and_get_throttle_ms() == 0  # 100 ms is exactly 1% of the 10 s measurement period
-    meter = harness.meter()
+    assert request_quotas.record_and_get_throttle_ms() == 0  # 100 ms is exactly 1% of the 10 s measurement period
+    request_quotas = harness.request_quotas()
     harness.advance_ms(5)
-    assert meter.record_and_get_throttle_ms() == 495  # 105 ms needs 10,500 ms at 1%; the period is 10,005 ms
-    meter = harness.meter()
+    assert request_quotas.record_and_get_throttle_ms() == 495  # 105 ms needs 10,500 ms at 1%; the period is 10,005 ms
+    request_quotas = harness.request_quotas()
     harness.advance_ms(900)
-    assert meter.record_and_get_throttle_ms() == 1_000
+    assert request_quotas.record_and_get_throttle_ms() == 1_000
 
 
 def test_response_encoding_time_counts_against_next_request(harness: QuotaHarness) -> None:
     harness.set_default_quotas(request_percentage=1)
-    meter = harness.meter()
-    assert meter.record_and_get_throttle_ms() == 0
+    request_quotas = harness.request_quotas()
+    assert request_quotas.record_and_get_throttle_ms() == 0
     harness.advance_ms(105)
-    meter.record_remaining_time()
-    assert harness.meter().record_and_get_throttle_ms() == 395  # 105 ms needs 10,500 ms at 1%; the period is 10,105 ms
+    request_quotas.record_remaining_time()
+    assert (
+        harness.request_quotas().record_and_get_throttle_ms() == 395
+    )  # 105 ms needs 10,500 ms at 1%; the period is 10,105 ms
 
 
 def test_exempt_request_time_is_not_recorded(harness: QuotaHarness) -> None:
     harness.set_default_quotas(request_percentage=0.001)
-    meter = harness.meter()
-    meter.exempt_from_request_quota()
+    request_quotas = harness.request_quotas()
+    request_quotas.exempt_from_request_quota()
     harness.advance_ms(500)
-    assert meter.record_and_get_throttle_ms() == 0
-    meter.record_remaining_time()
+    assert request_quotas.record_and_get_throttle_ms() == 0
+    request_quotas.record_remaining_time()
     assert harness.quotas.request.sensor_count == 0
 
 
 async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
     harness.set_default_quotas(request_percentage=1)
     gate = asyncio.get_running_loop().create_future()
-    meter = harness.meter()
+    request_quotas = harness.request_quotas()
 
     async def work() -> str:
         harness.advance_ms(30)
@@ -163,7 +167,7 @@ async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
         return value
 
     failing, waiting = asyncio.get_running_loop().create_future(), asyncio.Event()
-    done, rest = start_inline(meter.run_timed(work()))  # type: ignore[arg-type]
+    done, rest = start_inline(request_quotas.run_timed(work()))  # type: ignore[arg-type]
     assert not done
     task = asyncio.ensure_future(rest)
     await asyncio.sleep(0)
@@ -173,57 +177,57 @@ async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
     harness.advance_ms(60_000)
     failing.set_exception(ZeroDivisionError())
     assert await task == "value"
-    assert meter.record_and_get_throttle_ms() == 500  # 105 ms needs 10,500 ms at 1%; the period is 10,000 ms
+    assert request_quotas.record_and_get_throttle_ms() == 500  # 105 ms needs 10,500 ms at 1%; the period is 10,000 ms
 
 
 def test_throttled_fetch_is_not_recorded(harness: QuotaHarness) -> None:
     harness.set_default_quotas(consumer_byte_rate=100)
-    meter = harness.meter()
-    assert meter.fetch_limit_bytes() == 1_000
-    assert meter.try_record_fetch(lambda: 900) and meter.record_and_get_throttle_ms() == 0
-    meter = harness.meter()
-    assert not meter.try_record_fetch(lambda: 300)
-    assert meter.record_and_get_throttle_ms() == 2_000
-    meter = harness.meter()
-    assert meter.try_record_fetch(lambda: 100) and meter.record_and_get_throttle_ms() == 0
+    request_quotas = harness.request_quotas()
+    assert request_quotas.fetch_limit_bytes() == 1_000
+    assert request_quotas.try_record_fetch(lambda: 900) and request_quotas.record_and_get_throttle_ms() == 0
+    request_quotas = harness.request_quotas()
+    assert not request_quotas.try_record_fetch(lambda: 300)
+    assert request_quotas.record_and_get_throttle_ms() == 2_000
+    request_quotas = harness.request_quotas()
+    assert request_quotas.try_record_fetch(lambda: 100) and request_quotas.record_and_get_throttle_ms() == 0
 
 
 def test_oversized_first_fetch_is_allowed_and_later_fetches_throttled(harness: QuotaHarness) -> None:
     harness.set_default_quotas(consumer_byte_rate=100)
     for _ in range(2):
-        meter = harness.meter()
-        assert meter.try_record_fetch(lambda: 5_000) and meter.record_and_get_throttle_ms() == 0
-        meter = harness.meter()
-        assert not meter.try_record_fetch(lambda: 1)
-        assert meter.record_and_get_throttle_ms() > 40_000
+        request_quotas = harness.request_quotas()
+        assert request_quotas.try_record_fetch(lambda: 5_000) and request_quotas.record_and_get_throttle_ms() == 0
+        request_quotas = harness.request_quotas()
+        assert not request_quotas.try_record_fetch(lambda: 1)
+        assert request_quotas.record_and_get_throttle_ms() > 40_000
         harness.advance_ms(40_000)
 
 
 def test_request_time_quota_also_throttles_fetch(harness: QuotaHarness) -> None:
     harness.set_default_quotas(consumer_byte_rate=1_000_000, request_percentage=0.01)
-    meter = harness.meter()
+    request_quotas = harness.request_quotas()
     harness.advance_ms(2)
-    assert not meter.try_record_fetch(lambda: 300)
-    assert meter.record_and_get_throttle_ms() == 1_000
+    assert not request_quotas.try_record_fetch(lambda: 300)
+    assert request_quotas.record_and_get_throttle_ms() == 1_000
     assert harness.quotas.fetch.most_throttled(1)[0][1].stat.total == 0
 
 
 def test_response_size_is_computed_only_with_fetch_quota(harness: QuotaHarness) -> None:
     harness.set_default_quotas(producer_byte_rate=1)
-    meter = harness.meter()
-    assert meter.fetch_limit_bytes() == INT_MAX
-    assert meter.try_record_fetch(lambda: pytest.fail("no fetch quota is configured"))
+    request_quotas = harness.request_quotas()
+    assert request_quotas.fetch_limit_bytes() == INT_MAX
+    assert request_quotas.try_record_fetch(lambda: pytest.fail("no fetch quota is configured"))
 
 
 def test_strict_quota_rejects_after_one_overdraft(harness: QuotaHarness) -> None:
     harness.set_default_quotas(controller_mutation_rate=2)
-    meter = harness.meter()
-    quota = meter.new_mutation_quota(strict=True)
+    request_quotas = harness.request_quotas()
+    quota = request_quotas.new_mutation_quota(strict=True)
     assert quota is not None
     assert [quota.try_record(count) for count in (20, 10, 1)] == [True, True, False]
     harness.advance_ms(1_000)
-    assert meter.record_and_get_throttle_ms() == 3_000, "the time remaining when the response is sent"
-    quota = harness.meter().new_mutation_quota(strict=True)
+    assert request_quotas.record_and_get_throttle_ms() == 3_000, "the time remaining when the response is sent"
+    quota = harness.request_quotas().new_mutation_quota(strict=True)
     assert quota is not None
     harness.advance_ms(3_000)
     assert quota.try_record(0)
@@ -231,30 +235,30 @@ def test_strict_quota_rejects_after_one_overdraft(harness: QuotaHarness) -> None
 
 def test_strict_quota_does_not_throttle_overdrawing_request(harness: QuotaHarness) -> None:
     harness.set_default_quotas(controller_mutation_rate=2)
-    meter = harness.meter()
-    quota = meter.new_mutation_quota(strict=True)
+    request_quotas = harness.request_quotas()
+    quota = request_quotas.new_mutation_quota(strict=True)
     assert quota is not None and quota.try_record(50)
-    assert meter.record_and_get_throttle_ms() == 0
+    assert request_quotas.record_and_get_throttle_ms() == 0
 
 
 def test_permissive_quota_accepts_all_and_throttles(harness: QuotaHarness) -> None:
     harness.set_default_quotas(controller_mutation_rate=2)
-    meter = harness.meter()
-    quota = meter.new_mutation_quota(strict=False)
+    request_quotas = harness.request_quotas()
+    quota = request_quotas.new_mutation_quota(strict=False)
     assert quota is not None
     assert quota.try_record(22) and quota.throttle_ms() == 0
     assert quota.try_record(4) and quota.try_record(4)
-    assert meter.record_and_get_throttle_ms() == 4_000
+    assert request_quotas.record_and_get_throttle_ms() == 4_000
 
 
 def test_implicit_mutations_do_not_throttle_request(harness: QuotaHarness) -> None:
     harness.set_default_quotas(controller_mutation_rate=2)
-    meter = harness.meter()
-    quota = meter.new_implicit_mutation_quota(strict=True)
+    request_quotas = harness.request_quotas()
+    quota = request_quotas.new_auto_create_quota(strict=True)
     assert quota is not None
     assert quota.try_record(30) and not quota.try_record(1)
-    assert meter.record_and_get_throttle_ms() == 0
-    assert harness.meter(principal="User:x", client_id="").new_mutation_quota(strict=True) is None
+    assert request_quotas.record_and_get_throttle_ms() == 0
+    assert harness.request_quotas(principal="User:x", client_id="").new_mutation_quota(strict=True) is None
 
 
 def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:

@@ -30,9 +30,9 @@ class Harness:
         self.publisher.publish(MetadataDelta(), MetadataImage("c", access=AccessImage(quotas=quotas)))
 
     def produce(self, size: int) -> int:
-        meter = self.publisher.clients.create_meter("User:ann", "app", size, self.now_ns)
-        meter.record_produce(expects_response=True)
-        return meter.record_and_get_throttle_ms()
+        request_quotas = self.publisher.clients.create_request_quotas("User:ann", "app", size, self.now_ns)
+        request_quotas.record_produce(expects_response=True)
+        return request_quotas.record_and_get_throttle_ms()
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def test_quotas_are_set_updated_and_removed(harness: Harness) -> None:
 
 async def test_controller_mutation_quota_uses_its_own_windows(harness: Harness) -> None:
     harness.publish({(("user", "ann"),): {"controller_mutation_rate": 5.0}})
-    quota = harness.publisher.clients.create_meter("User:ann", "", 0, 0).new_mutation_quota(strict=True)
+    quota = harness.publisher.clients.create_request_quotas("User:ann", "", 0, 0).new_mutation_quota(strict=True)
     assert quota is not None
     assert quota.sensor.stat.tokens(5.0, 0) == 10
 

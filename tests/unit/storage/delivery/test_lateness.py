@@ -37,8 +37,8 @@ class LatenessRecorder:
             scan_count += 1
             remainder = scan.run(self.record)
             if remainder is not None:
-                self.log.delivery.requeue_range(remainder)
-        assert not self.log.delivery.has_unmeasured_ranges
+                self.log.delivery.requeue_lateness_scan(remainder)
+        assert not self.log.delivery.has_pending_lateness_scan
         return scan_count
 
 

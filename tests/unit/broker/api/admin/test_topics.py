@@ -8,7 +8,7 @@ import pytest
 from odradek.broker.api.admin.topics import TopicsApi
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
-from odradek.broker.quota.clients import ClientQuotas, RequestMeter
+from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.config.describe import describe_topic
 from odradek.config.resolver import ConfigResolver
@@ -209,17 +209,17 @@ class MutationQuota:
         self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
         self.quotas.update_quotas({(("user", "ANONYMOUS"),): {"controller_mutation_rate": 2.0}})
 
-    def meter(self) -> RequestMeter:
-        return self.quotas.create_meter("User:ANONYMOUS", "test", 0, 0)
+    def request_quotas(self) -> RequestQuotas:
+        return self.quotas.create_request_quotas("User:ANONYMOUS", "test", 0, 0)
 
 
 async def test_strict_versions_reject_topics_over_quota(
     send_request: SendRequest, api: TopicsApi, controller: Controller
 ) -> None:
     quota = MutationQuota()
-    meter = quota.meter()
+    request_quotas = quota.request_quotas()
     topics = [topic("a", 20, 1), topic("b", 12, 1), topic("c", 1, 1), topic("d d", 1, 1), topic("e", 1, 1)]
-    response = await send_request(api, CreateTopicsRequest(topics=topics), 6, meter=meter)
+    response = await send_request(api, CreateTopicsRequest(topics=topics), 6, request_quotas=request_quotas)
     assert [(t.name, t.error_code, t.error_message) for t in response.topics if t.name != "d d"] == [
         ("a", 0, None),
         ("b", 0, None),
@@ -227,12 +227,16 @@ async def test_strict_versions_reject_topics_over_quota(
         ("e", 89, None),
     ]
     assert [t.error_code for t in response.topics if t.name == "d d"] == [17], "validation errors take precedence"
-    assert meter.record_and_get_throttle_ms() == 5_000
+    assert request_quotas.record_and_get_throttle_ms() == 5_000
     assert set(controller.image.topics_by_name) == {"a", "b"}
-    response = await send_request(api, DeleteTopicsRequest(topic_names=["a", "x"]), 5, meter=quota.meter())
+    response = await send_request(
+        api, DeleteTopicsRequest(topic_names=["a", "x"]), 5, request_quotas=quota.request_quotas()
+    )
     assert [(t.error_code, t.error_message is None) for t in response.responses] == [(89, True), (3, False)]
     requested = [CreatePartitionsTopic(name=name, count=21, assignments=None) for name in ("a", "x")]
-    response = await send_request(api, CreatePartitionsRequest(topics=requested), 3, meter=quota.meter())
+    response = await send_request(
+        api, CreatePartitionsRequest(topics=requested), 3, request_quotas=quota.request_quotas()
+    )
     assert [t.error_code for t in response.results] == [89, 3]
     assert len(controller.image.topics_by_name["a"].partitions) == 20
 
@@ -242,24 +246,26 @@ async def test_permissive_versions_apply_changes_and_throttle(
     send_request: SendRequest, api: TopicsApi, controller: Controller, validate_only: bool
 ) -> None:
     quota = MutationQuota()
-    meter = quota.meter()
+    request_quotas = quota.request_quotas()
     request = CreateTopicsRequest(topics=[topic("a", 30, 1), topic("b", 2, 1)], validate_only=validate_only)
-    response = await send_request(api, request, 5, meter=meter)
+    response = await send_request(api, request, 5, request_quotas=request_quotas)
     assert [t.error_code for t in response.topics] == [0, 0]
-    assert meter.record_and_get_throttle_ms() == 5_000, "validate_only also counts against the quota"
+    assert request_quotas.record_and_get_throttle_ms() == 5_000, "validate_only also counts against the quota"
     if validate_only:
         return
-    meter = quota.meter()
+    request_quotas = quota.request_quotas()
     requested = [CreatePartitionsTopic(name="b", count=4, assignments=None)]
-    response = await send_request(api, CreatePartitionsRequest(topics=requested), 2, meter=meter)
+    response = await send_request(api, CreatePartitionsRequest(topics=requested), 2, request_quotas=request_quotas)
     assert [t.error_code for t in response.results] == [0]
-    assert meter.record_and_get_throttle_ms() == 6_000
-    meter = quota.meter()
-    response = await send_request(api, DeleteTopicsRequest(topic_names=["b"]), 4, meter=meter)
-    assert [t.error_code for t in response.responses] == [0] and meter.record_and_get_throttle_ms() == 8_000
+    assert request_quotas.record_and_get_throttle_ms() == 6_000
+    request_quotas = quota.request_quotas()
+    response = await send_request(api, DeleteTopicsRequest(topic_names=["b"]), 4, request_quotas=request_quotas)
+    assert [t.error_code for t in response.responses] == [0] and request_quotas.record_and_get_throttle_ms() == 8_000
 
 
 async def test_client_without_quota_is_not_throttled(send_request: SendRequest, api: TopicsApi) -> None:
-    meter = MutationQuota().quotas.create_meter("User:other", "test", 0, 0)
-    response = await send_request(api, CreateTopicsRequest(topics=[topic("a", 100, 1)]), 7, meter=meter)
-    assert response.topics[0].error_code == 0 and meter.record_and_get_throttle_ms() == 0
+    request_quotas = MutationQuota().quotas.create_request_quotas("User:other", "test", 0, 0)
+    response = await send_request(
+        api, CreateTopicsRequest(topics=[topic("a", 100, 1)]), 7, request_quotas=request_quotas
+    )
+    assert response.topics[0].error_code == 0 and request_quotas.record_and_get_throttle_ms() == 0

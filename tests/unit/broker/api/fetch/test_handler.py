@@ -15,7 +15,7 @@ from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.network.route import FALLBACK, RequestContext
 from odradek.broker.partition.partition import Partition
-from odradek.broker.quota.clients import ClientQuotas, RequestMeter
+from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
@@ -68,7 +68,7 @@ class Consumer:
         session: tuple[int, int] = (0, -1),
         forget: tuple[str, ...] = (),
         isolation_level: int = 0,
-        meter: RequestMeter | None = None,
+        request_quotas: RequestQuotas | None = None,
         **partition: Any,
     ) -> FetchResponse:
         """Send a Fetch request for the given (topic, partition, offset) tuples."""
@@ -95,7 +95,7 @@ class Consumer:
             forgotten_topics_data=[ForgottenTopic(topic=name, partitions=[0]) for name in forget],
         )
         context = request_context(ApiKey.FETCH, version)
-        context.meter = meter
+        context.request_quotas = request_quotas
         if self.use_fast_path:
             return await self.fetch_on_fast_path(request, context)
         return await self.api.fetch(request, context)
@@ -432,8 +432,8 @@ class FetchQuota:
         self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
         self.quotas.update_quotas({(("client-id", None),): {"consumer_byte_rate": bytes_per_second}})
 
-    def meter(self) -> RequestMeter:
-        return self.quotas.create_meter("User:ann", "app", 0, 0)
+    def request_quotas(self) -> RequestQuotas:
+        return self.quotas.create_request_quotas("User:ann", "app", 0, 0)
 
     def total(self) -> float:
         return self.quotas.fetch.get_or_create_sensor("ann", "app", 0).stat.total  # type: ignore[union-attr]
@@ -443,14 +443,16 @@ async def test_fetch_size_is_capped_at_quota_burst(consumer: Consumer) -> None:
     create_partition(consumer.hosted, "t", 5)
     quota = FetchQuota((3 * BATCH_BYTES) / 10)
     async with asyncio.timeout(10):  # min_bytes is capped too
-        response = await consumer.fetch(("t", 0, 0), min_bytes=1000, max_wait_ms=60_000, meter=quota.meter())
+        response = await consumer.fetch(
+            ("t", 0, 0), min_bytes=1000, max_wait_ms=60_000, request_quotas=quota.request_quotas()
+        )
     assert [offsets(data) for data in partition_responses(response)] == [[0, 1, 2]]
 
 
 async def test_the_size_of_the_whole_response_is_counted(consumer: Consumer) -> None:
     create_partition(consumer.hosted, "t", 2)
     quota = FetchQuota(1000)
-    response = await consumer.fetch(("t", 0, 0), meter=quota.meter())
+    response = await consumer.fetch(("t", 0, 0), request_quotas=quota.request_quotas())
     empty_response_size = len(encode_bytes(replace(response, responses=[]), TOPIC_NAME_VERSION)) + 4
     assert quota.total() > 2 * BATCH_BYTES + empty_response_size
     offsets(partition_responses(response)[0])
@@ -459,12 +461,12 @@ async def test_the_size_of_the_whole_response_is_counted(consumer: Consumer) -> 
 async def test_throttled_fetch_returns_empty_response(consumer: Consumer) -> None:
     partition = create_partition(consumer.hosted, "t", 9)
     quota = FetchQuota(BATCH_BYTES)
-    assert offsets(partition_responses(await consumer.fetch(("t", 0, 0), meter=quota.meter()))[0])
+    assert offsets(partition_responses(await consumer.fetch(("t", 0, 0), request_quotas=quota.request_quotas()))[0])
     counted = quota.total()
-    meter = quota.meter()
-    response = await consumer.fetch(("t", 0, 0), session=(0, 0), meter=meter)
+    request_quotas = quota.request_quotas()
+    response = await consumer.fetch(("t", 0, 0), session=(0, 0), request_quotas=request_quotas)
     assert (response.responses, response.session_id, response.error_code) == ([], 0, 0)
-    assert meter.record_and_get_throttle_ms() > 0 and quota.total() == counted
+    assert request_quotas.record_and_get_throttle_ms() > 0 and quota.total() == counted
     assert len(consumer.sessions) == 0
     assert partition.log.log_end_offset == 9
 
@@ -475,8 +477,8 @@ async def test_throttled_fetch_does_not_update_session_state(consumer: Consumer)
     response = await consumer.fetch(("t", 0, 9), session=(0, 0))
     session = response.session_id
     consumer.hosted.manager.get("t", 0).append(batch())
-    assert offsets(partition_responses(await consumer.fetch(("t", 0, 2), meter=quota.meter()))[0])
-    throttled = await consumer.fetch(session=(session, 1), meter=quota.meter())
+    assert offsets(partition_responses(await consumer.fetch(("t", 0, 2), request_quotas=quota.request_quotas()))[0])
+    throttled = await consumer.fetch(session=(session, 1), request_quotas=quota.request_quotas())
     assert (throttled.session_id, throttled.responses) == (session, [])
     (data,) = partition_responses(await consumer.fetch(session=(session, 2)))
     assert (data.high_watermark, offsets(data)) == (10, [9])

@@ -208,9 +208,9 @@ def test_quota_usage_and_throttle_time(exported: MetricsHarness) -> None:
 
 def test_quota_series_limited_to_most_throttled(exported: MetricsHarness) -> None:
     for number in range(300):
-        meter = exported.quotas.clients.create_meter("User:ann", f"c{number}", 1_000 + number, 0)
-        meter.record_produce(expects_response=True)
-        meter.record_and_get_throttle_ms()
+        request_quotas = exported.quotas.clients.create_request_quotas("User:ann", f"c{number}", 1_000 + number, 0)
+        request_quotas.record_produce(expects_response=True)
+        request_quotas.record_and_get_throttle_ms()
     names = [
         sample.labels["client_id"]
         for family in exported.registry.collect()

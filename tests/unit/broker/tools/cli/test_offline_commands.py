@@ -75,25 +75,25 @@ def test_invalid_dump_options_are_rejected(
     assert captured.err.count("\n") == 1
 
 
-def test_valid_log_has_no_faults(partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_valid_log_has_no_errors(partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["verify", str(partition_dir)]) == 0
     [line] = capsys.readouterr().out.splitlines()
     assert line.startswith(
         f"1 logs, 1 segments, 2 batches, 2 records, {segment(partition_dir).stat().st_size} bytes in "
     )
-    assert line.endswith(": 0 faults, 0 notes")
+    assert line.endswith(": 0 errors, 0 info")
 
 
-def test_fault_is_printed_and_exits_1(partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_is_printed_and_exits_1(partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     content = bytearray(segment(partition_dir).read_bytes())
     content[-1] ^= 1
     segment(partition_dir).write_bytes(content)
     assert main(["verify", str(partition_dir)]) == 1
     line, summary = capsys.readouterr().out.splitlines()
     assert line.startswith(
-        f"fault: {segment(partition_dir)}:{len(content) // 2}: CRC mismatch [batch-crc]; on startup: "
+        f"error: {segment(partition_dir)}:{len(content) // 2}: CRC mismatch [batch-crc]; on startup: "
     )
-    assert summary.endswith(": 1 faults, 0 notes")
+    assert summary.endswith(": 1 errors, 0 info")
 
 
 def test_locked_directory_requires_force(partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:

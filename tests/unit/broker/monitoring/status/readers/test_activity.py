@@ -61,8 +61,10 @@ def test_running_jobs_report_progress(harness: StatusHarness, monkeypatch: pytes
 
 def test_finished_retention_run_reports_duration(harness: StatusHarness) -> None:
     harness.retention.checked_count = harness.retention.total_count = 9
-    harness.retention.last_run_seconds = 0.0123
-    assert jobs(harness)["Retention"] == BackgroundJobRow("Retention", "idle", "0 segments deleted, last run 12 ms")
+    harness.retention.last_run_duration_seconds = 0.0123
+    assert jobs(harness)["Retention"] == BackgroundJobRow(
+        "Retention", "idle", "0 segments deleted, last run took 12 ms"
+    )
 
 
 def fake_load_progress(**fields: Any) -> Any:

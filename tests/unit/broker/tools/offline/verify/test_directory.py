@@ -72,7 +72,7 @@ METADATA_FILE_NAMES = (
 
 
 @pytest.mark.parametrize("name", METADATA_FILE_NAMES)
-def test_unreadable_metadata_file_is_a_fault(name: str, tmp_path: Path) -> None:
+def test_unreadable_metadata_file_is_an_error(name: str, tmp_path: Path) -> None:
     (tmp_path / name).symlink_to(name)
     findings = FindingCollector()
     read_log_dir(SizeLimitedFileSystem(), str(tmp_path), findings)

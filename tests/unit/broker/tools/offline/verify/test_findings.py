@@ -14,16 +14,16 @@ from odradek.broker.tools.offline.verify.findings import (
 def test_line_includes_location_description_and_startup_effect() -> None:
     line = Finding(True, "index-size", "/d/t-0/0.index", 16, "size 19 is not a multiple of 8").format_line()
     assert line == (
-        "fault: /d/t-0/0.index:16: size 19 is not a multiple of 8 [index-size]; on startup: rebuilt from the log"
+        "error: /d/t-0/0.index:16: size 19 is not a multiple of 8 [index-size]; on startup: rebuilt from the log"
     )
     assert (
         Finding(False, "leftover", "/d", None, "x")
         .format_line()
-        .startswith("note: /d: x [leftover]; on startup: removed")
+        .startswith("info: /d: x [leftover]; on startup: removed")
     )
 
 
-def test_note_describes_recovery_action() -> None:
+def test_info_describes_recovery_action() -> None:
     assert Finding(False, "batch-crc", "p", 0, "x").startup_effect == "recovery truncates the log here"
     assert RECOVERY_EFFECTS.keys() <= STARTUP_EFFECTS.keys()
 
@@ -31,9 +31,9 @@ def test_note_describes_recovery_action() -> None:
 def test_excess_findings_are_summarized() -> None:
     findings = FindingCollector()
     for number in range(25):
-        findings.add_problem("records", "p", "x", number)
-    findings.add_note("records", "p", "recoverable")
+        findings.add_error("records", "p", "x", number)
+    findings.add_info("records", "p", "recoverable")
     reported = findings.to_list()
     assert len(reported) == MAX_FINDINGS_PER_KIND + 2
     assert reported[-1].description == "15 similar findings omitted"
-    assert reported[-1].is_fault
+    assert reported[-1].is_error

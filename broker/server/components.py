@@ -1,6 +1,6 @@
 """Construction of the broker's components.
 
-A stage is an object that creates and holds the components of one layer. It gets its dependencies from earlier stages.
+Each class creates and holds the components of one layer. It gets its dependencies from lower layers.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ CLEANER_EXECUTOR = "cleaner"
 """Name of the thread pool that waits for log cleaner processes to exit."""
 
 
-class RuntimeStage:
-    """The config, clock, executors and metadata that all later stages share."""
+class RuntimeComponents:
+    """The config, clock, executors and metadata that all higher layers share."""
 
     controller: Controller
     """Set when the metadata log is opened."""
@@ -86,13 +86,15 @@ class RuntimeStage:
         return self.controller.image
 
 
-class StorageStage:
+class StorageComponents:
     """The log directories, their logs and the hosted partitions."""
 
     metadata_dir: LogDir
     """Set by `lock_dirs`."""
 
-    def __init__(self, *, runtime: RuntimeStage, open_files_limit: int, on_fatal_error: Callable[[str], None]) -> None:
+    def __init__(
+        self, *, runtime: RuntimeComponents, open_files_limit: int, on_fatal_error: Callable[[str], None]
+    ) -> None:
         self._runtime = runtime
         self.cluster_id = ""
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
@@ -177,10 +179,10 @@ class StorageStage:
                 self.partitions.handle_storage_failure(failure)
 
 
-class MaintenanceStage:
+class MaintenanceComponents:
     """Checkpointing, retention, compaction and log directory moves."""
 
-    def __init__(self, *, runtime: RuntimeStage, storage: StorageStage) -> None:
+    def __init__(self, *, runtime: RuntimeComponents, storage: StorageComponents) -> None:
         logs, partitions, executors, clock = storage.logs, storage.partitions, runtime.executors, runtime.clock
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         self._is_cleaner_enabled = build_cleaner_config(runtime.static_resolver).enable
@@ -231,10 +233,10 @@ class MaintenanceStage:
         await self.cleaner.close()
 
 
-class NetworkStage:
+class NetworkComponents:
     """The listeners and the per-client state: quotas, fetch sessions and telemetry."""
 
-    def __init__(self, *, runtime: RuntimeStage, storage: StorageStage, open_files_limit: int) -> None:
+    def __init__(self, *, runtime: RuntimeComponents, storage: StorageComponents, open_files_limit: int) -> None:
         config = build_network_config(runtime.static_resolver)
         self.client_metrics = ClientMetricsStore()
         self.fetch_sessions = FetchSessionCache(
