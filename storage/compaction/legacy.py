@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from struct import Struct
+from typing import NamedTuple
 from zlib import crc32
 
 from odradek.protocol.records.batch import CODEC_MASK, LOG_APPEND_TIME_BIT, MAGIC_OFFSET
@@ -32,14 +33,23 @@ def read_legacy_keys(message: bytes) -> list[tuple[int, bytes | None]]:
     return [(record.offset, record.key) for record in decode_legacy_records(message)]
 
 
+class LegacyFilterResult(NamedTuple):
+    """A filtered message and its record counts, which a legacy header does not store."""
+
+    message: bytes | None
+    """UNCHANGED, a smaller wrapper, or None if no record is retained."""
+    records_read: int
+    records_retained: int
+
+
 def filter_legacy(
     message: bytes,
     is_latest: Callable[[bytes | None, int], bool],
     *,
     retain_tombstones: bool,
     compression_levels: Mapping[int, int],
-) -> bytes | None:
-    """Filter a top-level message; return UNCHANGED, a smaller wrapper, or None if no record is retained."""
+) -> LegacyFilterResult:
+    """Remove the obsolete records from a top-level message."""
     records = decode_legacy_records(message)
     retained = [
         record
@@ -47,10 +57,9 @@ def filter_legacy(
         if is_latest(record.key, record.offset) and (record.value is not None or retain_tombstones)
     ]
     if not retained:
-        return None
-    if len(retained) == len(records):
-        return UNCHANGED
-    return _build_wrapper(message, retained, compression_levels)
+        return LegacyFilterResult(None, len(records), 0)
+    filtered = UNCHANGED if len(retained) == len(records) else _build_wrapper(message, retained, compression_levels)
+    return LegacyFilterResult(filtered, len(records), len(retained))
 
 
 def _build_wrapper(message: bytes, retained: Sequence[Record], compression_levels: Mapping[int, int]) -> bytes:

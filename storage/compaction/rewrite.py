@@ -359,19 +359,21 @@ class _Cleaner:
         writers: list[CleanedSegmentWriter],
     ) -> None:
         """Filter one batch and write the retained part."""
-        self._records_read += header.record_count
+        record_count = header.record_count
         filtered: bytes | bytearray | None
         if decision.retention is BatchRetention.DROP_ALL or not header.record_count:
             filtered = None
         elif header.magic < MAGIC_V2:
-            filtered = filter_legacy(
+            filtered, record_count, retained_count = filter_legacy(
                 buffer[batch_start:batch_end],
                 self._is_latest_for_key,
                 retain_tombstones=decision.retain_tombstones,
                 compression_levels=self._compression_levels,
             )
+            self._records_written += retained_count
         else:
             filtered = self._filter_v2_batch(header, buffer, batch_start, batch_end, decision)
+        self._records_read += record_count
         if filtered is None:
             if not decision.retain_empty:
                 return

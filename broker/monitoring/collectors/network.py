@@ -203,12 +203,12 @@ def _jmx_request_sources(
     def summary_reader(
         get_histograms: Callable[[RequestStats], tuple[Histogram, ...]],
     ) -> Callable[[], Iterable[tuple[Labels, Summary]]]:
-        windows: dict[str, WindowedQuantiles] = {}
+        windows: dict[Labels, WindowedQuantiles] = {}
 
         def summaries() -> Iterable[tuple[Labels, Summary]]:
             now_ns = monotonic_ns()
-            for labels, api, api_stats in labeled_stats():
-                window = windows.setdefault(api, WindowedQuantiles())
+            for labels, _, api_stats in labeled_stats():
+                window = windows.setdefault(labels, WindowedQuantiles())
                 yield labels, window.summarize(now_ns, *get_histograms(api_stats))
 
         return summaries

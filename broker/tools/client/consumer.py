@@ -406,6 +406,7 @@ class SimpleConsumer:
         self._isolation_level = isolation_level
         self._membership = membership
         self._auto_commit = auto_commit and membership is not None
+        self._assigned: list[TopicPartition] = []
         self._positions: dict[TopicPartition, int] = {}  # next offset to fetch
         self._was_connected = False
         self._pending_commits: dict[TopicPartition, int] = {}
@@ -429,6 +430,7 @@ class SimpleConsumer:
         """
         try:
             self._update_assignment()
+            self._initialize_positions()
             results = self._fetch_once(timeout_s)
             self._was_connected = True
         except BrokerConnectionError as failure:
@@ -514,16 +516,18 @@ class SimpleConsumer:
             if partitions is not None:
                 self._assign(partitions)
         elif member.is_heartbeat_due():
-            self.commit()
+            self.commit()  # before the heartbeat, which may revoke partitions
             if member.heartbeat():
-                self.commit()  # commit now, because the next heartbeat gives up the revoked partitions
                 self._assign(member.assigned_partitions)
 
     def _assign(self, partitions: Iterable[TopicPartition]) -> None:
-        """Replace the assignment. New partitions start at the committed offset or the start position."""
-        assigned = list(partitions)
-        added = [partition for partition in assigned if partition not in self._positions]
-        self._positions = {tp: self._positions[tp] for tp in assigned if tp in self._positions}
+        """Replace the assignment and drop the positions of revoked partitions."""
+        self._assigned = list(partitions)
+        self._positions = {tp: self._positions[tp] for tp in self._assigned if tp in self._positions}
+
+    def _initialize_positions(self) -> None:
+        """Start new partitions at the committed offset or the start position. The next poll retries failed lookups."""
+        added = [tp for tp in self._assigned if tp not in self._positions]
         if not added:
             return
         if self._membership is not None:

@@ -141,7 +141,9 @@ class ProducerStateChecker:
         replayed = self._replayed_state.producers.get(entry.producer_id)
         snapshot_state = _comparable_state(entry)
         log_state = None if replayed is None else _comparable_state(replayed)
-        if replayed is not None and min(snapshot_state[-1], replayed.current_txn_first_offset) < self._log_start_offset:
+        if replayed is not None and any(
+            0 <= state.current_txn_first_offset < self._log_start_offset for state in (entry, replayed)
+        ):
             # Ignore the transaction's first offset, because its first batch may have been deleted.
             snapshot_state, log_state = snapshot_state[:-1], _comparable_state(replayed)[:-1]
         if log_state != snapshot_state:

@@ -55,13 +55,15 @@ def validate_and_parse(message: bytes) -> list[Record]:
 @pytest.mark.parametrize("magic", [0, 1])
 def test_single_message_is_retained_or_removed(magic):
     message = single_message(5, b"k", b"v", magic)
-    assert filter_legacy(message, keep(5), retain_tombstones=True, compression_levels={}) is UNCHANGED
-    assert filter_legacy(message, keep(), retain_tombstones=True, compression_levels={}) is None
+    assert filter_legacy(message, keep(5), retain_tombstones=True, compression_levels={}).message is UNCHANGED
+    assert filter_legacy(message, keep(), retain_tombstones=True, compression_levels={}).message is None
 
 
 @pytest.mark.parametrize("is_retained", [True, False])
 def test_tombstone_follows_retain_tombstones_flag(is_retained):
-    found = filter_legacy(single_message(5, b"k", None), keep(5), retain_tombstones=is_retained, compression_levels={})
+    found = filter_legacy(
+        single_message(5, b"k", None), keep(5), retain_tombstones=is_retained, compression_levels={}
+    ).message
     assert found is (UNCHANGED if is_retained else None)
 
 
@@ -70,13 +72,15 @@ def test_tombstone_follows_retain_tombstones_flag(is_retained):
 def test_wrapper_is_recompressed_with_same_magic_and_codec(magic, codec):
     message = wrapper_message(10, (b"a", b"1"), (b"b", b"2"), (b"c", b"3"), (b"d", b"4"), magic=magic, codec=codec)
     before = decode_legacy_records(message)
-    new = filter_legacy(message, keep(11, 12), retain_tombstones=True, compression_levels={})
+    new = filter_legacy(message, keep(11, 12), retain_tombstones=True, compression_levels={}).message
     assert validate_and_parse(new) == before[1:3]
     header = parse_header_any_magic(new, 0)
     assert (header.magic, header.attributes & 7, header.base_offset) == (magic, codec, 12)
     assert header.max_timestamp == (TIMESTAMP_MS + 12 if magic else -1)
-    assert filter_legacy(message, keep(10, 11, 12, 13), retain_tombstones=True, compression_levels={}) is UNCHANGED
-    assert filter_legacy(message, keep(), retain_tombstones=True, compression_levels={}) is None
+    assert (
+        filter_legacy(message, keep(10, 11, 12, 13), retain_tombstones=True, compression_levels={}).message is UNCHANGED
+    )
+    assert filter_legacy(message, keep(), retain_tombstones=True, compression_levels={}).message is None
 
 
 def test_broken_v0_lz4_checksum_is_accepted_and_corrected():
@@ -85,7 +89,7 @@ def test_broken_v0_lz4_checksum_is_accepted_and_corrected():
     )
     frame = batches.lz4_frame(uncompressed, old_checksum=True)
     message = batches.legacy_message(frame, magic=0, attributes=batches.LZ4, offset=12)
-    new = filter_legacy(message, keep(11), retain_tombstones=True, compression_levels={})
+    new = filter_legacy(message, keep(11), retain_tombstones=True, compression_levels={}).message
     assert [(record.offset, record.key) for record in validate_and_parse(new)] == [(11, b"b")]
     nested = batches.decompress(batches.LZ4, new[26:])
     assert nested == uncompressed[len(uncompressed) // 3 : 2 * len(uncompressed) // 3]
@@ -93,7 +97,7 @@ def test_broken_v0_lz4_checksum_is_accepted_and_corrected():
 
 def test_wrapper_preserves_log_append_time():
     message = wrapper_message(10, (b"a", b"1"), (b"b", b"2"), (b"c", b"3"), magic=1, codec=1, attributes=8)
-    new = filter_legacy(message, keep(10), retain_tombstones=True, compression_levels={})
+    new = filter_legacy(message, keep(10), retain_tombstones=True, compression_levels={}).message
     assert [(record.offset, record.timestamp) for record in validate_and_parse(new)] == [(10, TIMESTAMP_MS + 12)]
     assert parse_header_any_magic(new, 0).attributes == 9
 
@@ -142,6 +146,7 @@ def test_legacy_segment_is_compacted(legacy_log, fs, clock):
         (8, b"d", None),
     ]
     assert result.stats.keyless_records == 1
+    assert (result.stats.records_read, result.stats.records_written) == (9, 4)
 
 
 @pytest.mark.parametrize(("age_ms", "keys"), [(4999, [b"a", b"b"]), (5000, [b"b"])])
