@@ -163,7 +163,7 @@ def open_pool(address: tuple[str, int], count: int) -> Iterator[ConnectionPool]:
 
 
 class CpuMeter:
-    """Measures a process's CPU utilization since the request_quotas was created."""
+    """Measures a process's CPU utilization since the meter was created."""
 
     def __init__(self, pid: int) -> None:
         self._path = Path(f"/proc/{pid}/stat")

@@ -87,9 +87,9 @@ def _measure_heartbeats(
     interval_s: float,
     check: Callable[[bytes], None],
 ) -> Iterator[Result]:
-    request_quotas = CpuMeter(broker.pid)
+    meter = CpuMeter(broker.pid)
     latencies = pool.send_periodically(frames, interval_s, HEARTBEAT_DURATION_S, check)
-    percent = request_quotas.percent()
+    percent = meter.percent()
     title = f"{GROUPS:,} {name} groups of {MEMBERS}, every {interval_s:.0f} s"
     yield Result(f"{title}: sent", "beats/s", [len(latencies) / HEARTBEAT_DURATION_S])
     yield from _latencies("  latency", [latencies])
@@ -215,9 +215,9 @@ def _commits(directory: Path, rounds: int, *, flushes: bool) -> Iterator[Result]
         for partitions, connections, groups in cases:
             rates, percents, costs, latencies = [], [], [], []
             for _ in range(rounds):
-                request_quotas = CpuMeter(broker.pid)
+                meter = CpuMeter(broker.pid)
                 elapsed_s, round_latencies = _commit(client, count, partitions, connections, groups)
-                percents.append(request_quotas.percent())
+                percents.append(meter.percent())
                 costs.append(percents[-1] * 1e4 * elapsed_s / len(round_latencies))
                 rates.append(len(round_latencies) / elapsed_s)
                 latencies.append(round_latencies)

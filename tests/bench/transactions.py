@@ -34,9 +34,9 @@ def run(directory: Path, rounds: int) -> Iterator[Result]:
                 for number in range(rounds):
                     with open_pool(client.address, count) as pool:
                         producers = [_Producer(client, pool, index, f"id-{number}-{index}") for index in range(count)]
-                        request_quotas = CpuMeter(broker.pid)
+                        meter = CpuMeter(broker.pid)
                         committed, retries, elapsed_s = _run(pool, producers)
-                        percents.append(request_quotas.percent())
+                        percents.append(meter.percent())
                         rates.append(committed / elapsed_s)
                         retry_percents.append(100 * retries / committed)
                 yield Result(f"transactions of {count} producers", "/s", rates, "for information")
