@@ -103,6 +103,7 @@ class HttpServer:
         self._listener: asyncio.Server | None = None
         self._import_lock = asyncio.Lock()
         self._is_tornado_imported = False
+        self._has_logged_import_error = False
         self._tasks = TaskOwner("http")
         self._connection_tasks: dict[socket.socket, asyncio.Task[None]] = {}
         self._waiting_connections: dict[socket.socket, _WaitingConnection] = {}  # oldest first
@@ -169,13 +170,19 @@ class HttpServer:
                 excess_bytes -= waiting.unsent_bytes
 
     async def _serve(self, sock: socket.socket) -> None:
-        with suppress(OSError):  # the client disconnected, or the import ran out of file descriptors
-            async with self._import_lock:
-                if not self._is_tornado_imported:
+        async with self._import_lock:
+            if not self._is_tornado_imported:
+                try:
                     await asyncio.to_thread(importlib.import_module, "odradek.broker.monitoring.http.connection")
-                    self._is_tornado_imported = True
-            from odradek.broker.monitoring.http.connection import serve_request
+                except (OSError, ImportError) as error:  # out of file descriptors, for example; the next client retries
+                    if not self._has_logged_import_error:
+                        self._has_logged_import_error = True
+                        logger.error("loading the http server failed reason=%s", error)
+                    return
+                self._is_tornado_imported = True
+        from odradek.broker.monitoring.http.connection import serve_request
 
+        with suppress(OSError):  # the client disconnected
             await serve_request(sock, partial(self._respond, sock), MAX_HEADER_BYTES)
 
     async def _respond(

@@ -8,6 +8,7 @@ import logging
 import select
 import socket
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry, Gauge
@@ -349,3 +350,17 @@ async def test_malformed_request_is_not_logged(
     assert (await harness.send(request_bytes + b"\r\n\r\n"))[0].startswith(b"HTTP/1.1 4")
     logging.getLogger("tornado.general").info("from the embedding application")
     assert caplog.messages == ["from the embedding application"]
+
+
+@pytest.mark.parametrize("error_class", [OSError, ImportError])
+async def test_failed_import_is_logged_once_and_retried(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture, error_class: type[Exception]
+) -> None:
+    with mock.patch.object(server, "importlib") as importlib:
+        importlib.import_module.side_effect = error_class("Too many open files")
+        for _ in range(3):
+            assert await harness.send(b"") == (b"", {}, b"")
+    (message,) = caplog.messages
+    assert "Too many open files" in message
+    status, _, _ = await harness.get("/healthz")
+    assert status == b"HTTP/1.1 200 OK"
