@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Sequence
 from functools import cache
 from importlib import import_module
@@ -102,7 +103,21 @@ def activate() -> str | None:
     except ImportError as error:  # for example, a missing system library
         sys.meta_path.remove(finder)
         return str(error)
+    ignore_throw_deprecation()
     return None
+
+
+def ignore_throw_deprecation() -> None:
+    """Ignore the warning about `throw(type, exc, tb)` if the compiled modules are loaded.
+
+    mypyc forwards exceptions to an awaited object with this signature, which Python 3.12 deprecates. Under `-W error`
+    the warning would replace the exception, including CancelledError. Call this again after the filters are reset.
+    """
+    if LIBRARY in sys.modules:
+        # Compiled code has no frames, so the warning is attributed to the calling module or the event loop.
+        warnings.filterwarnings(
+            "ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning, r"(asyncio|odradek)\."
+        )
 
 
 def is_disabled() -> bool:

@@ -1,7 +1,7 @@
 """Runs an embedded broker in a thread with its own event loop.
 
-Signal handlers, resource limits and interpreter settings are left unchanged. Log records go to the application's
-handlers and to the broker's status page.
+Signal handlers, resource limits and interpreter settings are left unchanged, except for one warning filter. Log records
+go to the application's handlers and to the broker's status page.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import uvloop
 
+from odradek._compiled import ignore_throw_deprecation
 from odradek._platform import get_fd_limit
 from odradek.broker.runtime.errors import format_startup_error
 from odradek.broker.server.broker import Broker
@@ -88,6 +89,7 @@ class ThreadRunner:
             broker_thread = self._broker_thread = _BrokerThread(load_embedded_config(properties))
         except InvalidConfig as error:
             raise BrokerFailed(error.message) from error
+        ignore_throw_deprecation()
         broker_thread.thread.start()
         try:
             return broker_thread.startup_info.result(timeout_s)

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
-from odradek import testing
+from odradek import _compiled, testing
 
 LOG_TAIL_LINES = 40
 MAX_TEST_NAME_LENGTH = 100
@@ -48,6 +48,11 @@ def kafka_topic(request: pytest.FixtureRequest) -> str:
     """Return a topic name that is unique to the test."""
     test = re.sub(r"[^A-Za-z0-9._-]+", "-", request.node.name)[:MAX_TEST_NAME_LENGTH]
     return f"{test.strip('-')}-{uuid.uuid4().hex[:8]}"
+
+
+def pytest_runtest_setup() -> None:
+    """Restore the warning filter that an in-process broker needs, because pytest resets the filters for each test."""
+    _compiled.ignore_throw_deprecation()
 
 
 @pytest.hookimpl(hookwrapper=True)
