@@ -1,8 +1,8 @@
 """Rendering of the config reference and of a broker's effective config.
 
 Run this module to print the reference, or with --no-effect to list the unimplemented keys. A key counts as implemented
-if it is read to build a typed config (one of the classes in `views.py`) and is not in UNIMPLEMENTED_KEYS. A
-test keeps that list in sync with the code.
+if it is read to build a typed config (one of the classes in `views.py`) and is not in UNIMPLEMENTED_KEYS. A test checks
+UNIMPLEMENTED_KEYS against the code.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ UNIMPLEMENTED_KEYS = {
         }
     ),
 }
-"""Keys that a typed config reads but that have no effect. The broker keys that they inherit from have none either."""
+"""Keys that are read into a typed config but have no effect. Their broker synonyms also count as unimplemented."""
 
 
 class _RecordingResolver(ConfigResolver):

@@ -25,7 +25,7 @@ EMBEDDED_DEFAULTS: ConfigLayer = {
     "log.dirs": SourcedValue("./data", _EMBEDDED_ORIGIN),
 }
 _DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listeners", "node.id": "broker.id"}
-"""Maps a key to the key that disables its default. For example, setting log.dir disables the default log.dirs."""
+"""Maps key A to key B if setting B disables the default of A. For example, log.dir disables the default log.dirs."""
 
 _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 """Prefixes of plugin configs, which are not reported as unknown keys."""

@@ -73,10 +73,13 @@ CLIENT_MATCH_SELECTORS = frozenset(
         "client_source_port",
     }
 )
-"""Client attributes that a subscription can match on."""
+"""Client attributes that a client metrics subscription can match on."""
 
 MAX_PATTERN_MEMORY_BYTES = 64 * 1024
-"""Memory limit per regex, kept small because the patterns are evaluated on the event loop for each new client."""
+"""Memory limit per regex in a subscription's `match` config.
+
+It is small because the regexes are evaluated on the event loop for each new client.
+"""
 
 MIN_PUSH_INTERVAL_MS, MAX_PUSH_INTERVAL_MS = 100, 3_600_000
 
@@ -193,9 +196,10 @@ def check_cordoned_log_dirs(resolver: ConfigResolver) -> None:
 def is_scheduled(overrides: Overrides) -> bool:
     """Return whether a topic uses scheduled delivery, which hides records until their timestamp is reached.
 
+    The broker config is not needed, because delivery.mode has no broker-level default.
+
     Args:
-        overrides: Stored topic configs. The broker config is not needed, because delivery.mode has no broker-level
-        default.
+        overrides: Stored topic configs.
     """
     return overrides.get("delivery.mode", "").strip() == "scheduled"
 

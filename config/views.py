@@ -102,7 +102,7 @@ class LogConfig:
 
     @property
     def is_scheduled(self) -> bool:
-        """Whether batches are hidden from consumers until their delivery time."""
+        """Whether batches are hidden from consumers until their timestamp is reached."""
         return self.delivery_mode == "scheduled"
 
     @property
@@ -168,7 +168,7 @@ class AlterLogDirsConfig(NamedTuple):
 
     threads: int = 1
     max_bytes_per_second: int = LONG_MAX
-    """Combined limit for all moves; LONG_MAX means unlimited."""
+    """Combined copy rate limit for all replicas that are being moved; LONG_MAX means unlimited."""
     backoff_ms: int = 1_000
     chunk_bytes: int = 1_048_576
     """Soft limit per read; at least one batch is always read."""

@@ -129,7 +129,7 @@ class SchemaVersions(NamedTuple):
 
 
 NEVER_FLEXIBLE = 1 << 15
-"""First flexible version of a schema that has none. It is greater than any int16, so no version reaches it."""
+"""The `flexible_since` of a schema that has no flexible versions. It is greater than any int16 version."""
 
 VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.PRODUCE: SchemaVersions(3, 13, 9),

@@ -14,7 +14,7 @@ from odradek.protocol.codec.schema import field_specs
 ERROR_FIELDS = frozenset(("error_code", "partition_error_code"))
 
 ErrorCollector = Callable[[Any, list[int]], None]
-"""Appends every non-zero error code in a response to a list."""
+"""Appends the non-zero value of every ERROR_FIELDS field in a response to a list."""
 
 
 def compile_error_collector(message_type: type) -> ErrorCollector:

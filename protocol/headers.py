@@ -3,11 +3,10 @@
 Every request and response starts with an int32 size, so an oversized frame can be rejected before any of it is
 buffered.
 
-Flexible versions use request header v2 and response header v1; the others use v1 and v0. The client ID always has an
-int16 length, even in v2. ApiVersions always uses response header v0, because the client reads it before it knows
-which versions the
-broker supports. For an unknown API version, parsing stops after the correlation ID, because the rest of the header may
-have an unknown layout.
+Flexible versions use request header v2 and response header v1. Other versions use request header v1 and response header
+v0. The client ID always has an int16 length, even in v2. ApiVersions always uses response header v0, because the client
+must read that response to learn which versions the broker supports. For an unknown API version, parsing stops after the
+correlation ID, because the rest of the header may have an unknown layout.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ _SIZE: Final = Struct(">i")
 unpack_size: Final = _SIZE.unpack_from
 pack_size_into: Final = _SIZE.pack_into
 
-_THROUGH_CLIENT_ID_LENGTH: Final = Struct(">hhih")
-_THROUGH_CORRELATION_ID: Final = Struct(">hhi")
+_HEADER_THROUGH_CLIENT_ID_LENGTH: Final = Struct(">hhih")
+_HEADER_THROUGH_CORRELATION_ID: Final = Struct(">hhi")
 _CORRELATION_ID: Final = Struct(">i")
 
 _FLEXIBLE_REQUEST_SINCE: dict[int, int] = {int(key): versions.flexible_since for key, versions in VERSIONS.items()}
@@ -84,16 +83,16 @@ def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeade
         ProtocolError: The header is malformed.
     """
     try:
-        api_key, api_version, correlation_id = _THROUGH_CORRELATION_ID.unpack_from(frame)
+        api_key, api_version, correlation_id = _HEADER_THROUGH_CORRELATION_ID.unpack_from(frame)
         key_and_is_flexible = _KNOWN_VERSIONS.get((api_key, api_version))
         if key_and_is_flexible is None:
             raise UnsupportedVersion(api_key, api_version, correlation_id)
-        client_id_length = _THROUGH_CLIENT_ID_LENGTH.unpack_from(frame)[3]
-        position = _THROUGH_CLIENT_ID_LENGTH.size
+        client_id_length = _HEADER_THROUGH_CLIENT_ID_LENGTH.unpack_from(frame)[3]
+        position = _HEADER_THROUGH_CLIENT_ID_LENGTH.size
         client_id = None
         if client_id_length >= 0:
             position += client_id_length
-            client_id = str(frame[_THROUGH_CLIENT_ID_LENGTH.size : position], "utf-8")
+            client_id = str(frame[_HEADER_THROUGH_CLIENT_ID_LENGTH.size : position], "utf-8")
         if key_and_is_flexible[1]:
             if frame[position]:
                 position = read_tags(frame, position, len(frame))[1]
@@ -120,7 +119,8 @@ def encode_request_header(api_key: int, version: int, correlation_id: int, clien
     """
     encoded_client_id = client_id.encode()
     header = (
-        _THROUGH_CLIENT_ID_LENGTH.pack(api_key, version, correlation_id, len(encoded_client_id)) + encoded_client_id
+        _HEADER_THROUGH_CLIENT_ID_LENGTH.pack(api_key, version, correlation_id, len(encoded_client_id))
+        + encoded_client_id
     )
     return header + b"\0" if version >= _FLEXIBLE_REQUEST_SINCE[api_key] else header
 

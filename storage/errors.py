@@ -7,7 +7,7 @@ from typing import NamedTuple
 from odradek import _platform
 
 DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, _platform.EUCLEAN))
-"""Errnos that indicate a failed disk. Running out of space, memory or descriptors may be transient."""
+"""Errnos that indicate a failed disk. Lack of space, memory or descriptors is excluded: it may be transient."""
 
 
 class StorageError(Exception):
@@ -223,7 +223,10 @@ class InvalidProducerEpoch(ProducerStateError):
 
 
 class InvalidTxnState(ProducerStateError):
-    """A producer with an ongoing transaction sent a non-transactional batch (INVALID_TXN_STATE)."""
+    """A transactional batch is unverified, or a non-transactional batch arrived during a transaction.
+
+    Maps to INVALID_TXN_STATE.
+    """
 
 
 class TransactionCoordinatorFenced(ProducerStateError):

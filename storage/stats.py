@@ -76,4 +76,4 @@ class LoadProgress:
         self.truncated_bytes = 0
         self.recovered_segments = 0
         self.is_loading = False
-        self.remaining_segments = 0  # segments of the current log that still need recovery
+        self.remaining_segments = 0  # segments that still need recovery in the log that is being loaded

@@ -279,13 +279,13 @@ class RequestDispatcher:
             connection.mute(throttle_ms)
             response = _set_throttle_time(response, throttle_ms)
         buffers = self._encode_response(entry, connection, response)
-        request_quotas.record_remaining_time()
+        request_quotas.record_response_encoding_time()
         return buffers
 
     def _attach_quotas(
         self, entry: _RouteEntry, context: RequestContext, request_bytes: int, started_ns: int
     ) -> RequestQuotas:
-        """Attach the quotas to the request."""
+        """Create the object that records this request's quota usage, and store it in `context.request_quotas`."""
         request_quotas = context.request_quotas = self._quotas.create_request_quotas(
             context.principal, context.client_id, request_bytes, started_ns
         )

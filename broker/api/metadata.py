@@ -87,7 +87,7 @@ FIRST_VERSION_WITH_ENDPOINT_TYPES = 1
 
 
 class TopicMetadataCache:
-    """Caches the topic entries of Metadata responses, one per topic image.
+    """Caches each topic's entry in Metadata responses until the topic or the brokers change.
 
     Entries are shared between responses, and replica lists between partitions, so neither may be modified.
     """

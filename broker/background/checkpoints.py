@@ -153,7 +153,7 @@ class CheckpointScheduler:
         """
         for _ in self._logs.dirs:
             if await self._try_io(self._logs.checkpoint_log_start_offsets):
-                # A failed write takes one directory offline, and the next iteration retries for the remaining ones.
+                # All directories were written. After a failure, one directory is taken offline and the loop retries.
                 return
 
     async def after_retention_check(self) -> None:

@@ -60,8 +60,8 @@ class IoPlan(Protocol):
 class IoPlanRunner:
     """Runs I/O plans in the log directory's executor and records their latency.
 
-    A failure takes the directory offline, except for a missing file of a log that was concurrently deleted or moved. A
-    failed fsync is never retried, because the kernel may have dropped the dirty pages.
+    A failure takes the directory offline, unless a file was missing because its log was deleted or moved while the plan
+    ran. A failed fsync is never retried, because the kernel may have dropped the dirty pages.
     """
 
     def __init__(self, executors: Executors, monotonic_ns: Callable[[], int]) -> None:

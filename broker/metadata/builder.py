@@ -427,7 +427,7 @@ def _ids_or_default(ids: Iterable[int] | None, default: tuple[int, ...]) -> tupl
 
 
 def uninterpreted_record_key(record: MetadataRecord) -> UninterpretedRecordKey:
-    """Return the key under which an uninterpreted record is stored in the image.
+    """Return the image key for a record that this broker does not use but must preserve in snapshots.
 
     A removal record has the same key as the record that it removes.
     """

@@ -194,7 +194,7 @@ class MetadataDelta(NamedTuple):
 
 
 def full_delta(image: MetadataImage) -> MetadataDelta:
-    """Build the initial delta for a subscriber.
+    """Build the initial delta for a metadata publisher.
 
     Args:
         image: The current image.

@@ -33,7 +33,7 @@ from odradek.storage.types import TopicPartition
 
 _MAGIC_POSITION_IN_BATCH = 16
 _MAX_SCAN_BYTES = 64 * 1024 * 1024
-"""How far past a corrupt byte to search for a valid batch. Far more than can be unflushed at a crash."""
+"""How far past a corrupt byte to search for a valid batch. A crash leaves far less unflushed data than this."""
 
 METADATA_PARTITION = TopicPartition("__cluster_metadata", 0)
 METADATA_LOG_KIND = "metadata log"

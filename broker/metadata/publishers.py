@@ -48,7 +48,7 @@ V = TypeVar("V")
 
 
 class MetadataPublishers:
-    """An ordered list of synchronous publishers. An exception in one stops the controller."""
+    """An ordered list of synchronous publishers. If a publisher raises, the controller stops."""
 
     __slots__ = ("_pre_publish_hooks", "_publishers")
 
@@ -56,16 +56,16 @@ class MetadataPublishers:
         self._publishers: list[MetadataPublisher] = []
         self._pre_publish_hooks: list[PrePublishHook] = []
 
-    def subscribe(self, publisher: MetadataPublisher, prepare: PrePublishHook | None = None) -> None:
+    def subscribe(self, publisher: MetadataPublisher, pre_publish_hook: PrePublishHook | None = None) -> None:
         """Append a publisher and its optional pre-publish hook."""
         self._publishers.append(publisher)
-        if prepare is not None:
-            self._pre_publish_hooks.append(prepare)
+        if pre_publish_hook is not None:
+            self._pre_publish_hooks.append(pre_publish_hook)
 
     async def run_pre_publish_hooks(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Run the pre-publish hooks for a delta."""
-        for prepare in self._pre_publish_hooks:
-            await prepare(delta, image)
+        for pre_publish_hook in self._pre_publish_hooks:
+            await pre_publish_hook(delta, image)
 
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Call every publisher in subscription order."""

@@ -51,7 +51,10 @@ Allocating a zeroed buffer takes as long as receiving a frame into it.
 """
 MAX_REQUESTS_PER_ITERATION: Final = 256
 MAX_ITERATION_NS: Final = 20_000_000
-"""In one event loop iteration, a connection processes requests until it reaches either of these two limits."""
+"""Limit on the time that a connection spends processing requests in one event loop iteration.
+
+MAX_REQUESTS_PER_ITERATION limits the number of requests in the same way.
+"""
 REQUESTS_PER_CLOCK_CHECK: Final = 8
 """Number of requests between checks of MAX_ITERATION_NS. Most iterations process fewer and skip the check."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
@@ -96,7 +99,7 @@ class Dispatcher(Protocol):
 
 
 class ConnectionResources:
-    """Buffers and dependencies shared by the connections of one event loop."""
+    """Buffers and dependencies shared by all connections that use the same dispatcher."""
 
     __slots__ = (
         "buffer_pool",

@@ -51,7 +51,7 @@ CLOCK_ROUNDING_MS = 2
 STALE_HEAP_ENTRY_ALLOWANCE = 1_024
 NEVER = LONG_MAX
 IMMEDIATELY = 0
-"""A due time that is in the past even if the wall clock is set back."""
+"""A check time that is in the past even if the wall clock is set back."""
 
 
 class DeliverySearcher:
@@ -59,7 +59,7 @@ class DeliverySearcher:
 
     The watermark advances as soon as a search returns, and a log that changed during its search is searched again.
 
-    The watermark can advance past batches that were never read. When no search is queued, the searcher reads those
+    The watermark can advance past batches without reading them. When no search is queued, the searcher reads those
     batches to measure their lateness.
     """
 
@@ -225,7 +225,7 @@ class TimerService(Protocol):
 
 
 class DeliveryScheduler:
-    """Tracks the next due time of each scheduled partition that this broker leads.
+    """Schedules checks for due batches on each scheduled partition that this broker leads.
 
     Args:
         timers: Schedules the wakeups.
@@ -297,12 +297,12 @@ class DeliveryScheduler:
         elif partition not in self._stalled:
             self._schedule_check(partition, IMMEDIATELY)
 
-    def _schedule_check(self, partition: Partition, due_ms: int) -> None:
-        if self._next_check_ms.get(partition) == due_ms:
+    def _schedule_check(self, partition: Partition, check_ms: int) -> None:
+        if self._next_check_ms.get(partition) == check_ms:
             return
-        self._next_check_ms[partition] = due_ms
-        if due_ms < NEVER:
-            heapq.heappush(self._heap, (due_ms, next(self._heap_tiebreaker), partition))
+        self._next_check_ms[partition] = check_ms
+        if check_ms < NEVER:
+            heapq.heappush(self._heap, (check_ms, next(self._heap_tiebreaker), partition))
             if len(self._heap) > STALE_HEAP_ENTRY_ALLOWANCE + 2 * len(self._next_check_ms):
                 self._heap = [entry for entry in self._heap if self._is_live_heap_entry(entry)]
                 heapq.heapify(self._heap)
@@ -315,7 +315,7 @@ class DeliveryScheduler:
     # --- timer ---
 
     def _arm_timer(self) -> None:
-        """Set the timer for the earliest due time, unless it already fires sooner."""
+        """Set the timer for the earliest check time, unless it already fires sooner."""
         heap = self._heap
         while heap and not self._is_live_heap_entry(heap[0]):
             heapq.heappop(heap)
@@ -366,7 +366,7 @@ class DeliveryScheduler:
         """Release a partition's due records. A failure does not affect other partitions."""
         if partition not in self._next_check_ms:
             return
-        self._next_check_ms[partition] = NEVER  # so that _schedule_check adds a heap entry even for the same due time
+        self._next_check_ms[partition] = NEVER  # so that _schedule_check adds a heap entry even for the same time
         try:
             partition.release_due_records()
             delivery = partition.delivery

@@ -211,10 +211,10 @@ class PartitionDurability(Generic[P_contra]):
     def appends_may_await_disk(self) -> bool:
         """Whether the next append may have to wait for a flush or direct write."""
         config = self._log.config
-        is_flushed_by_count = config.flush_on_append or config.flush_messages < LONG_MAX
+        append_may_require_flush = config.flush_on_append or config.flush_messages < LONG_MAX
         has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
         uses_direct_writes = config.preallocate or self._log.direct_writes.has_unwritten
-        return is_flushed_by_count or has_pending_flush or uses_direct_writes
+        return append_may_require_flush or has_pending_flush or uses_direct_writes
 
     def cap_at_pending_flush(self, offset: int) -> int:
         """Cap a high watermark candidate at the first record that awaits a required flush."""

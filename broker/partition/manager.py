@@ -179,8 +179,8 @@ class PartitionManager:
             tp = partition.tp
             if tp not in self._logs.logs:
                 log_dir = self._logs.dir_for_path(partition.log.path)
-                # A log directory move that is replacing the log has a complete copy in both directories. The directory
-                # assignment in the metadata is then valid either way, so do not override it.
+                # At the end of a log directory move, both directories hold a complete copy of the log. The directory
+                # assignment in the metadata is valid whichever one it names, so do not override it.
                 if log_dir is not None and not partition.durability.is_replacing_log:
                     self._failed_dir_by_partition[tp] = log_dir
                 self._offline.add(tp)

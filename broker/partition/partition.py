@@ -152,7 +152,7 @@ class Partition:
         self.is_deleted = False
         self.can_append_inline = True  # no waiting is needed before or after an append
         self.may_compress = False  # an append may have to recompress the batch
-        self._append_advances_high_watermark = False  # true if that needs no further checks
+        self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
         self.waiters: set[PartitionWatcher] = set()
         self._attach_log()
@@ -280,7 +280,7 @@ class Partition:
             validated: The result of running `plan_validation`, or None to validate inline.
 
         Returns:
-            The assigned offsets, which must not be acknowledged until `wait_until_durable` returns.
+            The assigned offsets, which must not be acknowledged until `durability.wait_until_durable` returns.
 
         Raises:
             NotLeader: This broker is not the leader.

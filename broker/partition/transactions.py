@@ -177,10 +177,10 @@ class TransactionVerifier:
     def needs_verification(self, producer: TransactionalProducer, partition: Partition) -> bool:
         """Check whether a batch could be the first one of a new transaction on a partition.
 
-        Normally it cannot be if the log has an open transaction with the same producer id and epoch. The exception is a
-        client that has just upgraded from transaction version 1 to 2. Version 1 does not bump the epoch, so the new
-        transaction has the same epoch as the previous one, and its first batch can arrive before the previous
-        transaction's marker.
+        If the log has an open transaction with the same producer id and epoch, the batch normally belongs to that
+        transaction. The exception is a client that has just upgraded from transaction version 1 to 2. Version 1 does
+        not bump the epoch, so the new transaction has the same epoch as the previous one, and its first batch can
+        arrive before the previous transaction's marker.
 
         Clients that send AddPartitionsToTxn are not affected, because that request fails until the markers are written.
 

@@ -157,7 +157,7 @@ class ClientQuotas:
         return has_quota
 
     def expire_idle(self) -> None:
-        """Remove the sensors of inactive clients."""
+        """Discard the recorded usage of inactive clients."""
         now_ms = self.now_ms()
         for manager in self.managers:
             manager.expire_idle(now_ms)
@@ -179,7 +179,7 @@ class ClientQuotas:
             started_ns: Monotonic time at which processing began.
 
         Returns:
-            A request_quotas for this request only.
+            The object that records this request's usage and computes its throttle time.
         """
         return RequestQuotas(self, _get_user_name(principal), client_id, request_bytes, started_ns)
 
@@ -318,7 +318,7 @@ class RequestQuotas:
             self._throttling_sensor.record_throttle(self._throttle_ms)
         return self._throttle_ms
 
-    def record_remaining_time(self) -> None:
+    def record_response_encoding_time(self) -> None:
         """Record the request time spent since the throttle time was computed, mostly on encoding the response.
 
         It is too late to throttle this request for that time, so it affects the client's next request instead.

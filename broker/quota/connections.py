@@ -112,7 +112,9 @@ class ConnectionRateQuotas:
         return delay_ms
 
     def record_ip_connection(self, listener: str, host: str) -> int:
-        """Record a connection against its IP quota. If rejected, it counts towards no IP, listener or broker rate.
+        """Record a connection against its IP quota.
+
+        A connection that exceeds the quota is subtracted again from the IP, listener and broker-wide rates.
 
         Args:
             listener: Name of the accepting listener.

@@ -28,7 +28,10 @@ SENSOR_EXPIRY_MS = 3_600_000
 MAX_SENSORS = 20_000
 MAX_CACHED_CLIENTS = 20_000
 MAX_CACHED_NAME_LENGTH = 256
-"""Quota lookups are not cached for longer user names and client ids. A client id can be up to 32 KiB long."""
+"""A client's quota lookup is not cached if its user name and client id together are longer than this.
+
+A client id can be up to 32 KiB long.
+"""
 MAX_TOTAL_KEY_LENGTH = 8_000_000
 """Limit on the total length of the user names and client ids in one manager's sensor keys.
 

@@ -13,7 +13,7 @@ R = TypeVar("R")
 
 
 class CoalescingJob:
-    """Runs a job one run at a time, and lets concurrent callers share a run.
+    """Lets concurrent callers share one run of a job. Runs never overlap.
 
     A run in progress may have missed a caller's changes, so all callers that arrive during it share the next run.
 

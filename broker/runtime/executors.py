@@ -107,7 +107,7 @@ class Executors:
         """Run a long computation in the CPU pool.
 
         Args:
-            call: A function that releases the GIL, such as compression or a CRC. Its exceptions propagate.
+            call: The function to run, preferably one that releases the GIL. Its exceptions propagate.
 
         Returns:
             The result of the call.

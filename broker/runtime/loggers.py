@@ -1,7 +1,7 @@
 """Logging setup, dynamic log levels and a buffer of recent warnings for the status page.
 
 Levels use Kafka's Log4j names. Runtime changes are lost on restart. A logger without an explicit level inherits from
-its parent package. Source: LoggingController.
+its parent package. See Kafka's LoggingController.
 """
 
 from __future__ import annotations

@@ -15,7 +15,10 @@ from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.tasks import TaskOwner
 
 ITEMS_PER_YIELD = 64
-"""Number of items after which a metrics generator yields, so that its caller can check the time slice."""
+"""Number of items that a metrics generator scans between yields.
+
+Each yield lets the generator's caller check whether it has blocked the event loop for too long.
+"""
 
 TIME_SLICE_NS = 1_000_000
 """How long a loop over many items may block the event loop before it yields."""

@@ -62,7 +62,7 @@ class Broker:
     Args:
         resolver: Static broker config.
         open_files_limit: The process's file descriptor limit, shared by segments and connections.
-        gc_guard: Creates a context manager to enter around allocation-heavy work.
+        gc_guard: Returns a context manager that pauses garbage collection during allocation-heavy work.
     """
 
     def __init__(self, resolver: ConfigResolver, open_files_limit: int, gc_guard: GcGuard = nullcontext) -> None:

@@ -103,7 +103,7 @@ class DynamicConfigPublisher:
         self._socket_server = socket_server
         self._log_dir_moves = log_dir_moves
         self.metrics_config = metrics_config
-        self._delivery_conflicts: dict[str, str] = {}  # scheduled topic -> last reported config conflict
+        self._delivery_conflicts: dict[str, str] = {}  # topic name -> last logged conflict with scheduled delivery
 
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Reconfigure the components if the delta changes a broker config."""
@@ -122,7 +122,7 @@ class DynamicConfigPublisher:
         self._warn_about_delivery_conflicts(image, resolver)
 
     def accepts_replicas(self, image: MetadataImage) -> bool:
-        """Return whether any online log directory is not cordoned in the image."""
+        """Return whether an online log directory can take new replicas, i.e. is not in `cordoned.log.dirs`."""
         cordoned = cordoned_log_dirs(self._dynamic_config.resolver(image))
         return any(log_dir.path not in cordoned for log_dir in self._logs.online_dirs())
 

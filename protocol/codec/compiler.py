@@ -454,8 +454,10 @@ class _EncoderGenerator(_SourceGenerator):
         self.emit(f"out += {data}")
 
     def _bind_value_and_write_length(self, subcon: Any, value: str) -> tuple[str, str]:
-        """Emit code that stores a value and its length in variables and writes the length. Return
-        both variable names.
+        """Emit code that stores a value and its length in variables, and then writes the length prefix.
+
+        Returns:
+            The names of the value variable and the length variable.
         """
         data, length = self.new_name("v"), self.new_name("l")
         self.emit(f"{data} = {value}")

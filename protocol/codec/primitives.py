@@ -33,7 +33,7 @@ class Blob(Protocol):
 
 
 RecordData = bytes | bytearray | memoryview | Blob
-"""Value of a records field. Decoding always yields a memoryview of the frame."""
+"""Value of a records field. `serde.decode` returns it as a memoryview of the input buffer."""
 
 
 def remaining_bytes(stream: Any) -> int:
@@ -141,7 +141,7 @@ class StringField(LengthPrefixedField):
 
 
 class BytesField(LengthPrefixedField):
-    """A bytes or records field. Unlike the generated decoder, this copies records."""
+    """A bytes or records field. Parsing copies the records, whereas the decoders from `compiler.py` return a view."""
 
     def __init__(self, *, compact: bool, nullable: bool, is_records: bool = False) -> None:
         super().__init__(INT32_FIELD, compact=compact, nullable=nullable)

@@ -89,17 +89,17 @@ def encode_bytes(message: Any, version: int) -> bytes:
 
 
 def _compile_and_cache_decoder(message_type: type, version: int) -> Any:
-    decoder = _decoders[message_type, version] = compile_decoder(_build_checked_struct(message_type, version))
+    decoder = _decoders[message_type, version] = compile_decoder(_check_version_and_build_struct(message_type, version))
     return decoder
 
 
 def _compile_and_cache_encoder(message_type: type, version: int) -> Any:
-    encoder = _encoders[message_type, version] = compile_encoder(_build_checked_struct(message_type, version))
+    encoder = _encoders[message_type, version] = compile_encoder(_check_version_and_build_struct(message_type, version))
     return encoder
 
 
-def _build_checked_struct(message_type: Any, version: int) -> Any:
-    """Build the construct for one message version, raising ValueError if the message has no such version."""
+def _check_version_and_build_struct(message_type: Any, version: int) -> Any:
+    """Build the `construct` parser for one message version, raising ValueError if there is no such version."""
     if not message_type.MIN_VERSION <= version <= message_type.MAX_VERSION:
         raise ValueError(f"{message_type.__name__} has no version {version}")
     return build_struct(message_type, version)

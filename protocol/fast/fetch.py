@@ -165,7 +165,7 @@ def _read_length(data: bytes, position: int, is_flexible: bool) -> tuple[int, in
         count: int = data[position]
         if count > 127:
             high_byte: int = data[position + 1]
-            if not 0 < high_byte <= 127:  # over 127: a third byte follows; 0: a padded varint, possibly null
+            if not 0 < high_byte <= 127:  # a varint of over two bytes, or a zero-padded one that may mean null
                 raise _FallbackRequired
             return (count & 127 | high_byte << 7) - 1, position + 2
         if not count:

@@ -37,20 +37,27 @@ _NULL_LENGTH: Final = -1
 
 _REQUEST_HEADER: Final = Struct(">iih")
 """API key and version as one int32, correlation ID, length of the client ID."""
-_COMPACT_REQUEST_PREFIX: Final = Struct(">hhiB")
-"""Header tag count and transactional ID length as one int16 that must be 0, acks, timeout, topic count + 1."""
-_COMPACT_PARTITION: Final = Struct(">BiBBBB")
+_FLEXIBLE_REQUEST_PREFIX: Final = Struct(">hhiB")
+"""The fields after the client ID in flexible versions.
+
+The first int16 covers two bytes: the header's tag count and the transactional ID length. It is 0 if there are no tags
+and the ID is null. It is followed by acks, the timeout and the topic count + 1.
+"""
+_FLEXIBLE_PARTITION: Final = Struct(">BiBBBB")
 """The last byte of the previous field, the partition index, and up to four bytes of the records length varint."""
 _TOPIC_TRAILER: Final = Struct(">HB")
-"""Tag counts of the last partition and its topic, then the request's tag count or the next topic's first byte."""
+"""Three bytes: the last partition's tag count, the topic's tag count and the byte after the topic.
+
+The two tag counts are read as one uint16. After the last topic, the third byte is the request's tag count.
+"""
 _REQUEST_PREFIX: Final = Struct(">hhii")
 """Transactional ID length, acks, timeout and topic count in non-flexible versions."""
 _TOPIC_NAME_LENGTH: Final = Struct(">h")
 _PARTITION_COUNT: Final = Struct(">i")
 _PARTITION: Final = Struct(">ii")
 
-_COMPACT_RESPONSE_PREFIX: Final = Struct(">iiBB")
-_COMPACT_RESPONSE_PREFIX_SIZE: Final = _COMPACT_RESPONSE_PREFIX.size - SIZE_PREFIX_BYTES
+_FLEXIBLE_RESPONSE_PREFIX: Final = Struct(">iiBB")
+_FLEXIBLE_RESPONSE_PREFIX_SIZE: Final = _FLEXIBLE_RESPONSE_PREFIX.size - SIZE_PREFIX_BYTES
 _RESPONSE_PREFIX: Final = Struct(">iii")
 _RESPONSE_PARTITION_V9: Final = Struct(">ihqqqB2x")
 """Index, error code, base offset, append time, log start offset; no record errors, no message, no tags."""
@@ -59,7 +66,7 @@ _RESPONSE_PARTITION_V3: Final = Struct(">ihqq")
 _NO_RECORD_ERRORS: Final = Struct(">ih").pack(0, _NULL_LENGTH)
 _NO_TAGS: Final = bytes(1)
 _NOT_THROTTLED: Final = bytes(4)
-_COMPACT_RESPONSE_SUFFIX: Final = _NOT_THROTTLED + _NO_TAGS
+_FLEXIBLE_RESPONSE_SUFFIX: Final = _NOT_THROTTLED + _NO_TAGS
 
 
 PartitionRecordViews = list[tuple[int, memoryview]]
@@ -106,8 +113,8 @@ def decode_produce_request(frame: memoryview) -> FastProduceRequest | None:
 
 def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tuple[int, list[FastProduceTopic]]:
     """Read acks and topics, starting after the client ID. Return no topics if the general codec is needed."""
-    tags_and_txn_id, acks, _, topics_left_plus_one = _COMPACT_REQUEST_PREFIX.unpack_from(frame, position)
-    position += _COMPACT_REQUEST_PREFIX.size
+    tags_and_txn_id, acks, _, topics_left_plus_one = _FLEXIBLE_REQUEST_PREFIX.unpack_from(frame, position)
+    position += _FLEXIBLE_REQUEST_PREFIX.size
     topics: list[FastProduceTopic] = []
     name, topic_id = "", _NO_TOPIC_ID
     if tags_and_txn_id or topics_left_plus_one >= _CONTINUATION_BIT:
@@ -135,7 +142,7 @@ def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tup
         for _ in range(partition_count_plus_one - 1):
             # To save a call, this read starts one byte early and so includes the previous partition's tag count, which
             # must be 0. For the first partition, that byte is the last byte of the partition count.
-            previous_byte, index, size, size_byte_2, size_byte_3, size_byte_4 = _COMPACT_PARTITION.unpack_from(
+            previous_byte, index, size, size_byte_2, size_byte_3, size_byte_4 = _FLEXIBLE_PARTITION.unpack_from(
                 frame, position - 1
             )
             position += 5
@@ -223,10 +230,10 @@ def encode_produce_response(
             parts.append(_RESPONSE_PARTITION_V9.pack(index, 0, base_offset, log_append_time_ms, log_start_offset, 1))
             result_index += 1
         parts.append(_NO_TAGS)
-    parts.append(_COMPACT_RESPONSE_SUFFIX)
+    parts.append(_FLEXIBLE_RESPONSE_SUFFIX)
     body = b"".join(parts)
     return (
-        _COMPACT_RESPONSE_PREFIX.pack(len(body) + _COMPACT_RESPONSE_PREFIX_SIZE, correlation_id, 0, len(topics) + 1)
+        _FLEXIBLE_RESPONSE_PREFIX.pack(len(body) + _FLEXIBLE_RESPONSE_PREFIX_SIZE, correlation_id, 0, len(topics) + 1)
         + body
     )
 

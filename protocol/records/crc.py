@@ -1,8 +1,7 @@
 """Loads the crc32c C extension without importing its package.
 
-On import, the package scans installed distributions for its version and imports a benchmark CLI, which takes about
-10% of the
-broker's startup time.
+On import, the package scans installed distributions for its version and imports a benchmark CLI, which takes about 10%
+of the broker's startup time.
 """
 
 from importlib.machinery import PathFinder

@@ -21,7 +21,7 @@ def scan_record_keys(data: bytes, record_count: int, position: int, end: int) ->
 
     Args:
         data: Buffer that contains uncompressed records.
-        count: Number of records.
+        record_count: Number of records.
         position: Start of the first record.
         end: End of the last record, exclusive.
 

@@ -36,8 +36,8 @@ _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1
 
 # The expected bytes of the offset deltas 0, 1, 2, ... as zigzag varints, with one column per byte of the varint. Deltas
-# below 64 take one byte, and deltas below 8192 take two. In three-byte varints, the first two bytes repeat every 8192
-# deltas, and the third byte increases by one each time they do.
+# below 64 take one byte, and deltas below 8192 take two. In three-byte varints, the first two bytes encode delta % 8192
+# and the third byte is delta // 8192.
 _ONE_BYTE_DELTA_LIMIT: Final = 64
 _TWO_BYTE_DELTA_LIMIT: Final = 8192
 _THREE_BYTE_DELTA_LIMIT: Final = 1 << 20
@@ -341,17 +341,17 @@ def _scan_timestamp_deltas(
         zigzag_values = {word >> 8 << 7 | word & 0x7F for word in words}
     else:
         zigzag_values = {
-            _combine_varint_bytes(digits)
-            for digits in set(zip(*[column[:row_count] for column in columns], strict=True))
+            _combine_varint_bytes(varint_bytes)
+            for varint_bytes in set(zip(*[column[:row_count] for column in columns], strict=True))
         }
     deltas = [(raw >> 1) ^ -(raw & 1) for raw in zigzag_values]
     return row_count, min(deltas), max(deltas)
 
 
-def _combine_varint_bytes(digits: tuple[int, ...]) -> int:
+def _combine_varint_bytes(varint_bytes: tuple[int, ...]) -> int:
     raw = 0
-    for digit in reversed(digits):
-        raw = raw << 7 | digit & 0x7F
+    for byte in reversed(varint_bytes):
+        raw = raw << 7 | byte & 0x7F
     if raw > 0xFFFFFFFFFFFFFFFF:
         raise InvalidBatch("varlong does not fit 64 bits")
     return raw
@@ -380,7 +380,7 @@ def _common_prefix_length(left: bytes, right: bytes) -> int:
 
 
 def _to_zigzag(decoded: tuple[int, int]) -> tuple[int, int]:
-    """Convert a decoded value back to zigzag form, so that long and short varints share the same checks."""
+    """Convert the value in a `read_varint` result back to zigzag form, in which the callers check varints."""
     value, position = decoded
     return (value << 1) ^ (value >> 31), position
 

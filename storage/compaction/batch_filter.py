@@ -57,7 +57,7 @@ class CleanedTransactionMetadata:
 
     def __init__(self, aborted_txns: Iterable[AbortedTxn]) -> None:
         self._aborted_txns = sorted(set(aborted_txns), key=lambda txn: (txn.first_offset, txn.last_offset))
-        self._next_aborted_index = 0  # first aborted transaction that the scan has not reached
+        self._next_aborted_index = 0  # position in _aborted_txns of the first transaction not reached yet
         self._ongoing_aborted: dict[int, AbortedTxn] = {}  # by producer ID, until the abort marker is read
         self._producers_with_aborted_data: set[int] = set()  # producers with aborted data since their last marker
         self._ongoing_committed: set[int] = set()  # producers with non-aborted data since their last marker

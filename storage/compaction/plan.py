@@ -111,7 +111,7 @@ def _first_dirty_offset(log: LocalLog, checkpoint: int | None) -> tuple[int, boo
 
 
 def _segments_from(segments: Sequence[LogSegment], offset: int) -> list[LogSegment]:
-    """Return the segment containing `offset` and all later ones, or all segments if it precedes them."""
+    """Return the segment containing `offset` and all later ones; all of them if `offset` is below the first."""
     index = bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1
     return list(segments[max(index, 0) :])
 

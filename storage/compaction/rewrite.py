@@ -320,8 +320,9 @@ class _Cleaner:
         return CleanedGroup(tuple(group_sources), segments)
 
     def _compute_legacy_delete_horizon_ms(self) -> int:
-        """Return the delete horizon for v0 and v1 tombstones. They are retained in segments
-        modified after that time.
+        """Return the delete horizon for v0 and v1 tombstones.
+
+        Such a tombstone is retained if its segment was last modified after the horizon.
         """
         clean_sources = [source for source in self._task.sources if source.base_offset < self._task.first_dirty_offset]
         if not clean_sources:

@@ -24,7 +24,10 @@ class TxnIndexSource(NamedTuple):
 
 
 class LastRecord(NamedTuple):
-    """Identifies the batch to retain for an active producer: its last data batch, or else a marker."""
+    """Identifies the batch to retain for an active producer.
+
+    That is the producer's last data batch or, if it has none, a transaction marker with its current epoch.
+    """
 
     producer_id: int
     producer_epoch: int

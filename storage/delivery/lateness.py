@@ -39,7 +39,7 @@ class ReleasedRange(NamedTuple):
     first_offset: int
     end_offset: int
     previous_cutoff_ms: int
-    """The largest timestamp that was due when the watermark last stopped.
+    """The largest timestamp that was due when the watermark last stopped at a pending batch.
 
     Only batches with a larger timestamp had to wait for their due time, so only those are measured.
     """

@@ -77,8 +77,8 @@ def is_time_index_inconsistent(
     Args:
         log_file: The segment's `.log`.
         end_offset: Exclusive upper bound of the segment's offsets.
-        last_entry: The entry's (timestamp, offset). A missing timestamp counts as a contradiction unless the file is
-            empty, because a lost index cannot be told from that of a valid segment without timestamps.
+        last_entry: The entry's (timestamp, offset). The timestamp is -1 if the index is empty. Unless the `.log` is
+            empty too, that counts as a contradiction, because the index entries may have been lost.
         positions: A batch boundary at or before the entry's batch, and one near the end of the file.
     """
     timestamp, offset = last_entry

@@ -47,7 +47,7 @@ logger: Final = logging.getLogger(__name__)
 MAX_STEPS: Final = 512
 """Work limit of one advance. A step is one batch header (about 0.4 µs); a read costs several steps."""
 INLINE_LATENESS_STEPS: Final = 256
-"""Steps for which `advance` reads every batch header, to measure lateness, after a pending batch has become due.
+"""How many steps `advance` spends measuring lateness batch by batch after a pending batch has become due.
 
 After that, `advance` skips ahead, and a `LatenessScan` measures the skipped batches later.
 """

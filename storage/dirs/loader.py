@@ -334,8 +334,8 @@ class LogFactory:
             log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
         )
         if log_to_load.is_future:
-            # This is needed even after a clean shutdown, because the data above the recovery point may date from an
-            # earlier crash and may not have been verified since.
+            # The data above the recovery point may have gaps, so the resumed move must copy it again. This is needed
+            # even after a clean shutdown, because the gaps may date from an earlier crash.
             log.mark_unverified_from(parameters.recovery_point)
         return log
 

@@ -256,8 +256,8 @@ class LogManager:
         """Register the loaded logs and take directories with I/O errors offline.
 
         If a checkpointed recovery point exceeds its log's end offset, the checkpoint is rewritten immediately, which
-        blocks on disk I/O. Otherwise recovery after a crash would treat new records below that recovery point as
-        flushed.
+        blocks on disk I/O. Without that rewrite, recovery after a crash would treat new records below the stale
+        recovery point as flushed.
 
         Raises:
             CorruptRecord: A log is corrupt and cannot be recovered.

@@ -58,7 +58,7 @@ class LogDirSelector:
         if len(online) == 1:
             return online
         # If all directories are cordoned, use the first one. The controller assigns no new replicas to such a broker,
-        # but it may have assigned this one just before.
+        # but it may have assigned this replica just before the last directory was cordoned.
         eligible_dirs = [log_dir for log_dir in online if log_dir.path not in self.cordoned_paths] or online[:1]
         counts = self._registry.log_counts()
         return sorted(eligible_dirs, key=lambda log_dir: counts[log_dir.path])

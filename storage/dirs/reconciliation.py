@@ -159,8 +159,9 @@ class LogReconciler:
         self._future_log_manager = future_log_manager
 
     def resolve_topic_id_conflicts(self, is_current_replica: IsCurrentReplica) -> None:
-        """Among a partition's logs with different topic IDs, keep the one in the metadata and mark
-        the others as stray.
+        """Resolve partitions that have several logs with different topic IDs.
+
+        The log whose topic ID matches the metadata is kept, and the others are marked as stray.
         """
         registry = self._registry
         conflicts, registry.conflicting_logs = registry.conflicting_logs, []

@@ -200,7 +200,7 @@ class LogRegistry:
         return offline_partitions
 
     def write_to_online_dirs(self, write: Callable[[], None]) -> None:
-        """Retry `write` until it succeeds, taking each directory that fails offline."""
+        """Call `write` until it succeeds. After each failure, take the affected directory offline."""
         while True:
             try:
                 return write()

@@ -85,7 +85,7 @@ class LogDeletionQueue:
         return len(due_deletions)
 
     def _sync_renamed(self) -> None:
-        """Make the renames of deleted and stray logs durable, with one fsync per directory."""
+        """Make the renames recorded by `mark_unsynced` durable, with one fsync per log directory."""
         while self._unsynced_dirs:
             log_dir = self._unsynced_dirs.pop()
             if log_dir.is_online:

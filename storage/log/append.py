@@ -233,7 +233,8 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
         state.segments.remove(active)
         active.unlink()
     else:
-        # If the recovery point is already at the end of this segment, the next flush would skip its files.
+        # Record this segment's files for the next flush, which would otherwise skip them if the recovery point is
+        # already at the end of the segment.
         state.unsynced_files += active.file_paths()
         active.seal()
         state.segments.mark_used(active)

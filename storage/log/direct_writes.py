@@ -60,7 +60,7 @@ class LogDirectWriter:
         self._queue = state.write_queue
 
     def enable_deferred_writes(self) -> None:
-        """Keep direct I/O appends in memory from now on, until the caller writes them by means of `plan`."""
+        """Keep direct I/O appends in memory from now on. The caller must run the writes that `plan` returns."""
         self._queue.is_deferred = True
 
     @property

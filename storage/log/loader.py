@@ -112,7 +112,10 @@ def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None
 
 
 def _find_overflow(segment: LogSegment) -> tuple[int, int | None]:
-    """Return (position, base offset) of the first overflowing batch, or (valid bytes, None) if corrupt."""
+    """Return (position, base offset) of the first overflowing batch.
+
+    If the valid data ends before such a batch, return (size of the valid data in bytes, None).
+    """
     valid_bytes = 0
     try:
         for position, header in segment.log.headers():
@@ -125,7 +128,7 @@ def _find_overflow(segment: LogSegment) -> tuple[int, int | None]:
 
 
 def _split_txn_index(segment: LogSegment, split_offset: int) -> tuple[bytes, bytes]:
-    """Return the transaction index contents for the segments below and from `split_offset`.
+    """Split the transaction index at `split_offset` and return the contents for the two new segments.
 
     A corrupt index is copied to both segments, so that loading detects the corruption and rebuilds both indexes.
     Without an index, a segment would appear to have no aborted transactions.

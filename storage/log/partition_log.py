@@ -4,8 +4,8 @@ A log is not thread-safe. For slow work, the `plan_*` methods capture the inputs
 may be called in another thread. I/O errors are raised as StorageFailure.
 
 On a topic with scheduled delivery, a batch's timestamp is the time from which consumers may read it. The delivery
-watermark is the offset of the first batch whose time has not come yet. A record is released, meaning visible to
-consumers, once it is below both the delivery watermark and the high watermark.
+watermark is the offset of the first batch whose time has not come yet. Records below the delivery watermark are called
+released. Consumers can read a released record once it is also below the high watermark.
 """
 
 from __future__ import annotations
@@ -217,7 +217,7 @@ class PartitionLog:
 
     @property
     def offsets(self) -> LogOffsets:
-        """A live view of all offsets. Callers must not modify it."""
+        """The log start offset, high watermark and other offsets. Not a copy, so callers must not modify it."""
         return self._offsets
 
     @property

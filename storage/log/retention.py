@@ -289,8 +289,9 @@ def detach_segments(
     deletion = SegmentDeletion(
         state.fs, state.path, segments, retained_snapshots=retained_snapshots, sync_before_rename=state.is_dir_dirty
     )
-    # Record the offset before removing the segments. Otherwise the checkpoint thread could find them in neither list,
-    # and omit the log start offset from the checkpoint while their files still exist.
+    # Record the offset before removing the segments. Otherwise the checkpoint thread could find them neither in
+    # `state.segments` nor in `pending_deletion_offsets`, and omit the log start offset from the checkpoint while their
+    # files still exist.
     state.pending_deletion_offsets.append(deletion.first_base_offset)
     for segment in segments:
         state.segments.remove(segment)

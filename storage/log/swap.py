@@ -77,7 +77,7 @@ class SegmentSwap:
         self._new_segments: list[LogSegment] = []  # set by switch
 
     def is_valid(self) -> bool:
-        """Return whether the source segments are still in the log. Call on the thread that owns the log."""
+        """Return whether the source segments are still in the log. Call on the event loop thread."""
         return self._find_sources() is not None
 
     def _find_sources(self) -> list[LogSegment] | None:
@@ -174,8 +174,9 @@ class SegmentSwap:
             StorageFailure: A file could not be removed.
         """
         try:
-            # Mark the group as incomplete first, and remove that mark last. Otherwise, after a crash in between,
-            # recovery would install the remaining `.swap` files as if they were the whole group.
+            # A `.cleaned` file at the lowest base offset marks the group as incomplete, so restore that file first and
+            # remove the `.cleaned` files last. Otherwise, after a crash in between, recovery would install the
+            # remaining `.swap` files as if they were the whole group.
             for segment in self._group.segments[:1]:
                 staged = self._path(segment.base_offset, LOG_SUFFIX, SWAP_SUFFIX)
                 with suppress(FileNotFoundError):  # not staged yet

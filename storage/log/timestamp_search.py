@@ -42,7 +42,11 @@ UNKNOWN_TIMESTAMP = -1
 
 
 class _LookupTarget(NamedTuple):
-    """An offset to look up, its segment's position in the captured list and, if known, its file position."""
+    """An offset to look up and where to search for it.
+
+    `segment_number` is an index into the list of captured segments. `position` is the byte position to scan from, or
+    None if it must still be read from the offset index.
+    """
 
     offset: int
     segment_number: int

@@ -66,10 +66,10 @@ def truncate_to(state: LogState, offset: int) -> bool:
 
 
 def advance_log_start(state: LogState, offset: int) -> bool:
-    """Advance the log start offset in memory, at most to the high watermark. Return whether it moved.
+    """Advance the log start offset in memory and return whether it moved.
 
-    After a restart, the log start offset is the first segment's base offset or the checkpointed log start offset,
-    whichever is higher.
+    `offset` must not exceed the high watermark. After a restart, the log start offset is the first segment's base
+    offset or the checkpointed log start offset, whichever is higher.
     """
     if not state.offsets.advance_log_start(offset):
         return False

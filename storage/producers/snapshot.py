@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 VERSION = 1
 _HEADER = Struct(">hIi")
 _CRC_DATA_START = 6
-"""The CRC covers all bytes after it, including the entry count."""
+"""Byte position at which the data covered by the CRC starts. That data includes the entry count."""
 _ENTRY = Struct(">qhiqiqiq")
 
 

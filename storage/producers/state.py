@@ -156,7 +156,7 @@ class CompletedTxn(NamedTuple):
     """Offset of the marker."""
     is_aborted: bool
     last_stable_offset: int
-    """The first undecided offset after this transaction completes, as stored in the index entry."""
+    """First offset of the oldest transaction still ongoing, or the offset after the marker if there is none."""
 
 
 class ProducerStateManager:

@@ -126,7 +126,7 @@ class IndexFile:
         return file
 
     def read_entries(self, first_slot: int, count: int) -> bytes:
-        """Read `count` entries starting at slot `first`. Raises CorruptIndex if the file is too short."""
+        """Read `count` entries starting at `first_slot`. Raises CorruptIndex if the file is too short."""
         start, size, written_bytes = first_slot * self.entry_size, count * self.entry_size, self.written_bytes
         data = b""
         if start < written_bytes:

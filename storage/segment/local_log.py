@@ -214,7 +214,9 @@ class LocalLog:
             raise LogClosed(str(self.tp))
 
     def cache_position(self, offset: int, segment: LogSegment, position: int) -> None:
-        """Cache the location of the first batch ending at or above `offset`, evicting the oldest if full.
+        """Cache the location of the first batch that ends at or above `offset`.
+
+        If the cache is full, its oldest entry is evicted.
 
         Args:
             offset: The offset that a later read is expected to ask for.

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 FILES_PER_SEGMENT: Final = 5
-"""The `.log`, its direct I/O handle and three indexes."""
+"""The maximum number of descriptors per segment: the `.log`, its direct I/O handle and three indexes."""
 
 
 class OpenSegment(Protocol):
@@ -42,7 +42,7 @@ class OpenSegmentCache:
 
     Args:
         max_segments: Maximum number of open segments, or None for no limit.
-        is_owner_thread: Returns whether the calling thread owns the logs.
+        is_owner_thread: Returns whether the caller is on the event loop thread.
     """
 
     __slots__ = ("_is_owner_thread", "_size_by_segment", "max_segments")

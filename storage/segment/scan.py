@@ -265,7 +265,7 @@ class _SegmentScanner:
         return window_pos, corruption
 
     def _emit_batch(self, header: BatchHeader, batch: memoryview) -> int:
-        """Pass the headers kept for a batch's producer to the callback, then the batch. Return the latest epoch."""
+        """Pass a batch to `on_batch`, after any buffered headers of its producer. Return the latest leader epoch."""
         self._batch_filter.emit(header, batch)
         self._latest_epoch = max(self._latest_epoch, header.partition_leader_epoch)
         return self._latest_epoch

@@ -296,7 +296,7 @@ class LogSegment:
     def start_writeback_window(self) -> None:
         """Make the next background fsync (writeback) due after another `writeback_window_bytes` are appended.
 
-        None becomes due if that setting is 0 or the log flushes on every append.
+        Writeback is disabled if that setting is 0 or the log flushes on every append.
         """
         config = self._config
         window_bytes = config.writeback_window_bytes

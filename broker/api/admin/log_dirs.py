@@ -63,7 +63,8 @@ The moves in a batch share their directory fsyncs, and other tasks can run betwe
 AlterLogDir = Callable[[TopicPartition, str], Awaitable[None]]
 """Starts moving a partition to the log directory at a path, and raises if the move is rejected.
 
-If a move is in progress, another path changes its destination, and the path of the current directory cancels it.
+If the partition is already being moved, passing its current directory cancels the move. Any other path becomes the
+move's destination.
 """
 
 UNKNOWN_LAG = -1

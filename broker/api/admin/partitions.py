@@ -128,8 +128,8 @@ class DeleteRecordsApi:
             raise InvalidTopic(f"Cannot delete records of internal topic {topic}.")
         await partition.wait_for_delivery_watermark(deadline)
         partition = self._partitions.get(topic, requested.partition_index)
-        # A move to another log directory is about to replace the log with its copy. Delete afterwards, or the copy
-        # could keep the deleted records.
+        # The partition is being moved to another log directory, and its future log is about to replace the current log.
+        # Wait until that is done, or the future log could keep the deleted records.
         while partition.durability.is_replacing_log:
             await partition.durability.wait_for_append_capacity()
             partition = self._partitions.get(topic, requested.partition_index)

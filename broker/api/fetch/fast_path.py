@@ -54,7 +54,7 @@ class _FallbackRequired(Exception):
 
 
 def parse_fast_fetch(frame: memoryview) -> ParsedFetch | None:
-    """Parse a Fetch frame, or return None if it needs the general codec."""
+    """Parse a Fetch frame, or return None if the request needs the general path."""
     data = bytes(frame)
     try:
         api_key, version, correlation_id, client_id, position = decode_request_header(data)

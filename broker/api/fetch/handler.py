@@ -319,7 +319,7 @@ class _FetchReader:
         self._bytes_read = 0
         self._min_bytes = min(request.min_bytes, max_bytes)
         self._must_respond_now = not requested_partitions  # also set by an error or a diverging epoch
-        self._regions: dict[FetchPartitionKey, Region] = {}  # once the response is queued, the connection releases them
+        self._regions: dict[FetchPartitionKey, Region] = {}  # released by the connection after sending
         self.results: dict[FetchPartitionKey, PartitionData] = {}
         self.partitions: dict[FetchPartitionKey, Partition | None] = {}
         self.hinted_leader_ids: set[int] = set()

@@ -63,7 +63,10 @@ MIN_VERSION_BY_SPECIAL_TIMESTAMP = {
 """The request version that introduced each special timestamp."""
 
 DEFAULT_TIMEOUT_MS = 30_000
-"""Timeout for a request that specifies none (always before v10). Equals Kafka's default for remote log lookups."""
+"""Timeout for a request that specifies none. Versions before v10 have no timeout field.
+
+Equals Kafka's default for remote log lookups.
+"""
 
 CONSUMER_REPLICA_ID = -1
 """Requests with any other replica id (followers and debugging tools) can see up to the log end offset."""

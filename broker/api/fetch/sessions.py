@@ -26,7 +26,10 @@ EVICTABLE_AFTER_IDLE_MS: Final = 120_000
 FetchPartitionKey = tuple[TopicKey, int]
 """(topic, partition index). The topic is a name, or an id from v13 on."""
 RequestedTopics = list[tuple[TopicKey, list[FastFetchPartition]]]
-"""A request's per-partition fetch parameters, grouped by topic."""
+"""A request's per-partition fetch parameters, grouped by topic.
+
+The parameters are (partition index, current leader epoch, fetch offset, last fetched epoch, max bytes).
+"""
 
 
 class CachedPartition:

@@ -218,7 +218,11 @@ class ProduceApi:
         return self._build_response(topics, acks, has_errors, context)
 
     def produce_fast_path(self, request: FastProduceRequest, context: RequestContext) -> Any:
-        """Serve a request synchronously, or return FALLBACK without appending anything."""
+        """Serve a request synchronously, or return FALLBACK without appending anything.
+
+        FALLBACK sends the request to the general path. It is returned if acks is invalid, or if a batch is
+        transactional, is for an internal or unknown topic partition, or cannot be appended inline.
+        """
         version, correlation_id, _, acks, topics = request
         appends = self._prepare_fast_path_appends(topics, version)
         if not appends or acks not in VALID_ACKS:

@@ -47,7 +47,7 @@ _RECORD_COUNT = Struct(">i")
 DECOMPRESSION_BUDGET_NS = 5_000_000
 """Estimated event loop time that one request may spend on decompressing and validating batches.
 
-This equals Python's thread switch interval, the time for which an executor thread could hold the GIL anyway.
+This equals Python's default thread switch interval.
 """
 _MAX_INLINE_DECOMPRESSED_BYTES = 512 * 1024
 _VALIDATION_NS_PER_RECORD = 200

@@ -49,7 +49,10 @@ class ClientInstanceMetadata(NamedTuple):
 
 
 class ClientMetricsSubscription(NamedTuple):
-    """The metrics and push interval for clients that match all patterns."""
+    """The metrics and push interval for clients that match all patterns.
+
+    `patterns` maps a client attribute, such as "client_id", to the regular expression that its value must match.
+    """
 
     metrics: tuple[str, ...]
     interval_ms: int

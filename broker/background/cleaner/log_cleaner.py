@@ -4,11 +4,12 @@ A cleaning pass is one compaction of one log. Its inputs are collected on the ev
 which only reads segments and writes `.cleaned` files, one group of adjacent segments at a time. The broker then
 installs each group: it verifies that the source segments are unchanged and replaces them with the cleaned ones.
 
-At most one pass runs per log, and `log.cleaner.threads` in total. A scan computes the dirty ratio of each compacted log
-to decide which logs to clean. One runs after every pass. When no log needs cleaning, the child processes exit and the
-next scan follows after `log.cleaner.backoff.ms`.
+At most `log.cleaner.threads` passes run at a time, each on a different log. A scan computes the dirty ratio of each
+compacted log to decide which logs to clean. Every pass is followed by a scan. When no log needs cleaning, the child
+processes are stopped and the next scan follows after `log.cleaner.backoff.ms`.
 
-Callers must `pause` a log before truncating, moving or removing it. Mirrors Kafka's LogCleaner and LogCleanerManager.
+Callers must `pause` a log before truncating or moving it. `publish` aborts the pass of a deleted log. Mirrors Kafka's
+LogCleaner and LogCleanerManager.
 """
 
 from __future__ import annotations
@@ -471,8 +472,11 @@ class LogCleaner:
     async def _handle_failure(
         self, cleaning_pass: CleaningPass, failure: CleanerProcessDied | CleaningFailed | StorageFailure | OSError
     ) -> None:
-        """Depending on the cause, count the pass as aborted, fail the log directory, mark the log
-        uncleanable or retry.
+        """Handle an exception from a pass.
+
+        If the pass was aborted or its log has changed, it counts as aborted instead of failed. Otherwise a disk error
+        takes the log directory offline, a data error marks the log as uncleanable, and any other error schedules a
+        retry.
         """
         abort_reason = cleaning_pass.obsolete_reason or (
             cleaning_pass.abort_reason if cleaning_pass.install_failure is None else ""

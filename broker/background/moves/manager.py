@@ -46,9 +46,10 @@ from odradek.storage.segment.names import FUTURE_DIR_SUFFIX, MAX_NAME_LENGTH, su
 from odradek.storage.types import TopicPartition
 
 MAX_CONCURRENT_SWAPS = 8
-"""Concurrent swaps share their fsyncs of the metadata log and the log directories.
+"""Maximum number of swaps that run at the same time.
 
-A higher limit would pause each partition's appends for longer.
+Concurrent swaps share their fsyncs of the metadata log and the log directories, but a higher limit would pause each
+partition's appends for longer.
 """
 REPEATED_ERROR_LOG_INTERVAL_NS = 60_000_000_000
 """Minimum interval between log messages for the same error."""
@@ -174,7 +175,7 @@ class AlterLogDirsManager:
             worker.wake()
 
     def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Abort the moves that a metadata change has made obsolete.
+        """Abort the moves whose partition was removed or whose log directory is offline.
 
         Args:
             delta: The committed metadata change, already applied by the partition manager.

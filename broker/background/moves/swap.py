@@ -195,8 +195,9 @@ class FutureLogSwapper:
                 await self._dir_syncer.sync(move.source)
             raise
         if move.is_resumed and log.config.is_compact:
-            # The current log may have been compacted while the destination directory was offline. Data copied before
-            # then is still dirty, so the cleaner must start from the beginning.
+            # A resumed move may have been suspended while its destination directory was offline, and the old log may
+            # have been compacted during that time. The data copied before the suspension was not compacted, so the
+            # cleaner must start from the beginning.
             self._logs.set_cleaner_checkpoint(move.tp, log.log_start_offset)
         move.partition.replace_log(log)
 

@@ -71,7 +71,10 @@ class MoveThrottle:
             self._deficit_bytes += copied_bytes
 
     def wait_seconds(self, now_ns: int) -> float:
-        """Return the delay until the deficit is paid off: 0 if there is none, otherwise infinity if the limit is 0."""
+        """Return the delay until the deficit is paid off.
+
+        The delay is 0 if there is no deficit, and infinite if there is a deficit and the rate limit is 0.
+        """
         self._refill(now_ns)
         if self._deficit_bytes <= 0:
             return 0.0
@@ -163,7 +166,7 @@ class MoveWorker:
         return None
 
     def _wait_seconds(self, move: LogDirMove | None, now_ns: int) -> float:
-        """Return the throttle delay for `move`, or the time until the next retry if it is None."""
+        """Return the throttle delay for `move`. If `move` is None, return the time until the next retry."""
         if move is None:
             return (self._delayed[0][0] - now_ns) / 1e9 if self._delayed else math.inf
         if move.copier.is_caught_up:

@@ -267,10 +267,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         command: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
         build_error_response: Callable[[ErrorCode], R],
     ) -> R:
-        """Run a JoinGroup or SyncGroup command and wait until it calls its response callback.
+        """Run `command` on the shard for a JoinGroup or SyncGroup request and wait for its response.
 
-        If the command's write fails, or a queued command later raises CoordinatorError, return
-        `build_error_response(error_code)` instead.
+        `command` receives the shard and a response callback, and returns the records to write. If the write fails, or
+        the command is queued and later raises CoordinatorError, return `build_error_response(error_code)` instead.
         """
         response_future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         try:

@@ -29,7 +29,11 @@ _EMPTY_TOPICS: TopicOffsets = {}
 
 
 class OffsetFetchPartitionResult(NamedTuple):
-    """A partition's committed offset, or -1. `is_unstable` marks a pending transactional commit."""
+    """The OffsetFetch result for one partition.
+
+    `offset` is -1 if no offset is committed or `is_unstable` is True. `is_unstable` means that the request requires
+    stable offsets and the partition has a pending transactional commit.
+    """
 
     partition: int
     offset: int = NO_OFFSET

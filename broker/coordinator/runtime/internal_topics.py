@@ -115,5 +115,5 @@ def java_string_length(text: str) -> int:
 
 
 def prefix_version(version: int, body: bytes) -> bytes:
-    """Prepend the int16 version that starts every coordinator record key and value."""
+    """Prepend the int16 that starts a coordinator record key (the record type) or value (the version)."""
     return version.to_bytes(VERSION_SIZE, "big", signed=True) + body

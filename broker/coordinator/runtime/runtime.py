@@ -526,7 +526,7 @@ class CoordinatorRuntime(Generic[S]):
         self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, monotonic_ms, self.stats)
         # Updated by load and unload.
         self._contexts: dict[int, CoordinatorContext[S]] = {}
-        # Shards that accepted a batchable write in the current event loop iteration.
+        # Shards whose `is_lingering` is True. `_flush_lingering` writes their queued operations.
         self._lingering: list[CoordinatorContext[S]] = []
 
     # -- partitions -------------------------------------------------------------------------------------------------

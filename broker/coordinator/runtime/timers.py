@@ -86,7 +86,7 @@ class TimerQueue:
             self._schedule_wakeup(at_ms)
 
     def fire_due(self) -> None:
-        """Fire all expired timers in deadline order, then schedule the next wakeup."""
+        """Fire all expired timers in the order of their heap entries, then schedule the next wakeup."""
         self._wakeup_handle = None
         now_ms = self.now_ms()
         try:

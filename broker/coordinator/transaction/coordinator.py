@@ -329,7 +329,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     async def _execute_with_producer_id(
         self, partition: int, command: Callable[[TransactionShard, int | None], CoordinatorResult[R]]
     ) -> R:
-        """Run `command` on the shard. If it raises ProducerIdNeeded, allocate an id and run it again with that id."""
+        """Run `command(shard, new_producer_id)`, write its records and return its response.
+
+        The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
+        """
         try:
             return await self._runtime.execute(partition, lambda shard: command(shard, None), is_batchable=True)
         except ProducerIdNeeded:

@@ -83,7 +83,7 @@ def init_producer_id(
 
 
 def _is_valid_producer_id(metadata: TransactionMetadata, expected: ProducerIdAndEpoch) -> bool:
-    """Return whether a reinitializing producer's id is valid. Its epoch is checked later."""
+    """Return whether the producer id in an InitProducerId request is valid. The epoch is checked later."""
     return (
         metadata.producer_epoch == NO_PRODUCER_EPOCH
         or expected.producer_id == metadata.producer_id

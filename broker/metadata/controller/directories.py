@@ -28,11 +28,14 @@ from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, Part
 from odradek.storage.types import TopicPartition
 
 DirectoryAssignments = Mapping[TopicPartition, bytes]
-"""Maps each partition to the id of the log directory that stores it, even if that directory failed."""
+"""Maps each partition to the id of the log directory that actually stores it, even if that directory failed.
+
+This can differ from the directory recorded in the metadata (`_Replica.assigned_dir`).
+"""
 
 
 def plan_startup_elections(
-    image: MetadataImage, broker_id: int, assignments: DirectoryAssignments
+    image: MetadataImage, broker_id: int, actual_dirs: DirectoryAssignments
 ) -> list[PartitionChangeRecord]:
     """Re-elect the broker for each of its partitions, or clear the leader if the directory is offline.
 
@@ -41,7 +44,7 @@ def plan_startup_elections(
     broker = image.brokers[broker_id]
     changes = []
     for replica in _iter_replicas(image, broker_id):
-        actual_dir = assignments.get(replica.partition.topic_partition, replica.assigned_dir)
+        actual_dir = actual_dirs.get(replica.partition.topic_partition, replica.assigned_dir)
         if not broker.has_online_dir(actual_dir):
             if replica.partition_image.leader == broker_id:
                 changes.append(_build_no_leader_record(replica, broker_id))
@@ -51,7 +54,7 @@ def plan_startup_elections(
 
 
 def plan_dirs_offline(
-    image: MetadataImage, broker_id: int, offline_dir_ids: Collection[bytes], assignments: DirectoryAssignments
+    image: MetadataImage, broker_id: int, offline_dir_ids: Collection[bytes], actual_dirs: DirectoryAssignments
 ) -> ControllerResult[None]:
     """Plan the removal of failed directories from the registration, leaving their partitions leaderless.
 
@@ -59,7 +62,7 @@ def plan_dirs_offline(
     """
     records: list[object] = []
     for replica in _iter_replicas(image, broker_id):
-        actual_dir = assignments.get(replica.partition.topic_partition, replica.assigned_dir)
+        actual_dir = actual_dirs.get(replica.partition.topic_partition, replica.assigned_dir)
         if actual_dir in offline_dir_ids:
             if replica.partition_image.leader == broker_id or actual_dir != replica.assigned_dir:
                 records.append(_build_no_leader_record(replica, broker_id, actual_dir))
@@ -75,15 +78,16 @@ def plan_dirs_offline(
 
 
 def plan_assign_directories(
-    image: MetadataImage, broker_id: int, assignments: DirectoryAssignments
+    image: MetadataImage, broker_id: int, actual_dirs: DirectoryAssignments
 ) -> ControllerResult[None]:
-    """Plan directory assignments, skipping unchanged replicas and deleted partitions.
+    """Plan records that store each replica's actual directory in the metadata.
 
-    A partition whose new directory has failed in the meantime loses its leader.
+    Unchanged replicas and deleted partitions are skipped. A partition whose new directory has failed in the meantime
+    loses its leader.
     """
     records: list[object] = []
-    for replica in _iter_replicas(image, broker_id, assignments):
-        actual_dir = assignments[replica.partition.topic_partition]
+    for replica in _iter_replicas(image, broker_id, actual_dirs):
+        actual_dir = actual_dirs[replica.partition.topic_partition]
         if actual_dir == replica.assigned_dir:
             continue
         if image.brokers[broker_id].has_online_dir(actual_dir):

@@ -31,9 +31,9 @@ class ElectionType(IntEnum):
     """The election type, with its wire protocol code."""
 
     PREFERRED = 0
-    """The first replica, if it is in the ISR."""
+    """Elect the first replica, if it is in the ISR."""
     UNCLEAN = 1
-    """Any replica, for a partition without a leader."""
+    """Elect a leader for a partition that has none, even from outside the ISR."""
 
 
 class ElectionResult(NamedTuple):

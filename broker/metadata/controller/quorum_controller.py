@@ -76,7 +76,7 @@ R = TypeVar("R")
 
 
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
-"""Lower bound on the number of new records that triggers a snapshot. Fewer records replay quickly."""
+"""The record count triggers a snapshot only after at least this many new records. Fewer replay quickly anyway."""
 
 BOOTSTRAP_TRANSACTION_NAME = "Bootstrap records"
 
@@ -144,7 +144,7 @@ class Controller:
         self._pending_image = self.image
         # Whether the log ends inside a transaction. Set by load.
         self._has_open_transaction = False
-        # Commands between the committed and the pending image, in log order.
+        # Commands that are appended but not yet published, in log order.
         self._pending_commands: deque[_PendingCommand] = deque()
         self._flush_task: asyncio.Task[None] | None = None
         # Set while a snapshot is being written. Stays set after a failure, which prevents retries.
@@ -165,15 +165,15 @@ class Controller:
         """This node, the quorum's only voter."""
         return self._log.voter
 
-    def subscribe(self, publisher: MetadataPublisher, prepare: PrePublishHook | None = None) -> None:
+    def subscribe(self, publisher: MetadataPublisher, pre_publish_hook: PrePublishHook | None = None) -> None:
         """Register a publisher. Must be called before `start`, which publishes the initial image.
 
         Args:
             publisher: Called with each committed delta and image.
-            prepare: Awaited before each delta is published, except the initial one.
+            pre_publish_hook: Awaited before each delta is published, except the initial one.
         """
         assert not self._started, "subscribe before start"
-        self._publishers.subscribe(publisher, prepare)
+        self._publishers.subscribe(publisher, pre_publish_hook)
 
     def load(self) -> MetadataImage:
         """Replay the metadata log without appending or publishing anything. Blocks on disk I/O.

@@ -31,7 +31,7 @@ _CLIENT_QUOTA_KEYS: Mapping[str, tuple[str, float] | None] = {
     "controller_mutation_rate": None,
 }
 _IP_QUOTA_KEYS: Mapping[str, tuple[str, float] | None] = {"connection_creation_rate": _INT}
-"""Maps each key to its integer type and maximum, or to None if fractional values are allowed."""
+"""Like `_CLIENT_QUOTA_KEYS`, maps each key to its integer type and maximum. None allows fractional values."""
 
 _INTEGER_TOLERANCE = 1e-6
 

@@ -1,7 +1,8 @@
 """Collectors for cluster metadata: controller metrics and kafka_exporter's broker and topic metrics.
 
 Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape.
+current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
+and one value per metric.
 
 The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
 the scrape may pause so that the event loop can serve clients.
@@ -124,6 +125,11 @@ def _broker_address_samples(image: MetadataImage) -> Iterator[Sample]:
 
 
 def _partition_rows(topic: TopicImage, partitions: PartitionManager) -> Iterator[TableRow]:
+    """Yield one row per partition.
+
+    The current offset is `released_end_offset`: the high watermark, or less if a topic with `delivery.mode=scheduled`
+    hides records that are not yet due.
+    """
     find_partition, topic_name = partitions.find, topic.name
     for index, (leader, _, _, replicas, isr, *_) in enumerate(topic.partitions):
         partition = find_partition((topic_name, index))

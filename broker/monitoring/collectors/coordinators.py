@@ -1,7 +1,8 @@
 """Collectors for the group and transaction coordinators, group state and consumer lag.
 
 Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape.
+current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
+and one value per metric.
 """
 
 from __future__ import annotations

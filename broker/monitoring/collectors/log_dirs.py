@@ -3,7 +3,8 @@
 A move copies a replica to another log directory on this broker (AlterReplicaLogDirs).
 
 Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape.
+current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
+and one value per metric.
 
 The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
 the scrape may pause so that the event loop can serve clients.
@@ -207,6 +208,7 @@ def _recovery_thread_samples(recovery: LogRecoveryManager) -> Iterable[Sample]:
 
 
 def _durability_sources(durability: DurabilityManager) -> Iterator[AnySource]:
+    """Yield the sources for flushes, O_DIRECT writes, background fdatasync calls (writeback) and the page cache."""
     writeback, page_cache = durability.writeback_scheduler, durability.page_cache
     yield histogram_source(custom.FLUSH_SECONDS, durability.flusher.latency_seconds)
     yield histogram_source(custom.DIRECT_WRITE_SECONDS, durability.direct_writes.latency_seconds)

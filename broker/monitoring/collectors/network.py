@@ -1,7 +1,8 @@
 """Collectors for requests, connections, fetch sessions, quotas, client telemetry and scrapes.
 
 Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape.
+current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
+and one value per metric.
 
 The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
 the scrape may pause so that the event loop can serve clients.

@@ -4,7 +4,8 @@ Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hide
 in its timestamp. The delivery watermark is the first offset that is still hidden.
 
 Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape.
+current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
+and one value per metric.
 
 The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
 the scrape may pause so that the event loop can serve clients.
@@ -27,7 +28,7 @@ from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 def delivery_sources(
     partitions: PartitionManager, scheduler: DeliveryScheduler, stats: DeliveryStats
 ) -> Iterator[AnySource]:
-    """Yield the sources for delivery watermarks and for how long after its due time a batch was released."""
+    """Yield the sources for delivery watermarks and lateness: how long batches stayed hidden after they were due."""
     yield TableSource(
         (custom.DELIVERY_WATERMARK, custom.DELIVERY_PENDING_RECORDS, custom.DELIVERY_NEXT_DUE_TIMESTAMP),
         lambda: _delivery_rows(partitions),

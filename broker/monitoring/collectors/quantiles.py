@@ -16,7 +16,7 @@ from odradek.broker.runtime.instruments import Histogram
 
 QUANTILES = {"0.50": 0.5, "0.75": 0.75, "0.95": 0.95, "0.98": 0.98, "0.99": 0.99, "0.999": 0.999}
 WINDOW_NS = 300_000_000_000
-"""Minimum length of the window, once the first scrape is at least that old."""
+"""Quantiles cover at least this much time, except shortly after the first scrape."""
 SNAPSHOT_INTERVAL_NS = 60_000_000_000
 MS_PER_S = 1000
 
@@ -30,16 +30,16 @@ class WindowedQuantiles:
     def __init__(self) -> None:
         self._snapshots: deque[HistogramSnapshot] = deque()
 
-    def summarize(self, now_ns: int, histogram: Histogram, population: Histogram | None = None) -> Summary:
+    def summarize(self, now_ns: int, histogram: Histogram, all_requests: Histogram | None = None) -> Summary:
         """Return the quantiles of the last few minutes and the count and sum since startup, in milliseconds.
 
         Args:
             now_ns: Current monotonic time.
             histogram: Durations in seconds, accumulated since startup.
-            population: A histogram of all requests, if `histogram` covers only some of them. Each request that
+            all_requests: A histogram of all requests, if `histogram` covers only some of them. Each request that
                 `histogram` does not cover is counted with a duration of zero.
         """
-        observation_count = histogram.count if population is None else population.count
+        observation_count = histogram.count if all_requests is None else all_requests.count
         zero_count = observation_count - histogram.count
         bucket_counts = tuple(histogram.counts)
         snapshots = self._snapshots

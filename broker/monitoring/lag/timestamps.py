@@ -140,7 +140,7 @@ class PartitionTimestamps:
         If the timestamp is not known, the first fallback that applies is used:
 
         1. Both bounds are known: their midpoint.
-        2. The lookup found no timestamp: the upper bound.
+        2. The lookup found no timestamp: the latest possible append time.
         3. The lookup is pending: the previously cached timestamp of the nearest earlier offset.
 
         Returns:

@@ -116,7 +116,7 @@ class PartitionRow(NamedTuple):
     size_bytes: int | None = None
     pending_count: int | None = None
     next_due_ms: int | None = None
-    """When the first pending record is released, in epoch milliseconds."""
+    """When the first pending record is due to become visible, in epoch milliseconds."""
 
 
 class GroupRow(NamedTuple):
@@ -203,7 +203,7 @@ class DeliverySummary(NamedTuple):
     pending_count: int
     next_due_ms: int | None
     released_batch_count: int
-    """The number of pending batches that have been released since startup."""
+    """The number of pending batches that have become visible to consumers since startup."""
     mean_lateness_seconds: float | None
 
 

@@ -110,7 +110,7 @@ def decode_path_segment(segment: str) -> str:
 def paginate(
     rows: Iterable[Row], query: ListQuery, sort_keys: Mapping[str, SortKey], get_name: Callable[[Row], str]
 ) -> ResultPage[Row]:
-    """Filter and sort the rows and return the requested page, or the last page if there are too few.
+    """Filter and sort the rows and return the requested page, or the last page if its number is too high.
 
     A row matches if the name returned by `get_name` contains the search text, ignoring case.
     """

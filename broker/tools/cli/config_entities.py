@@ -8,7 +8,7 @@ DEFAULT_ENTITY_NAME = ""
 
 
 class ConfigEntity(NamedTuple):
-    """An entity type and name. An empty name selects the default entity; None selects all."""
+    """An entity type and name. The name "" selects the default entity, and None selects all entities of the type."""
 
     type: str
     name: str | None

@@ -101,7 +101,9 @@ def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUps
 
 
 def describe(client: ClusterClient, entities: list[ConfigEntity], options: Namespace) -> None:
-    """Print the entities' quotas, plus SCRAM credentials if only users are selected."""
+    """Print the entities' quotas, and also SCRAM credentials if the command selects just one named
+    user or all users.
+    """
     entries = _describe_quotas(client, entities)
     credentials = []
     if not any(entity.type != USERS or entity.name == DEFAULT_ENTITY_NAME for entity in entities):

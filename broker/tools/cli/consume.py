@@ -34,7 +34,7 @@ from odradek.broker.tools.client.consumer import (
     SimpleConsumer,
     StartPosition,
     TopicSubscription,
-    reset_policy_to_timestamp,
+    parse_reset_strategy,
 )
 from odradek.broker.tools.client.errors import ClientError
 from odradek.broker.tools.client.offsets import EARLIEST, LATEST
@@ -341,13 +341,13 @@ def _resolve_start_position(parser: CommandParser, options: Namespace, propertie
         return StartPosition(EARLIEST, offset)
     if options.offset is not None:
         return StartPosition(NAMED_OFFSETS[options.offset])
-    policy = properties.get("auto.offset.reset")
-    if policy is None:
+    reset_strategy = properties.get("auto.offset.reset")
+    if reset_strategy is None:
         return StartPosition(EARLIEST if options.from_beginning else LATEST)
-    if options.from_beginning and policy != "earliest":
-        parser.error(f"Can't simultaneously specify --from-beginning and 'auto.offset.reset={policy}'")
+    if options.from_beginning and reset_strategy != "earliest":
+        parser.error(f"Can't simultaneously specify --from-beginning and 'auto.offset.reset={reset_strategy}'")
     try:
-        return StartPosition(reset_policy_to_timestamp(policy))
+        return StartPosition(parse_reset_strategy(reset_strategy))
     except ClientError as error:
         raise CommandError(error.message) from error
 

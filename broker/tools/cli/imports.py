@@ -17,8 +17,8 @@ from odradek.broker.runtime.gc_tuning import IMPORT_GC_THRESHOLDS
 CONSTRUCT_DEBUG_MODULE = "construct.debug"
 """A module of the `construct` library that `fast_import` replaces with an empty stub.
 
-`construct` always imports this module, which imports pdb. That would take 10% of the run time of `odradek topics
---list`.
+`construct` always imports `construct.debug`, which imports pdb. Those imports would take 10% of the run time of
+`odradek topics --list`.
 """
 
 

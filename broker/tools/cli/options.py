@@ -112,5 +112,5 @@ def check_mutually_exclusive(parser: CommandParser, options: argparse.Namespace,
 
 
 def parse_non_negative_int(text: str) -> int | None:
-    """Parse decimal digits, truncated to MAX_DIGITS. Return None for any other input."""
+    """Parse a string of decimal digits, ignoring digits after the first MAX_DIGITS. Return None for any other input."""
     return int(text[:MAX_DIGITS]) if text.isdecimal() else None

@@ -43,7 +43,11 @@ def filter_topics(cluster: ClusterMetadata, pattern: str | None, *, include_inte
 def resolve_topics(
     client: ClusterClient, pattern: str | None, *, include_internal: bool = True, allow_empty: bool = False
 ) -> list[str]:
-    """Fetch the matching topic names. Raise CommandError if none match, unless `allow_empty` is set."""
+    """Fetch the names of the matching topics.
+
+    Raises:
+        CommandError: A pattern was given, no topic matches it, and `allow_empty` is false.
+    """
     names = filter_topics(client.fetch_metadata(), pattern, include_internal=include_internal)
     if pattern and not names and not allow_empty:
         raise CommandError(f"Topic '{pattern}' does not exist as expected")

@@ -225,7 +225,7 @@ class ClusterClient:
         return cluster
 
     def find_controller(self) -> int | None:
-        """Return the controller's broker id, or None if admin requests can go to any broker."""
+        """Return the controller's broker id, or None if the metadata names no controller."""
         controller = self.fetch_metadata([]).controller_id
         return None if controller < 0 else controller
 

@@ -410,7 +410,7 @@ class SimpleConsumer:
         self._positions: dict[TopicPartition, int] = {}  # next offset to fetch
         self._was_connected = False
         self._pending_commits: dict[TopicPartition, int] = {}
-        # (last record's offset, next fetch offset)
+        # From each partition's latest non-empty fetch: (offset of its last record, next fetch offset).
         self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}
 
     def poll(self, timeout_s: float) -> list[ConsumerRecord]:
@@ -562,17 +562,15 @@ class SimpleConsumer:
         return offsets
 
 
-def reset_policy_to_timestamp(policy: str) -> int:
-    """Return the ListOffsets timestamp for an offset reset policy.
+def parse_reset_strategy(name: str) -> int:
+    """Parse an offset reset strategy and return the ListOffsets timestamp EARLIEST or LATEST.
 
     Args:
-        policy: Value of `auto.offset.reset`.
+        name: Value of `auto.offset.reset`.
 
     Raises:
-        ClientError: The policy is neither "earliest" nor "latest".
+        ClientError: The name is neither "earliest" nor "latest".
     """
-    if policy not in ("earliest", "latest"):
-        raise ClientError(
-            f"Invalid value {policy[:80]} for configuration auto.offset.reset: expected earliest or latest"
-        )
-    return EARLIEST if policy == "earliest" else LATEST
+    if name not in ("earliest", "latest"):
+        raise ClientError(f"Invalid value {name[:80]} for configuration auto.offset.reset: expected earliest or latest")
+    return EARLIEST if name == "earliest" else LATEST

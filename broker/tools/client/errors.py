@@ -42,7 +42,7 @@ class ResponseError(ClientError):
 
 
 class UnknownPartitionError(ResponseError):
-    """The topic or partition is not in the cluster metadata. Never retried."""
+    """The topic or partition is not in the cluster metadata. `ClusterClient` does not retry this error."""
 
 
 def format_error_code(code: int) -> str:

@@ -56,8 +56,9 @@ class ConsumerGroupListing(NamedTuple):
 class MemberDescription(NamedTuple):
     """A group member and its assignment.
 
-    The epochs and the target assignment exist only in KIP-848 groups. Such a group can also have classic members, for
-    which `is_upgraded` is False. It is None if the broker does not report the member type.
+    The epochs and the target assignment exist only in KIP-848 groups. In such a group, `is_upgraded` is True for a
+    member that uses the consumer protocol and False for a classic member. `is_upgraded` is None if the broker does not
+    report the member type.
     """
 
     member_id: str

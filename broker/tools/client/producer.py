@@ -87,7 +87,7 @@ def murmur2(data: bytes) -> int:
 
 
 class TopicProducerConfig(NamedTuple):
-    """Producer configuration. Names and defaults follow Kafka, except for the batch size."""
+    """Producer configuration. The defaults follow Kafka, except for the batch size."""
 
     acks: int = ACKS_ALL
     codec: int = 0
@@ -406,12 +406,12 @@ class TopicProducer:
             if batch.deadline_s <= now_s:
                 self._fail_batch(batch)
         retries = [batch for batch in retries if batch.deadline_s > now_s]
-        is_split_only = not any(batch.error_code for batch in retries)
+        can_skip_backoff = not any(batch.error_code for batch in retries)
         first_by_partition: dict[int, ProducerBatch] = {}
         for batch in retries:
             first_by_partition.setdefault(batch.partition, batch)
         self._ready_batches = deque(sorted([*retries, *self._ready_batches], key=lambda batch: batch.send_order))
-        if retries and not is_split_only:
+        if retries and not can_skip_backoff:
             self._client.config.sleep(RETRY_BACKOFF_S)
             # Tolerate a broker restart until the delivery timeout expires.
             with suppress(BrokerConnectionError):

@@ -33,7 +33,7 @@ LOG_DIR_KEYS = ("log.dirs", "log.dir")
 LISTENER_KEYS = ("listeners", "advertised.listeners")
 HTTP_LISTENER_KEY = "odradek.http.listener"
 EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "0"}
-"""Overrides of the server defaults, so that a group's first rebalance is not delayed."""
+"""Defaults that differ from those of `odradek serve`: a group's first rebalance is not delayed."""
 
 
 class _Runner(Protocol):

@@ -147,7 +147,11 @@ _VALID_PREVIOUS_STATES: dict[ClassicGroupState, frozenset[ClassicGroupState]] = 
 
 
 class InitialRebalanceDelay(NamedTuple):
-    """The current initial rebalance delay, and the time left for extending it as members join."""
+    """State of the initial rebalance delay (`group.initial.rebalance.delay.ms`).
+
+    `delay_ms` is the length of the current wait. `remaining_ms` is the total time by which the wait can still be
+    extended if more members join.
+    """
 
     delay_ms: int
     remaining_ms: int

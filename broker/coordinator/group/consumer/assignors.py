@@ -26,7 +26,7 @@ class AssignmentMemberSpec(NamedTuple):
     topic_ids: frozenset[bytes]
     previous_target: MemberAssignment
     has_stored_target: bool = True
-    """Whether the member has a target assignment record. Distinguishes an empty `previous_target` from none."""
+    """Whether the member has a target assignment record. If not, one is written even if its target is unchanged."""
 
 
 Assignor = Callable[[Sequence[AssignmentMemberSpec], Mapping[bytes, int]], dict[str, MemberAssignment]]

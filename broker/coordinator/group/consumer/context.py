@@ -13,7 +13,7 @@ from odradek.protocol.errors import ErrorCode
 
 
 class ConsumerGroupContext:
-    """Config, metadata access, caches and metrics shared by all shards of the group coordinator."""
+    """Config, metadata access, caches and metrics shared by the groups of all `__consumer_offsets` partitions."""
 
     def __init__(
         self,

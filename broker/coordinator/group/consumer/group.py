@@ -35,7 +35,7 @@ from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 
 MAX_CACHED_SUBSCRIPTIONS, MAX_CACHED_TOPIC_NAMES = 64, 50_000
-"""Limits on each group's cache of topic ids by subscription: its entries, and the topic names in all entries."""
+"""Limits on each group's `_topic_id_cache`: the number of entries, and the total number of topic names in them."""
 
 INITIAL_GROUP_EPOCH = 1
 """Epoch of a new, empty group. The first join bumps it to 2."""
@@ -348,8 +348,8 @@ class ConsumerGroup:
         if epoch == member.epoch:
             return
         for topic_id, partition in partitions:
-            assignment_epoch = member.assignment_epoch_for(topic_id, partition)
-            if assignment_epoch is None or epoch < assignment_epoch:
+            assigned_at_epoch = member.assignment_epoch_for(topic_id, partition)
+            if assigned_at_epoch is None or epoch < assigned_at_epoch:
                 raise error_type(f"Received member epoch {epoch} is older than that of partition {partition}.")
 
     def validate_offset_fetch(self, *, member_id: str | None, epoch: int) -> None:

@@ -26,7 +26,11 @@ LEAVE_GROUP_STATIC_MEMBER_EPOCH = -2
 """Member epoch sent by a static member that intends to rejoin within its session timeout."""
 
 AssignmentWithEpochs = Mapping[bytes, Mapping[int, int]]
-"""Topic id -> partition -> epoch in which it was assigned. The epochs fence stale offset commits."""
+"""Topic id -> partition -> member epoch at which the member received the partition.
+
+This is the partition's assignment epoch, which is used to reject stale offset commits. It differs from the group's
+assignment epoch (the target epoch), which is the group epoch that the target assignment was computed for.
+"""
 
 MemberAssignment = Mapping[bytes, frozenset[int]]
 """Partitions by topic id."""
@@ -80,7 +84,7 @@ class ConsumerGroupMember(NamedTuple):
     pending_revocation: AssignmentWithEpochs = NO_PARTITIONS
 
     def is_reconciled_to(self, assignment_epoch: int) -> bool:
-        """Return whether the member is stable at the given assignment epoch."""
+        """Return whether the member is STABLE and its epoch equals the group's assignment epoch."""
         return self.state is MemberState.STABLE and self.epoch == assignment_epoch
 
     def has_same_subscription(self, other: ConsumerGroupMember) -> bool:

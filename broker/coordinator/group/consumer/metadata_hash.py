@@ -24,7 +24,7 @@ _UUID = Struct(">qq")
 _HASH_FORMAT_VERSION = 0
 
 MAX_CACHED_TOPIC_NAMES = 50_000
-"""Limit on the total topic names in the group hash cache. Each entry also counts as one name."""
+"""Limit on the total number of topic names in the group hash cache. Each entry counts as its names plus one."""
 
 
 class _GroupHashCache:

@@ -123,20 +123,20 @@ class TargetAssignmentManager:
             member.instance_id: member.member_id for member in job.members if member.instance_id is not None
         }
         records: list[CoordinatorRecord] = []
-        has_assigned_member = False
+        covers_any_member = False
         for member in group.members.values():
             original_member_id = member.member_id
             if original_member_id not in result.targets and member.instance_id is not None:
                 original_member_id = member_id_by_instance_id.get(member.instance_id, original_member_id)
             target = result.targets.get(original_member_id)
-            has_assigned_member |= target is not None
+            covers_any_member |= target is not None
             record = result.records.get(member.member_id)
             if record is not None:
                 records.append(record)
             elif original_member_id != member.member_id and target != group.target_assignments.get(member.member_id):
                 # This static member replaced the one that the target was computed for.
                 records.append(target_assignment_record(group.group_id, member.member_id, target or EMPTY_ASSIGNMENT))
-        if not has_assigned_member:
+        if not covers_any_member:
             return CoordinatorResult(None)
         records.append(self._log_and_build_epoch_record(job, len(records)))
         return CoordinatorResult(None, records)

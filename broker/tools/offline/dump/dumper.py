@@ -89,7 +89,15 @@ class IndexDumper:
         self._missing_offsets: dict[str, list[tuple[int, int]]] = {}
 
     def dump_offset_index(self, path: str, base_offset: int) -> bool:
-        """Dump a `.index` file. Return False if it is corrupt; raise OSError if it is unreadable."""
+        """Dump a `.index` file.
+
+        Returns:
+            False if the sanity check fails, an entry points to no batch, or the file holds only a partial entry. Offset
+            mismatches are only collected for `format_mismatches`.
+
+        Raises:
+            OSError: A file cannot be read.
+        """
         entries, has_partial_entry = self._read_entries(path, OFFSET_ENTRY)
         if not entries:
             self._printer.print_note(f"{path} is empty.", {"entries": 0})

@@ -36,7 +36,7 @@ class LogCheckContext(NamedTuple):
     tp: TopicPartition
     directory: str
     had_clean_shutdown: bool = True
-    """If true, no inconsistency can be attributed to a crash."""
+    """Whether the broker shut down cleanly. If it did, a crash cannot explain any damage."""
     recovery_point: int = 0
     """Offsets below this are durable even after an unclean shutdown."""
     log_start_offset: int = 0
@@ -75,7 +75,7 @@ class LogCheckResult(NamedTuple):
     start_offset: int = 0
     end_offset: int = 0
     is_corrupt: bool = False
-    """If true, `end_offset` is unreliable."""
+    """Whether corruption or an I/O error made `end_offset` unreliable."""
     segment_count: int = 0
     batch_count: int = 0
     record_count: int = 0

@@ -79,7 +79,7 @@ RECOVERY_EFFECTS: dict[str, str] = {
     **dict.fromkeys((kind for kind in STARTUP_EFFECTS if kind.startswith(("index-", "timeindex-"))), _REBUILT),
     "segment-overlap": _TRUNCATED,
 }
-"""Texts that replace those of STARTUP_EFFECTS for an info finding, whose cause log recovery repairs."""
+"""What log recovery does about crash damage, by kind. For an info finding, this overrides STARTUP_EFFECTS."""
 
 
 class Finding(NamedTuple):

@@ -143,9 +143,9 @@ class LogScanState:
         self.on_progress = on_progress
         self.next_offset = 0
         self.gaps: list[OffsetGap] = []
-        # If true, offset gaps are not reported. A batch with fewer records than offsets also sets this flag, because
-        # only compaction creates such a batch.
-        self.was_compacted = context.may_have_gaps
+        # If true, offset gaps are not reported. The flag is also set when a batch has fewer records than offsets,
+        # because only compaction creates such a batch.
+        self.may_have_gaps = context.may_have_gaps
         self.is_corrupt = False
         self.batch_count = self.record_count = self.size_bytes = 0
         # (offset, decoded record) pairs, collected only for the metadata log.
@@ -234,7 +234,8 @@ class SegmentChecker:
         if is_in_range and first_offset >= state.next_offset:
             return True
         if is_in_range and pending is not None and pending.expected_offset <= first_offset:
-            # This batch correctly follows the pending batch's predecessor, so the pending batch has the corrupt offset.
+            # This batch would be in order without the pending batch, so it is the pending batch's offset that is
+            # corrupt.
             description = (
                 f"offset {pending.header.base_offset} is out of order between {pending.expected_offset} and "
                 f"{first_offset}"
@@ -261,7 +262,7 @@ class SegmentChecker:
         state = self._state
         expected_offset = state.next_offset
         if header.record_count < header.last_offset_delta + 1:
-            state.was_compacted = True
+            state.may_have_gaps = True
         if header.base_offset > expected_offset and not state.is_corrupt:
             state.gaps.append(OffsetGap("batch-offsets", self._path, position, expected_offset, header.base_offset))
         return expected_offset
@@ -459,7 +460,7 @@ class LogChecker:
         )
 
     def _report_gaps(self, state: LogScanState) -> None:
-        if state.was_compacted:
+        if state.may_have_gaps:
             return
         for gap in state.gaps:
             description = f"offsets {gap.expected_offset} to {gap.actual_offset - 1} are missing"

@@ -43,7 +43,11 @@ class ReplicaPlacement(NamedTuple):
 
 
 class ReplayedMetadata:
-    """Topics, replica placement and cleanup policies. Empty if there is no metadata log."""
+    """Topics, replica placement and cleanup policies. Empty if there is no metadata log.
+
+    Attributes:
+        is_complete: Whether a metadata log was found and read to its end without corruption.
+    """
 
     def __init__(self) -> None:
         self.is_complete = False

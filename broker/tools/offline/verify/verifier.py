@@ -1,11 +1,11 @@
 """Verifies a set of log directories, checking logs in parallel worker processes.
 
 Processes are used because CRC and record checks are CPU-bound. Each worker is forked, so it inherits the list of logs.
-Over a pipe, the parent sends it the list index of the next log to check, and the worker sends back progress and
-results. EOF on the pipe tells the parent that the worker has died.
+The parent assigns a log to a worker by sending the log's position in that list over a pipe, and the worker sends back
+progress and results. EOF on the pipe tells the parent that the worker has died.
 
-Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
-with the severity "info", and all other damage with the severity "error".
+Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported with the
+severity "info", and all other damage with the severity "error".
 """
 
 from __future__ import annotations
@@ -95,9 +95,9 @@ def _collect_results(
     pipes: list[Connection], log_count: int, on_progress: Callable[[int], None]
 ) -> Iterator[LogResultAndFindings]:
     """Dispatch logs to idle workers and yield their results."""
-    log_indexes = iter(range(log_count))
+    log_numbers = iter(range(log_count))
     for pipe in pipes:
-        pipe.send(next(log_indexes))
+        pipe.send(next(log_numbers))
     remaining = log_count
     while remaining:
         ready = wait(pipes)
@@ -110,9 +110,9 @@ def _collect_results(
                 on_progress(message)
                 continue
             remaining -= 1
-            next_index = next(log_indexes, None)
-            if next_index is not None:
-                pipe.send(next_index)
+            next_log_number = next(log_numbers, None)
+            if next_log_number is not None:
+                pipe.send(next_log_number)
             yield message
 
 

@@ -135,7 +135,7 @@ def test_response_encoding_time_counts_against_next_request(harness: QuotaHarnes
     request_quotas = harness.request_quotas()
     assert request_quotas.record_and_get_throttle_ms() == 0
     harness.advance_ms(105)
-    request_quotas.record_remaining_time()
+    request_quotas.record_response_encoding_time()
     assert (
         harness.request_quotas().record_and_get_throttle_ms() == 395
     )  # 105 ms needs 10,500 ms at 1%; the period is 10,105 ms
@@ -147,7 +147,7 @@ def test_exempt_request_time_is_not_recorded(harness: QuotaHarness) -> None:
     request_quotas.exempt_from_request_quota()
     harness.advance_ms(500)
     assert request_quotas.record_and_get_throttle_ms() == 0
-    request_quotas.record_remaining_time()
+    request_quotas.record_response_encoding_time()
     assert harness.quotas.request.sensor_count == 0
 
 
