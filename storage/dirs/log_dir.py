@@ -292,7 +292,8 @@ class LogDir:
             tp: The partition, whose log need not be in this directory any more.
         """
         return RECOVERY_POINT_CHECKPOINT not in self._last_checkpoints or any(
-            tp in offsets for offsets in self._last_checkpoints.values()
+            tp in offsets
+            for offsets in list(self._last_checkpoints.values())  # an executor may add an entry meanwhile
         )
 
     def mark_clean_shutdown(self, broker_epoch: int) -> None:

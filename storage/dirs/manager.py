@@ -659,6 +659,7 @@ class LogManager:
     def begin_closing(self) -> list[LogDirCloser]:
         """Return one closer per online directory. Run them in any threads, then call `finish_closing`."""
         self.open_files.disable_eviction()
+        self.page_cache.close()
         return [LogDirCloser(log_dir, self._registry.all_logs_in(log_dir)) for log_dir in self.online_dirs()]
 
     def finish_closing(self, closers: Iterable[LogDirCloser], *, broker_epoch: int = -1) -> None:

@@ -37,6 +37,7 @@ class PageCacheBudget:
 
     __slots__ = (
         "_evictions",
+        "_is_closed",
         "_last_range_id",
         "_range_ids_by_file",
         "_ranges",
@@ -50,6 +51,7 @@ class PageCacheBudget:
         self._ranges: OrderedDict[int, tuple[LogFile, int, int]] = OrderedDict()  # range ID -> (file, start, end)
         self._range_ids_by_file: dict[LogFile, list[int]] = {}  # ascending
         self._last_range_id = 0
+        self._is_closed = False
         self._evictions: list[tuple[LogFile, int, int]] = []
         self.size_bytes = 0
         self.dropped_bytes = 0
@@ -68,7 +70,7 @@ class PageCacheBudget:
         """
         aligned_start, aligned_end = _page_floor(start), _page_floor(end)
         budget = self.default_budget_bytes if budget_bytes is None else budget_bytes
-        if budget == UNLIMITED_BUDGET or aligned_end <= aligned_start:
+        if self._is_closed or budget == UNLIMITED_BUDGET or aligned_end <= aligned_start:
             return max(aligned_start, aligned_end)
         self._append(file, aligned_start, aligned_end)
         self.size_bytes += aligned_end - aligned_start
@@ -80,6 +82,12 @@ class PageCacheBudget:
         for range_id in self._range_ids_by_file.pop(file, ()):
             _, start, end = self._ranges.pop(range_id)
             self.size_bytes -= end - start
+
+    def close(self) -> None:
+        """Stop tracking all files. Afterwards `add` and `remove_file` change nothing, so any thread may call them."""
+        self._is_closed = True
+        for file in list(self._range_ids_by_file):
+            self.remove_file(file)
 
     def pop_evictions(self) -> list[PageEviction]:
         """Return and clear the ranges selected for eviction since the last call, oldest first."""

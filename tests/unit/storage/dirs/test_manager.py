@@ -3,10 +3,12 @@
 import os
 import shutil
 from contextlib import nullcontext
+from mmap import PAGESIZE
 
 import pytest
 
 from odradek.config.views import LogConfig
+from odradek.protocol.records.builder import build_batch
 from odradek.protocol.uuids import format_uuid
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.manager import LogManager
@@ -404,3 +406,19 @@ def test_case_collision_survives_deletion_and_restart(start_manager, tmp_path, f
         kill(manager)
         manager = start_manager(tmp_path)
         assert [(tp, log.topic_id, log.log_end_offset) for tp, log in manager.logs.items()] == [(lower, topic_id, 1)]
+
+
+def test_closing_threads_do_not_modify_shared_page_cache_budget(start_manager, tmp_path):
+    manager = start_manager(tmp_path / "a")
+    config = LogConfig(page_cache_budget_bytes=4 * PAGESIZE)
+    log = manager.create(TopicPartition("t", 0), TOPIC_ID, config)
+    log.append(build_batch([(None, bytes(2 * PAGESIZE))]), leader_epoch=0)
+    log.durability.flush()
+    log.append(build_batch([(None, bytes(8 * PAGESIZE))]), leader_epoch=0)
+    budget = manager.page_cache
+    assert budget.size_bytes
+
+    (closer,) = manager.begin_closing()
+    before = (budget.size_bytes, budget.dropped_bytes)
+    closer.run_worker()
+    assert log.is_closed and (budget.size_bytes, budget.dropped_bytes) == before

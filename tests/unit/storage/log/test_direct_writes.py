@@ -427,13 +427,18 @@ def test_index_write_failure_undoes_buffered_append(deferred_log, monkeypatch):
 # --- crashes ---
 
 
-def test_recovery_truncates_zero_padding(open_direct):
+@pytest.mark.parametrize("clean", [False, True], ids=["crash", "trim lost after clean shutdown"])
+def test_recovery_truncates_zero_padding(open_direct, clean):
     log = open_direct()
     for _ in range(7):
         append(log)
     assert file_size(log, 0) == 2 * BLOCK
-    log.close_without_flush()
-    reopened_log = open_direct()
+    if clean:
+        log.close()
+        os.truncate(os.path.join(log.path, f"{0:020d}.log"), 2 * BLOCK)
+    else:
+        log.close_without_flush()
+    reopened_log = open_direct(clean=clean)
     assert file_size(reopened_log, 0) == 7 * BATCH_SIZE
     assert reopened_log.log_end_offset == 7
     append(reopened_log)
