@@ -273,6 +273,9 @@ class LogFlusher:
             raise
         finally:
             del self._pending[partition]
+            for waiter in pending.waiters:  # arrived during a flush that raised
+                if not waiter.done():
+                    waiter.set_result(None)
         if not partition.log.is_closed:
             self.schedule_timed_flush(partition)
 

@@ -237,7 +237,8 @@ def test_rebalance_revokes_only_moved_partitions(
             reader.revoked.clear()
         late = BackgroundConsumer(broker, group, topic, owners, "consumer")
         eventually(
-            lambda: is_fully_assigned(owners, [*readers, late]), what="partitions to be assigned to three consumers"
+            lambda: is_fully_assigned(owners, [*readers, late]) and len(late.owned) == 2,
+            what="partitions to be assigned to three consumers",
         )
         for reader, owned in zip(readers, before, strict=True):
             assert reader.revoked == owned - reader.owned, "only reassigned partitions are revoked"

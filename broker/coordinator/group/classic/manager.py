@@ -594,7 +594,7 @@ def replace_leader(result: JoinResult, leader: str) -> JoinResult:
 def _generate_member_id(prefix: str, uuid: str) -> str:
     """Build a member id, truncating the prefix so that the id fits in a protocol string."""
     max_prefix_bytes = MAX_STRING_BYTES - len(uuid) - 1
-    if len(prefix) * 3 > max_prefix_bytes:
+    if len(prefix) * 4 > max_prefix_bytes:
         prefix = prefix.encode()[:max_prefix_bytes].decode(errors="ignore")
     return f"{prefix}-{uuid}"
 

@@ -313,3 +313,18 @@ async def test_unexpected_flush_exception_fails_waiters(
     await run_event_loop()
     gated.executors.release()
     assert await produce == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]
+
+
+async def test_flush_requested_during_a_failing_flush_does_not_hang(
+    gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    partition = gated.host.create("t", config=ON_APPEND)
+    monkeypatch.setattr(FlushPlan, "run", lambda plan: 1 / 0)
+    produce = gated.send("t")
+    await run_event_loop()
+    flush = asyncio.ensure_future(gated.host.disk.flusher.flush(partition))
+    await run_event_loop()
+    gated.executors.release()
+    await produce
+    await run_event_loop()
+    assert flush.done()
