@@ -138,7 +138,7 @@ def test_alerts_fire_for_offline_log_dir_and_killed_broker(tmp_path: Path) -> No
         broker.start()
         wait_for("OdradekLogDirOffline", "OdradekPartitionsOffline")
         (annotations,) = prometheus.annotations("OdradekLogDirOffline")
-        assert annotations["summary"] == f"{lost} of {broker.host}:{broker.http_port} is offline"
+        assert annotations["summary"] == f"Log directory {lost} on {broker.host}:{broker.http_port} is offline"
         broker.kill()
         wait_for("OdradekDown")
     finally:
