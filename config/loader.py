@@ -1,7 +1,7 @@
 """Loading and validation of the static broker config.
 
 Precedence, highest first: --override, environment variables, the properties file, the --defaults file (intended for
-packagers), and EMBEDDED_DEFAULTS, which let the broker run without any configuration. An invalid value produces a
+packagers), and BUILT_IN_DEFAULTS, which let the broker run without any configuration. An invalid value produces a
 one-line error with the key, the value and the valid values.
 """
 
@@ -19,13 +19,13 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
 
-_EMBEDDED_ORIGIN = "embedded default"
-EMBEDDED_DEFAULTS: ConfigLayer = {
-    "listeners": SourcedValue("PLAINTEXT://127.0.0.1:9092", _EMBEDDED_ORIGIN),
-    "log.dirs": SourcedValue("./data", _EMBEDDED_ORIGIN),
+_BUILT_IN_ORIGIN = "built-in default"
+BUILT_IN_DEFAULTS: ConfigLayer = {
+    "listeners": SourcedValue("PLAINTEXT://127.0.0.1:9092", _BUILT_IN_ORIGIN),
+    "log.dirs": SourcedValue("./data", _BUILT_IN_ORIGIN),
 }
 _DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listeners", "node.id": "broker.id"}
-"""Maps key A to key B if setting B disables the default of A. For example, log.dir disables the default log.dirs."""
+"""For each key, the other key that suppresses its default when set."""
 
 _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 """Prefixes of plugin configs, which are not reported as unknown keys."""
@@ -75,11 +75,11 @@ def load_config(
     file_values = {} if properties_path is None else read_properties(properties_path)
     defaults = {} if defaults_path is None else read_properties(defaults_path)
     return validate_static_config(
-        {**file_values, **parse_environment(environ), **parse_overrides(overrides)}, {**EMBEDDED_DEFAULTS, **defaults}
+        {**file_values, **parse_environment(environ), **parse_overrides(overrides)}, {**BUILT_IN_DEFAULTS, **defaults}
     )
 
 
-def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = EMBEDDED_DEFAULTS) -> LoadedConfig:
+def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = BUILT_IN_DEFAULTS) -> LoadedConfig:
     """Apply defaults to a static config and validate the result.
 
     Args:
@@ -101,8 +101,10 @@ def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = EMBE
             warnings.append(f"Unknown configuration key {name} is ignored ({value.origin}){_suggest_key(name)}")
         if name in _DYNAMIC_ONLY_KEYS:
             warnings.append(f"{name} can only be set dynamically and is ignored ({value.origin})")
-    static_values = {name: value for name, value in configured.items() if name not in _DYNAMIC_ONLY_KEYS}
-    resolver = ConfigResolver(_apply_defaults(static_values, defaults))
+    static_values = {
+        name: value for name, value in _apply_defaults(configured, defaults).items() if name not in _DYNAMIC_ONLY_KEYS
+    }
+    resolver = ConfigResolver(static_values)
     try:
         _check_roles(resolver)
         check_consistency(resolver)

@@ -79,7 +79,7 @@ class LogDirReporter:
         self._partitions = partitions
         self._controller = controller
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Report the directories chosen for new replicas and the current set of cordoned directories.
 
         Args:

@@ -1,7 +1,7 @@
 """Combines the static config with the dynamic configs of a metadata image.
 
 Dynamic broker configs and topic overrides are stored in the image and take precedence over the static config. Callers
-pass the image explicitly, so that a controller command can be validated against an uncommitted image.
+pass the image explicitly, so that a controller operation can be validated against an uncommitted image.
 
 Source: DynamicBrokerConfig, DynamicConfigPublisher.
 """

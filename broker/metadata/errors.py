@@ -121,4 +121,4 @@ class CorruptMetadata(MetadataError):
 
 
 class ControllerClosed(MetadataError, SecondaryError):
-    """The controller stopped, or its log failed, before the command was committed."""
+    """The controller stopped, or its log failed, before the operation was committed."""

@@ -89,7 +89,7 @@ class MetadataChangeLogger:
     def __init__(self, image: MetadataImage) -> None:
         self._previous = image
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Log up to MAX_LINES_PER_DELTA changes, and the number of omitted ones.
 
         Args:

@@ -192,7 +192,7 @@ class PartitionManager:
     ) -> Callable[[], list[StorageFailure]] | None:
         """Return a function that creates a delta's new logs, to run in an executor before the delta is published.
 
-        `publish` retries any log that could not be created and reports the error.
+        `on_metadata_update` retries any log that could not be created and reports the error.
 
         Args:
             delta: The changes that are about to be published.
@@ -246,7 +246,7 @@ class PartitionManager:
                 assignments[entry.topic_partition] = log_dir.directory_id
         return assignments
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Create, update and delete partitions to match an image. Disk errors are handled, not raised.
 
         Args:

@@ -36,7 +36,12 @@ from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.validator import UNRESTRICTED_PRODUCE_VERSION, ValidatedBatch, may_compress, validate
+from odradek.storage.log.validator import (
+    UNRESTRICTED_PRODUCE_VERSION,
+    ValidatedBatch,
+    has_broker_side_compression,
+    validate,
+)
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -113,12 +118,12 @@ class Partition:
         "_on_failure",
         "can_append_inline",
         "durability",
+        "has_broker_side_compression",
         "is_deleted",
         "isr",
         "leader_epoch",
         "leader_id",
         "log",
-        "may_compress",
         "replica_count",
         "stats",
         "tp",
@@ -151,7 +156,7 @@ class Partition:
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self.is_deleted = False
         self.can_append_inline = True  # no waiting is needed before or after an append
-        self.may_compress = False  # an append may have to recompress the batch
+        self.has_broker_side_compression = False  # an append may have to recompress the batch
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
         self.waiters: set[PartitionWatcher] = set()
@@ -237,7 +242,7 @@ class Partition:
         config = self.log.config
         needs_no_disk_wait = not self.durability.appends_may_await_disk
         self.can_append_inline = needs_no_disk_wait and self.durability.has_append_capacity
-        self.may_compress = may_compress(config)
+        self.has_broker_side_compression = has_broker_side_compression(config)
         self._append_advances_high_watermark = (
             needs_no_disk_wait
             and self._is_sole_isr_leader

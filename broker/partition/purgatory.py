@@ -1,6 +1,6 @@
 """The purgatory for delayed operations, which are woken by appends, deletions and log start offset changes.
 
-Waking an operation does not check it immediately. The operation records the source of the wakeup, which is the
+Waking an operation does not check it immediately. The operation records the watch key, which is the
 partition that changed, and is checked in a later event loop iteration. Several appends in one iteration therefore cause
 a single completion check.
 
@@ -26,7 +26,9 @@ logger = logging.getLogger(__name__)
 TICK_MS = 1
 """Deadlines are rounded up to ticks of this length, the resolution of the event loop's timers."""
 
-STALE_TICK_ALLOWANCE = 1024
+HEAP_PURGE_THRESHOLD = 1024
+"""The deadline heap is rebuilt without stale entries once its size exceeds twice the live entries plus this number."""
+
 MAX_OPERATIONS_PER_ITERATION = 64
 """Operations processed per event loop iteration, at about 20 µs each including the response."""
 
@@ -34,8 +36,8 @@ MAX_OPERATIONS_PER_ITERATION = 64
 class PartitionWatcher(Protocol):
     """An observer that is notified when a partition changes."""
 
-    def wake(self, source: Hashable) -> None:
-        """Record that `source` has changed."""
+    def wake(self, key: Hashable) -> None:
+        """Record that `key` has changed."""
 
 
 class PurgatoryEntry:
@@ -49,21 +51,21 @@ class PurgatoryEntry:
 
     def __init__(self, purgatory: Purgatory) -> None:
         self._purgatory = purgatory
-        self.changed: set[Any] = set()  # sources that changed since the last completion check
+        self.changed: set[Any] = set()  # keys that changed since the last completion check
         self.deadline_tick = -1  # the deadline in units of TICK_MS, or -1 while not in the purgatory
 
-    def wake(self, source: Hashable) -> None:
-        """Record that `source` has changed and schedule a call to `try_complete`."""
+    def wake(self, key: Hashable) -> None:
+        """Record that `key` has changed and schedule a call to `try_complete`."""
         changed = self.changed
         if not changed:
             self._purgatory.schedule_check(self)
-        changed.add(source)
+        changed.add(key)
 
     def try_complete(self, changed: set[Any]) -> None:
         """Complete the operation if its condition is now satisfied.
 
         Args:
-            changed: The sources passed to `wake` since the previous call.
+            changed: The keys passed to `wake` since the previous call.
         """
         raise NotImplementedError
 
@@ -131,7 +133,7 @@ class AwaitableOperation(PurgatoryEntry):
         """Wait for a change.
 
         Returns:
-            True if a source has changed, or False on timeout.
+            True if a key has changed, or False on timeout.
         """
         while not self._pending_changes and not self._is_expired:
             future = self._wakeup = self._loop.create_future()
@@ -139,7 +141,7 @@ class AwaitableOperation(PurgatoryEntry):
         return bool(self._pending_changes)
 
     def take_changes(self) -> set[Any]:
-        """Return and clear the changed sources, including those from the current event loop iteration."""
+        """Return and clear the changed keys, including those from the current event loop iteration."""
         changed = self._pending_changes | self.changed
         self._pending_changes = set()
         self.changed.clear()
@@ -180,7 +182,7 @@ class Purgatory:
             return
         self._buckets[tick] = {operation}
         heapq.heappush(self._tick_heap, tick)
-        if len(self._tick_heap) > STALE_TICK_ALLOWANCE + 2 * len(self._buckets):
+        if len(self._tick_heap) > HEAP_PURGE_THRESHOLD + 2 * len(self._buckets):
             self._tick_heap[:] = self._buckets
             heapq.heapify(self._tick_heap)
         if self._timer is None:

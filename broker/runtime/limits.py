@@ -18,7 +18,7 @@ RESERVED_FDS = 256
 The reservation is capped at a quarter of the descriptor limit.
 """
 MAX_OPEN_SEGMENTS = 4096
-"""Above this count, reopening files is cheaper than keeping them open."""
+"""Upper bound on segments with open files, however high the descriptor limit is."""
 MIN_OPEN_SEGMENTS = 8
 
 PAGE_CACHE_FRACTION = 0.5
@@ -30,6 +30,9 @@ def max_open_segments(fd_limit: int) -> int:
 
     Args:
         fd_limit: The process's file descriptor limit.
+
+    Returns:
+        The number that fits in a quarter of the limit, clamped between MIN_OPEN_SEGMENTS and MAX_OPEN_SEGMENTS.
     """
     return max(MIN_OPEN_SEGMENTS, min(MAX_OPEN_SEGMENTS, fd_limit // 4 // FILES_PER_SEGMENT))
 
@@ -37,10 +40,14 @@ def max_open_segments(fd_limit: int) -> int:
 def first_reserved_fd(fd_limit: int) -> int:
     """Return the lowest descriptor number that connections may not use.
 
-    The kernel allocates the lowest free number, so reaching this one means that all lower ones are in use.
+    The kernel allocates the lowest free number, so if accept() returns this number or higher, the connection limit has
+    been reached.
 
     Args:
         fd_limit: The process's file descriptor limit.
+
+    Returns:
+        The limit minus the descriptors reserved for segments and other files.
     """
     return fd_limit - max_open_segments(fd_limit) * FILES_PER_SEGMENT - min(RESERVED_FDS, fd_limit // 4)
 

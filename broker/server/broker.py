@@ -275,14 +275,14 @@ class Broker:
 
     async def _start_controller(self) -> None:
         runtime, storage = self._runtime, self._storage
-        runtime.controller.subscribe(storage.partitions.publish, storage.create_new_logs)
-        runtime.controller.subscribe(self._config_publisher.publish)
-        runtime.controller.subscribe(self._network.quotas.publish)
-        runtime.controller.subscribe(self._maintenance.cleaner.publish)
-        runtime.controller.subscribe(self._maintenance.log_dir_moves.publish)
-        runtime.controller.subscribe(storage.log_dir_reporter.publish)
+        runtime.controller.subscribe(storage.partitions.on_metadata_update, storage.create_new_logs)
+        runtime.controller.subscribe(self._config_publisher.on_metadata_update)
+        runtime.controller.subscribe(self._network.quotas.on_metadata_update)
+        runtime.controller.subscribe(self._maintenance.cleaner.on_metadata_update)
+        runtime.controller.subscribe(self._maintenance.log_dir_moves.on_metadata_update)
+        runtime.controller.subscribe(storage.log_dir_reporter.on_metadata_update)
         runtime.controller.subscribe(self._publish_to_coordinators)
-        runtime.controller.subscribe(MetadataChangeLogger(runtime.image()).publish)
+        runtime.controller.subscribe(MetadataChangeLogger(runtime.image()).on_metadata_update)
         await runtime.controller.start(
             build_registration(
                 runtime.config,
@@ -362,4 +362,4 @@ class Broker:
 
     def _publish_to_coordinators(self, delta: MetadataDelta, image: MetadataImage) -> None:
         if self._coordinators is not None:
-            self._coordinators.publish(delta, image)
+            self._coordinators.on_metadata_update(delta, image)

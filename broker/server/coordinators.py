@@ -94,16 +94,16 @@ class CoordinatorComponents:
 
     def start(self) -> None:
         """Start loading the coordinator partitions that this broker leads."""
-        self.publish(full_delta(self._controller.image), self._controller.image)
+        self.on_metadata_update(full_delta(self._controller.image), self._controller.image)
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Apply a metadata update to both coordinators.
 
         The group coordinator is updated first. As soon as the transaction coordinator has loaded, it completes prepared
         transactions, and their markers for `__consumer_offsets` are written through the group coordinator.
         """
-        self.groups.publish(delta, image)
-        self.transactions.publish(delta, image)
+        self.groups.on_metadata_update(delta, image)
+        self.transactions.on_metadata_update(delta, image)
 
     def close(self) -> None:
         """Shut down both coordinators and fail their pending requests."""

@@ -30,13 +30,25 @@ class StartupListener(Protocol):
     """Receives notifications of startup progress."""
 
     def on_starting(self, broker: Broker) -> None:
-        """Handle the creation of the broker, which accepts shutdown requests from now on."""
+        """Handle the creation of the broker, which accepts shutdown requests from now on.
+
+        Args:
+            broker: The broker, which has not started yet.
+        """
 
     def on_ready(self, broker: Broker) -> None:
-        """Handle the completion of startup."""
+        """Handle the completion of startup.
+
+        Args:
+            broker: The running broker.
+        """
 
     def on_failure(self, reason: str) -> None:
-        """Handle a startup failure, described by a one-line reason."""
+        """Handle a startup failure.
+
+        Args:
+            reason: A one-line description of the failure.
+        """
 
 
 class ConsoleStartupListener:

@@ -60,7 +60,7 @@ class ClientQuotaPublisher:
         """Schedule the periodic expiry of idle clients."""
         scheduler.schedule_periodic("quotas", IDLE_EXPIRY_INTERVAL_MS, self.expire_idle)
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Apply the image's quotas if they have changed."""
         quotas = image.access.quotas
         if quotas is self._applied_quotas:
@@ -105,7 +105,7 @@ class DynamicConfigPublisher:
         self.metrics_config = metrics_config
         self._delivery_conflicts: dict[str, str] = {}  # topic name -> last logged conflict with scheduled delivery
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Reconfigure the components if the delta changes a broker config."""
         if any(resource_type == BROKER_RESOURCE for resource_type, _ in delta.changed_configs):
             self.apply(image)

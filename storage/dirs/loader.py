@@ -336,7 +336,7 @@ class LogFactory:
         if log_to_load.is_future:
             # The data above the recovery point may have gaps, so the resumed move must copy it again. This is needed
             # even after a clean shutdown, because the gaps may date from an earlier crash.
-            log.mark_unverified_from(parameters.recovery_point)
+            log.mark_for_recopy_from(parameters.recovery_point)
         return log
 
     def create(self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None) -> PartitionLog:

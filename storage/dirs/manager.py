@@ -27,7 +27,7 @@ from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
 from odradek.storage.dirs.placement import LogDirSelector
 from odradek.storage.dirs.reconciliation import (
     DirectoryIdLookup,
-    IsCurrentReplica,
+    IsAssignedReplica,
     LogReconciler,
     ensure_distinct_dirs,
     resolve_duplicate_logs,
@@ -316,24 +316,26 @@ class LogManager:
         else:
             self._registry.future_logs[future_log.tp] = future_log
 
-    def resolve_topic_id_conflicts(self, is_current_replica: IsCurrentReplica) -> None:
+    def resolve_topic_id_conflicts(self, is_assigned_replica: IsAssignedReplica) -> None:
         """Choose between logs of one partition with different topic IDs, and mark the others as stray.
 
         Args:
-            is_current_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
+            is_assigned_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
         """
-        self._reconciler.resolve_topic_id_conflicts(is_current_replica)
+        self._reconciler.resolve_topic_id_conflicts(is_assigned_replica)
 
-    def reconcile_future_logs(self, is_current_replica: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
+    def reconcile_future_logs(
+        self, is_assigned_replica: IsAssignedReplica, get_directory_id: DirectoryIdLookup
+    ) -> None:
         """Keep, promote or mark as stray each future log found at startup. Blocks on renames.
 
         Must be called after the current logs have been reconciled.
 
         Args:
-            is_current_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
+            is_assigned_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
             get_directory_id: Returns the directory ID that the metadata assigns to a partition, or None.
         """
-        self._reconciler.reconcile_future_logs(is_current_replica, get_directory_id)
+        self._reconciler.reconcile_future_logs(is_assigned_replica, get_directory_id)
 
     # --- create and delete ---
 

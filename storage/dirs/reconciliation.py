@@ -32,7 +32,7 @@ from odradek.storage.segment.names import (
 )
 from odradek.storage.types import TopicPartition
 
-IsCurrentReplica = Callable[[TopicPartition, bytes | None], bool]
+IsAssignedReplica = Callable[[TopicPartition, bytes | None], bool]
 """Returns whether a partition with this topic ID is assigned to this broker. A None ID matches any topic ID."""
 
 DirectoryIdLookup = Callable[[TopicPartition], bytes | None]
@@ -158,7 +158,7 @@ class LogReconciler:
         self._renamer = renamer
         self._future_log_manager = future_log_manager
 
-    def resolve_topic_id_conflicts(self, is_current_replica: IsCurrentReplica) -> None:
+    def resolve_topic_id_conflicts(self, is_assigned_replica: IsAssignedReplica) -> None:
         """Resolve partitions that have several logs with different topic IDs.
 
         The log whose topic ID matches the metadata is kept, and the others are marked as stray.
@@ -167,7 +167,7 @@ class LogReconciler:
         conflicts, registry.conflicting_logs = registry.conflicting_logs, []
         for tp, log_dir, log in conflicts:
             registered = registry.logs.get(tp)
-            if registered is None or is_current_replica(tp, log.topic_id):
+            if registered is None or is_assigned_replica(tp, log.topic_id):
                 removed = registry.pop(tp)  # also drops the cleaner checkpoint
                 registry.add(tp, log, log_dir)
                 if removed is None:
@@ -175,7 +175,9 @@ class LogReconciler:
                 log, log_dir = removed
             self._renamer.mark_stray(log, log_dir)
 
-    def reconcile_future_logs(self, is_current_replica: IsCurrentReplica, get_directory_id: DirectoryIdLookup) -> None:
+    def reconcile_future_logs(
+        self, is_assigned_replica: IsAssignedReplica, get_directory_id: DirectoryIdLookup
+    ) -> None:
         """Resolve the future logs left by interrupted log directory moves.
 
         The first matching rule applies to each future log:
@@ -191,7 +193,7 @@ class LogReconciler:
         for future_log in [*registry.future_logs.values(), *conflicts]:
             tp = future_log.tp
             if (
-                not is_current_replica(tp, future_log.log.topic_id)
+                not is_assigned_replica(tp, future_log.log.topic_id)
                 or registry.dir_by_partition.get(tp) is future_log.log_dir
             ):
                 if registry.future_logs.get(tp) is future_log:
@@ -225,7 +227,7 @@ class LogReconciler:
         except StorageFailure as failure:
             logger.error("cannot promote future log partition=%s dir=%s reason=%s", future_log.tp, future_path, failure)
         else:
-            self._renamer.deleted_logs.mark_unsynced(future_log.log_dir)
+            self._renamer.deleted_logs.schedule_directory_fsync(future_log.log_dir)
             logger.info(
                 "promoted future log partition=%s dir=%s log_end_offset=%d", future_log.tp, log.path, log.log_end_offset
             )

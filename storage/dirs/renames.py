@@ -36,7 +36,7 @@ class LogDeletionQueue:
         self._pending: list[tuple[int, LogDir, str]] = []  # (monotonic due time, log directory, path)
         self._unsynced_dirs: set[LogDir] = set()  # directories with renames since their last fsync
 
-    def mark_unsynced(self, log_dir: LogDir) -> None:
+    def schedule_directory_fsync(self, log_dir: LogDir) -> None:
         """Record a rename in `log_dir`, so that the next purge fsyncs the directory.
 
         Args:
@@ -85,7 +85,7 @@ class LogDeletionQueue:
         return len(due_deletions)
 
     def _sync_renamed(self) -> None:
-        """Make the renames recorded by `mark_unsynced` durable, with one fsync per log directory."""
+        """Make the renames recorded by `schedule_directory_fsync` durable, with one fsync per log directory."""
         while self._unsynced_dirs:
             log_dir = self._unsynced_dirs.pop()
             if log_dir.is_online:
@@ -121,7 +121,7 @@ class LogRenamer:
             failure = to_storage_failure("rename", error, log.path)
             self._registry.handle_log_dir_failure(log_dir, failure)
             raise failure from error
-        log.move_to_directory(target)
+        log.on_directory_renamed(target)
 
     def delete(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
         """Close a log, rename it to `-delete` and schedule its deletion. May raise StorageFailure."""
@@ -148,5 +148,5 @@ class LogRenamer:
         if not log_dir.is_online:
             return False
         self.rename(log, log_dir, self.unique_dir_name(log.tp, suffix))
-        self.deleted_logs.mark_unsynced(log_dir)
+        self.deleted_logs.schedule_directory_fsync(log_dir)
         return True

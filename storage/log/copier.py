@@ -206,7 +206,7 @@ class LogCopier:
         self.future_log = future_log
         self._future_state = future_log.state
         self._appender = LogAppender(future_log.state)
-        self._is_divergence_checked = False  # a step was planned that removes any diverging data
+        self._is_divergence_checked = False  # True once truncation to the divergence offset has been planned
         self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None
         self._min_read_bytes = 0  # size of the next batch, if it did not fit in the previous step
@@ -248,6 +248,9 @@ class LogCopier:
 
         Args:
             max_bytes: The most data that may be copied while appends are paused.
+
+        Returns:
+            True if the copy has caught up, or if the remainder fits and no truncation is pending.
         """
         return self.is_caught_up or (
             self._is_divergence_checked and self._truncation_offset is None and self.remaining_bytes <= max_bytes
@@ -307,8 +310,8 @@ class LogCopier:
         if not self._is_divergence_checked:
             self._is_divergence_checked = True
             divergence_offset = _find_divergence_offset(self._source, self._future_state)
-            if self._future_state.first_unverified_offset is not None:
-                divergence_offset = min(divergence_offset, self._future_state.first_unverified_offset)
+            if self._future_state.recopy_from_offset is not None:
+                divergence_offset = min(divergence_offset, self._future_state.recopy_from_offset)
             truncation_offset = (
                 divergence_offset if truncation_offset is None else min(truncation_offset, divergence_offset)
             )
@@ -353,7 +356,7 @@ class LogCopier:
         if step.is_short_read and self._truncation_offset is None:
             self._cursor = None
             raise CorruptRecord(f"{step.source_path} is shorter than expected")
-        self._future_state.first_unverified_offset = None  # The first step truncated any unverified data.
+        self._future_state.recopy_from_offset = None  # The first step truncated any data marked for recopying.
         self.copied_bytes += step.copied_bytes
         self._min_read_bytes = step.oversized_batch_bytes
         cursor = step.cursor

@@ -76,7 +76,7 @@ class LogDirectWriter:
 
     @property
     def written_end_offset(self) -> int:
-        """The offset below which all batches have been written to the segment files."""
+        """The first offset whose direct I/O write is still pending, or the log end offset if there is none."""
         return self._state.written_end_offset
 
     def plan(self) -> DirectWritePlan | None:

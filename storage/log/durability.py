@@ -1,8 +1,8 @@
 """Log flushes and writeback.
 
-For both, the event loop thread creates a plan, which is an immutable list of the files to fsync. The plan runs in any
-thread, and its result is applied on the event loop thread. A plan pins its files (holds a reference that keeps them
-open), so the log stays usable while it runs.
+For both, the event loop thread creates a plan, which captures the files to fsync and any checkpoint to write. The plan
+runs in any thread, and its result is applied on the event loop thread. A plan pins its files (holds a reference that
+keeps them open), so the log stays usable while it runs.
 
 A flush makes batches, indexes, the leader epoch checkpoint and directory entries durable. Only then does
 the recovery point advance.
@@ -37,21 +37,29 @@ class FlushPlan:
     Args:
         fs: The file system that holds the log.
         files: Open files of the active segment.
-        sealed_paths: Paths of the other files to fsync.
+        paths_to_sync: Files to fsync by path: those of sealed segments and `LogState.unsynced_files`.
         directories: The partition directory and possibly its parent; empty if no directory entries changed.
         target_offset: The recovery point after a successful flush.
         segment_sizes: Each flushed segment and the size of its `.log` in bytes.
         epoch_checkpoint: The leader epoch checkpoint to write, or None if it is up to date.
     """
 
-    __slots__ = ("_directories", "_files", "_fs", "_sealed_paths", "epoch_checkpoint", "segment_sizes", "target_offset")
+    __slots__ = (
+        "_directories",
+        "_files",
+        "_fs",
+        "_paths_to_sync",
+        "epoch_checkpoint",
+        "segment_sizes",
+        "target_offset",
+    )
 
     def __init__(
         self,
         fs: FileSystem,
         *,
         files: list[File],
-        sealed_paths: list[str],
+        paths_to_sync: list[str],
         directories: tuple[str, ...],
         target_offset: int,
         segment_sizes: list[tuple[LogSegment, int]],
@@ -61,7 +69,7 @@ class FlushPlan:
             file.pin()
         self._fs = fs
         self._files = files
-        self._sealed_paths = sealed_paths
+        self._paths_to_sync = paths_to_sync
         self._directories = directories
         self.target_offset = target_offset
         self.segment_sizes = segment_sizes
@@ -75,7 +83,7 @@ class FlushPlan:
         """
         path: str | None = None
         try:
-            for path in self._sealed_paths:
+            for path in self._paths_to_sync:
                 self._sync_sealed(path)
             for file in self._files:
                 path = file.path
@@ -194,15 +202,21 @@ class LogDurability:
 
         Args:
             flushed_offset: Only records at or above this offset count towards flush.messages.
+
+        Returns:
+            True if the log flushes on every append or flush.messages has been reached.
         """
         config = self._state.config
         return config.flush_on_append or self._state.offsets.log_end_offset - flushed_offset >= config.flush_messages
 
     def ms_until_flush(self, now_ms: int) -> int | None:
-        """Return the ms until flush.ms requires a flush: 0 if overdue, None if none is required.
+        """Return the ms until flush.ms requires a flush.
 
         Args:
             now_ms: Current time in epoch milliseconds.
+
+        Returns:
+            The remaining time, 0 if the flush is overdue, or None if no flush is required.
         """
         state = self._state
         interval_ms = state.config.flush_ms
@@ -231,7 +245,7 @@ class LogDurability:
         if recovery_point >= target_offset and not state.is_dir_dirty and not has_unsaved_epochs:
             return None
         files: list[File] = []
-        sealed_paths = list(state.unsynced_files)
+        paths_to_sync = list(state.unsynced_files)
         segment_sizes = []
         try:
             for segment in state.segments.overlapping(recovery_point, target_offset):
@@ -239,17 +253,17 @@ class LogDurability:
                 if segment.is_active:
                     files = segment.files_to_flush()
                 else:
-                    sealed_paths += segment.file_paths()
+                    paths_to_sync += segment.file_paths()
         except OSError as error:
             raise StorageFailure(f"cannot open files to flush: {error}", state.path) from error
-        sealed_paths = list(dict.fromkeys(sealed_paths))
+        paths_to_sync = list(dict.fromkeys(paths_to_sync))
         epoch_checkpoint = None
         if has_unsaved_epochs:
             epoch_checkpoint, state.is_dir_dirty = state.epochs.plan_save(), True
         plan = FlushPlan(
             state.fs,
             files=files,
-            sealed_paths=sealed_paths,
+            paths_to_sync=paths_to_sync,
             directories=_dirty_directories(state),
             target_offset=target_offset,
             segment_sizes=segment_sizes,

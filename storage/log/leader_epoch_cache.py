@@ -171,7 +171,7 @@ class LeaderEpochCache:
         """Remove all entries, for example because the log was fully truncated."""
         self._replace_and_write([])
 
-    def move_to_directory(self, directory: str) -> None:
+    def on_directory_renamed(self, directory: str) -> None:
         """Update the path after the partition directory was renamed."""
         self._directory = directory
 

@@ -6,11 +6,13 @@ may be called in another thread. I/O errors are raised as StorageFailure.
 On a topic with scheduled delivery, a batch's timestamp is the time from which consumers may read it. The delivery
 watermark is the offset of the first batch whose time has not come yet. Records below the delivery watermark are called
 released. Consumers can read a released record once it is also below the high watermark.
+`consumable_end_offset` is the lower of the two watermarks.
 """
 
 from __future__ import annotations
 
 import os.path
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -44,7 +46,6 @@ from odradek.storage.log.validator import UNRESTRICTED_PRODUCE_VERSION, Validate
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.local_log import LogOffsets
-from odradek.storage.segment.names import MAX_OFFSET
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import LoadProgress, StorageStats
 from odradek.storage.types import AppendOrigin, TopicPartition
@@ -66,7 +67,7 @@ class PartitionLog:
         "_reader",
         "_state",
         "_write_queue",
-        "cleaning",
+        "compaction",
         "direct_writes",
         "durability",
         "tp",
@@ -82,7 +83,7 @@ class PartitionLog:
         self._reader = LogReader(state)
         self.durability = LogDurability(state)
         self.direct_writes = LogDirectWriter(state)
-        self.cleaning = LogCompaction(state)
+        self.compaction = LogCompaction(state)
         self.transactions = LogTransactions(state, self._reader)
 
     @classmethod
@@ -211,9 +212,9 @@ class PartitionLog:
         return self._state.delivery
 
     @property
-    def released_end_offset(self) -> int:
+    def consumable_end_offset(self) -> int:
         """The lower of the high watermark and the delivery watermark. Retention deletes only records below it."""
-        return self._state.released_end_offset
+        return self._state.consumable_end_offset
 
     @property
     def offsets(self) -> LogOffsets:
@@ -249,10 +250,10 @@ class PartitionLog:
     def recovery_point_to_checkpoint(self) -> int:
         """The recovery point to write to the checkpoint file. Thread-safe.
 
-        For a future log, it is capped at the offset passed to `mark_unverified_from`.
+        For a future log, it is capped at the offset passed to `mark_for_recopy_from`.
         """
-        recovery_point, unverified_offset = self._offsets.recovery_point, self._state.first_unverified_offset
-        return recovery_point if unverified_offset is None else min(recovery_point, unverified_offset)
+        recovery_point, recopy_offset = self._offsets.recovery_point, self._state.recopy_from_offset
+        return recovery_point if recopy_offset is None else min(recovery_point, recopy_offset)
 
     @property
     def size_bytes(self) -> int:
@@ -325,10 +326,13 @@ class PartitionLog:
         )
 
     def advance_high_watermark(self, offset: int) -> bool:
-        """Advance the high watermark, at most to the end of written data, and return whether it moved.
+        """Advance the high watermark, at most to the first offset whose direct I/O write is still pending.
 
         Args:
             offset: The proposed high watermark. A value at or below the current one is ignored.
+
+        Returns:
+            True if the high watermark moved.
         """
         offsets = self._offsets
         if self._write_queue.files:
@@ -373,12 +377,33 @@ class PartitionLog:
             raise CorruptRecord(f"cannot read {self.path}: {corruption}") from corruption
 
     def offset_for_timestamp(self, timestamp: int, *, max_offset: int) -> TimestampAndOffset | None:
-        """Run `plan_timestamp_search` synchronously and return the record found, or None."""
+        """Run `plan_timestamp_search` synchronously.
+
+        Args:
+            timestamp: Target time in epoch milliseconds.
+            max_offset: Exclusive upper bound of the result.
+
+        Returns:
+            The first record at or after the timestamp, or None if there is none.
+
+        Raises:
+            LogClosed: The log is closed.
+        """
         search = self.plan_timestamp_search(timestamp, max_offset=max_offset)
         return search.run() if search is not None else None
 
     def offset_of_max_timestamp(self, max_offset: int) -> TimestampAndOffset | None:
-        """Run `plan_max_timestamp_search` synchronously and return the record found, or None."""
+        """Run `plan_max_timestamp_search` synchronously.
+
+        Args:
+            max_offset: Exclusive upper bound of the result.
+
+        Returns:
+            The first record with the largest timestamp, or None if it is out of bounds or the log is empty.
+
+        Raises:
+            LogClosed: The log is closed.
+        """
         search = self.plan_max_timestamp_search(max_offset)
         return search.run() if search is not None else None
 
@@ -402,7 +427,7 @@ class PartitionLog:
         """Plan a search for the first record with the largest timestamp.
 
         Args:
-            max_offset: The search finds nothing if that record is not below this offset.
+            max_offset: Exclusive upper bound. The result is None if the record is at or above it.
 
         Returns:
             A search that may run in any thread, or None if the log is empty.
@@ -450,10 +475,13 @@ class PartitionLog:
         self._state.epochs.assign(epoch, self._offsets.log_end_offset)
 
     def epoch_for_offset(self, offset: int) -> int:
-        """Return the leader epoch of the record at `offset`, -1 when unknown.
+        """Return the leader epoch of the record at `offset`.
 
         Args:
             offset: The offset to look up.
+
+        Returns:
+            The epoch, or -1 if it is unknown.
         """
         return self._state.epochs.epoch_for_offset(offset)
 
@@ -493,20 +521,26 @@ class PartitionLog:
         self._state.producers.expiration_ms = expiration_ms
 
     def expire_producers(self, now_ms: int) -> int:
-        """Remove the expired producers and return their number.
+        """Remove the expired producers.
 
         Args:
             now_ms: Current time in epoch milliseconds.
+
+        Returns:
+            The number of producers removed.
         """
         return self._state.producers.remove_expired(now_ms)
 
     # --- retention and truncation ---
 
     def increment_log_start_offset(self, offset: int) -> bool:
-        """Advance the log start offset and return whether it moved.
+        """Advance the log start offset.
 
         Args:
             offset: The new log start offset. A value at or below the current one is ignored.
+
+        Returns:
+            True if the log start offset moved.
 
         Raises:
             OffsetOutOfRange: offset is above the high watermark.
@@ -549,7 +583,17 @@ class PartitionLog:
         complete_deletion(self._state, deletion)
 
     def truncate_to(self, offset: int) -> bool:
-        """Truncate the log to end at `offset` and return whether it shrank. Blocks on disk I/O."""
+        """Truncate the log to end at `offset`. Blocks on disk I/O.
+
+        Args:
+            offset: The first offset to remove. A batch that spans it is removed entirely.
+
+        Returns:
+            True if batches were removed.
+
+        Raises:
+            StorageFailure: A file operation failed.
+        """
         self._state.position_cache.clear()
         return self._state.with_storage_errors("truncate", lambda: truncate_to(self._state, offset))
 
@@ -559,12 +603,19 @@ class PartitionLog:
         Args:
             offset: The new log end offset.
             log_start_offset: The new log start offset, or None to use `offset`.
+
+        Raises:
+            StorageFailure: A file operation failed.
         """
         self._state.position_cache.clear()
         self._state.with_storage_errors("truncate", lambda: truncate_fully(self._state, offset, log_start_offset))
 
     def roll(self) -> None:
-        """Roll a new segment at the log end offset, unless the active segment is empty."""
+        """Roll a new segment at the log end offset, unless the active segment is empty.
+
+        Raises:
+            StorageFailure: A file operation failed.
+        """
         if self._state.segments.active.log.size:
             self._state.with_storage_errors("roll", lambda: roll(self._state, self._offsets.log_end_offset))
 
@@ -582,28 +633,28 @@ class PartitionLog:
 
         Args:
             stats: The broker's storage counters.
-            deletions: The broker's queue of files to unlink. Files in the log's own queue move to it without a further
-                delay.
+            deletions: The broker's queue of files to unlink. The log's pending deletions are transferred to it and
+                become due immediately.
             page_cache: The broker's limit on page cache usage.
             open_files: The broker's limit on open segments.
         """
         state = self._state
-        paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(MAX_OFFSET)]
+        paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(sys.maxsize)]
         deletions.schedule(monotonic_ms(state.clock), paths)
         state.stats, state.deletions, state.page_cache = stats, deletions, page_cache
-        state.first_unverified_offset = None
+        state.recopy_from_offset = None
         for segment in state.segments:
             segment.release_files()  # reopened and tracked on next use
         state.track_open_files(open_files)
 
-    def mark_unverified_from(self, offset: int) -> None:
+    def mark_for_recopy_from(self, offset: int) -> None:
         """Record that a future log may have gaps from `offset` on, so that `LogCopier` copies that part again.
 
         Args:
             offset: The first offset that may not have been flushed before an unclean shutdown.
         """
         if offset < self._offsets.log_end_offset:
-            self._state.first_unverified_offset = offset
+            self._state.recopy_from_offset = offset
 
     def inherit_delivery_state(self, previous: PartitionLog) -> None:
         """Inherit the delivery watermark of the `previous` log, which has the same records.
@@ -658,12 +709,15 @@ class PartitionLog:
         """Delete the log's files and, if then empty, its directory.
 
         File regions that readers already hold stay readable.
+
+        Raises:
+            StorageFailure: A file operation failed.
         """
         self._state.is_closed = True
         self._release_files()
         self._state.with_storage_errors("remove", lambda: remove_log_files(self._state.fs, self._state.path))
 
-    def move_to_directory(self, path: str) -> None:
+    def on_directory_renamed(self, path: str) -> None:
         """Update paths after the partition directory was renamed to `path`. Open files stay open.
 
         Args:
@@ -672,9 +726,9 @@ class PartitionLog:
         state = self._state
         state.path = path
         state.unsynced_files = [os.path.join(path, os.path.basename(file)) for file in state.unsynced_files]
-        state.epochs.move_to_directory(path)
+        state.epochs.on_directory_renamed(path)
         for segment in state.segments:
-            segment.move_to_directory(path)
+            segment.on_directory_renamed(path)
 
     def _release_files(self) -> None:
         for segment in self._state.segments:

@@ -71,7 +71,7 @@ class RetentionBounds(NamedTuple):
     """The offsets that limit which segments may be deleted."""
 
     log_start_offset: int
-    released_end_offset: int
+    consumable_end_offset: int
     """The first offset that consumers cannot see yet: the high watermark, or lower with scheduled delivery."""
     log_end_offset: int
 
@@ -98,8 +98,8 @@ def find_deletable_segments(
     3. Time: the largest timestamp (or else the modification time) is strictly older than retention.ms. A single
        recent or future record therefore retains its segment and all later ones.
 
-    Segments that extend past `released_end_offset` and an empty active segment are never selected. If all segments are
-    selected, the caller must roll first. Errors from `retention_timestamp` propagate.
+    Segments that extend past `consumable_end_offset` and an empty active segment are never selected. If all segments
+    are selected, the caller must roll first. Errors from `retention_timestamp` propagate.
 
     Source: Kafka's UnifiedLog.deletableSegments.
     """
@@ -155,7 +155,7 @@ class _SegmentSelector:
         segment = self._segments[index]
         is_last = index + 1 == len(self._segments)
         segment_end_offset = self._bounds.log_end_offset if is_last else self._segments[index + 1].base_offset
-        if segment_end_offset > self._bounds.released_end_offset or (is_last and not segment.size):
+        if segment_end_offset > self._bounds.consumable_end_offset or (is_last and not segment.size):
             return None
         return segment
 
@@ -234,7 +234,7 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
     The log start offset advances first, so that no read targets a detached segment. May raise OSError or CorruptBatch.
     """
     offsets, segments = state.offsets, state.segments
-    bounds = RetentionBounds(offsets.log_start_offset, state.released_end_offset, offsets.log_end_offset)
+    bounds = RetentionBounds(offsets.log_start_offset, state.consumable_end_offset, offsets.log_end_offset)
     decision = find_deletable_segments(segments.ascending(), bounds, state.config, now_ms)
     _maybe_warn_future_timestamp(state, decision, now_ms)
     count = len(decision.reasons)

@@ -37,7 +37,6 @@ class LogState(LocalLog):
         "deletions",
         "delivery",
         "epochs",
-        "first_unverified_offset",
         "is_dir_dirty",
         "is_parent_dir_dirty",
         "last_flush_ms",
@@ -48,6 +47,7 @@ class LogState(LocalLog):
         "page_cache",
         "pending_deletion_offsets",
         "producers",
+        "recopy_from_offset",
         "rng",
         "saved_delivery_watermark",
         "topic_id",
@@ -90,7 +90,7 @@ class LogState(LocalLog):
         self.warned_segment_base_offset = -1  # the last segment that caused a future timestamp warning
         # Future logs only: a power failure may have left gaps from this offset on. Set by PartitionLog after loading,
         # and cleared by LogCopier or when the future log becomes the current log.
-        self.first_unverified_offset: int | None = None
+        self.recopy_from_offset: int | None = None
         self.pending_deletion_offsets: list[int] = []  # first base offset of each unfinished SegmentDeletion
         self.producers = producers  # written by appends, recovery and truncation
 
@@ -160,7 +160,7 @@ class LogState(LocalLog):
             self.delivery.truncate_to(offset)
 
     @property
-    def released_end_offset(self) -> int:
+    def consumable_end_offset(self) -> int:
         """The offset below which all records are replicated and released, and so may be deleted."""
         high_watermark = self.offsets.high_watermark
         return high_watermark if self.delivery is None else min(high_watermark, self.delivery.watermark)

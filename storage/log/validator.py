@@ -90,7 +90,7 @@ class ValidatedBatch(NamedTuple):
     """The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place)."""
 
 
-def may_compress(config: LogConfig) -> bool:
+def has_broker_side_compression(config: LogConfig) -> bool:
     """Return whether the broker compresses uncompressed batches under this config.
 
     Args:

@@ -201,7 +201,7 @@ class LocalLog:
 
     @property
     def written_end_offset(self) -> int:
-        """The offset below which all batches have been written to the segment files."""
+        """The first offset whose direct I/O write is still pending, or the log end offset if there is none."""
         return self.write_queue.written_end_offset if self.write_queue.files else self.offsets.log_end_offset
 
     def ensure_open(self) -> None:

@@ -644,7 +644,7 @@ class LogSegment:
         self.file_suffix = suffix
         self._update_paths()
 
-    def move_to_directory(self, directory: str) -> None:
+    def on_directory_renamed(self, directory: str) -> None:
         """Update paths after the partition directory was renamed. Open files stay open.
 
         Args:

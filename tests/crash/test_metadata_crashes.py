@@ -1,7 +1,7 @@
 """Crashes the metadata log at every mutating file system call during snapshots and retention.
 
 After each crash the log must pass its integrity check and load from a snapshot and the records after it. It must
-contain every committed topic and no topic that was never written, accept a new command, and load again.
+contain every committed topic and no topic that was never written, accept a new operation, and load again.
 """
 
 import os
@@ -54,7 +54,7 @@ class MetadataSimulation:
             self.execute(*bootstrap_records())
 
     def execute(self, *records: object) -> None:
-        """Append, flush and apply one command."""
+        """Append, flush and apply one operation."""
         self.written |= {record.name for record in records if isinstance(record, TopicRecord)}
         base_offset = self.log.append(records)
         plan, end_offset = self.log.plan_flush(), self.log.end_offset

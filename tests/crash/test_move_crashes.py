@@ -68,9 +68,9 @@ class Broker:
     def load(self) -> None:
         """Load the logs and update the assignment to the log's actual directory."""
         self.manager.load_all(lambda tp: CONFIG)
-        is_current = lambda tp, topic_id: topic_id in (None, TOPIC_ID)  # noqa: E731
-        self.manager.resolve_topic_id_conflicts(is_current)
-        self.manager.reconcile_future_logs(is_current, lambda tp: self._directory_id(self.assigned_dir))
+        is_assigned = lambda tp, topic_id: topic_id in (None, TOPIC_ID)  # noqa: E731
+        self.manager.resolve_topic_id_conflicts(is_assigned)
+        self.manager.reconcile_future_logs(is_assigned, lambda tp: self._directory_id(self.assigned_dir))
         self.assigned_dir = self.current_dir
 
     def _directory_id(self, dir_name: str) -> bytes:

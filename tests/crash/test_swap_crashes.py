@@ -169,7 +169,7 @@ def test_log_recovers_from_crash_during_swap_recovery(tmp_path, steps):
     log = open_log(posix, str(root), clean=True)
     expected = latest_values(log)
     result = run_cleaning(plan_cleaning(log, NOW), posix, FixedClock())
-    swap = log.cleaning.plan_swap(result.groups[1], result.truncation_count)
+    swap = log.compaction.plan_swap(result.groups[1], result.truncation_count)
     for step in (swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit)[:steps]:
         step()
     for name in os.listdir(log.path):
@@ -221,19 +221,19 @@ def test_multi_segment_group_is_installed_atomically(tmp_path, monkeypatch):
             segment.base_offset for segment in group.sources
         }
         for later in result.groups[1:]:
-            log.cleaning.plan_swap(later, result.truncation_count).abort()
+            log.compaction.plan_swap(later, result.truncation_count).abort()
         return fs, log, result._replace(groups=(group,))
 
     fs, log, result = begin(None)
     expected = latest_values(log)
     before = fs.calls
-    assert log.cleaning.install(result)
+    assert log.compaction.install(result)
     assert fs.calls - before > 20
     log.close_without_flush()
     for crash_at in range(before, fs.calls):
         crashing, log, result = begin(crash_at)
         with pytest.raises(SimulatedCrash):
-            log.cleaning.install(result)
+            log.compaction.install(result)
         for seed in range(SEEDS_PER_CALL):
             after = str(tmp_path / "after")
             crashing.write_crash_image(after, seed)
@@ -259,7 +259,7 @@ def test_crash_while_discarding_staged_group_keeps_old_segments(tmp_path, monkey
         expected = latest_values(log)
         result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, FixedClock())
         assert len(result.groups[0].segments) > 1
-        swap, *later_swaps = (log.cleaning.plan_swap(group, result.truncation_count) for group in result.groups)
+        swap, *later_swaps = (log.compaction.plan_swap(group, result.truncation_count) for group in result.groups)
         for later in later_swaps:
             later.abort()
         swap.stage()

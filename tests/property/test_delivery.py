@@ -254,11 +254,11 @@ class DeliveryStateMachine(RuleBasedStateMachine):
 
     @rule(share=st.integers(0, 10))
     def delete_records(self, share: int) -> None:
-        self.log.increment_log_start_offset(self.start + (self.log.released_end_offset - self.start) * share // 10)
+        self.log.increment_log_start_offset(self.start + (self.log.consumable_end_offset - self.start) * share // 10)
         self.released = max(self.released, self.start)
 
     def apply_retention(self) -> None:
-        end = self.log.released_end_offset
+        end = self.log.consumable_end_offset
         while (deletion := self.log.delete_old_segments(self.clock.now)) is not None:
             deletion.rename()
             self.log.complete_deletion(deletion)
@@ -309,7 +309,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         """Read all released batches and compare them with the model. Only deleted ones may be skipped."""
         log = self.log
         self.position = max(self.position, self.start)
-        bound = log.released_end_offset
+        bound = log.consumable_end_offset
         while self.position < bound:
             result = log.read(self.position, max_bytes=300, max_offset=bound, min_one_batch=True)
             if result.region is None:

@@ -272,7 +272,7 @@ class PartitionHost:
             topics_by_id={topic.topic_id: topic for topic in topics.values()},
             brokers=self.current_image.brokers,
         )
-        self.manager.publish(delta, self.current_image)
+        self.manager.on_metadata_update(delta, self.current_image)
 
     def log_path(self, name: str, partition: int = 0) -> Path:
         """Return the directory of a partition's log."""

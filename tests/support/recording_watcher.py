@@ -12,6 +12,6 @@ class RecordingWatcher:
     def __init__(self) -> None:
         self.changed: set[Any] = set()
 
-    def wake(self, source: Hashable) -> None:
-        """Record that `source` has changed."""
-        self.changed.add(source)
+    def wake(self, key: Hashable) -> None:
+        """Record that `key` has changed."""
+        self.changed.add(key)

@@ -270,7 +270,7 @@ class ProduceApi:
                 if partition is None or not partition.can_append_inline or attributes & TRANSACTIONAL_BIT:
                     return []
                 decompressed = None
-                if attributes & CODEC_MASK or partition.may_compress:
+                if attributes & CODEC_MASK or partition.has_broker_side_compression:
                     decompression_budget = decompression_budget or DecompressionBudget(self._decompressor)
                     can_validate_inline, decompressed = decompression_budget.try_decompress(records, partition)
                     if not can_validate_inline:

@@ -164,7 +164,7 @@ class DecompressionBudget:
 
     Using an executor costs a task, a copy of the batches and two GIL handoffs. For most batches, that overhead exceeds
     the decompression time. Batches are therefore decompressed inline while their estimated cost fits the budget. The
-    remaining batches, and any that look malformed, go to the CPU executor.
+    remaining batches go to the CPU executor. A batch with a truncated header is always rejected inline.
     """
 
     __slots__ = ("_decompressor", "_remaining_ns")
@@ -186,8 +186,10 @@ class DecompressionBudget:
             return True, None
         codec = records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK
         if not codec:
-            return not partition.may_compress or len(records) <= MAX_INLINE_COMPRESSION_BYTES, None
-        decompressed = self._decompress_within_budget(codec, records) if not partition.may_compress else None
+            return not partition.has_broker_side_compression or len(records) <= MAX_INLINE_COMPRESSION_BYTES, None
+        decompressed = (
+            self._decompress_within_budget(codec, records) if not partition.has_broker_side_compression else None
+        )
         return decompressed is not None, decompressed
 
     def _decompress_within_budget(self, codec: int, records: memoryview) -> bytes | None:

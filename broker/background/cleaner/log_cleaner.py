@@ -8,8 +8,8 @@ At most `log.cleaner.threads` passes run at a time, each on a different log. A s
 compacted log to decide which logs to clean. Every pass is followed by a scan. When no log needs cleaning, the child
 processes are stopped and the next scan follows after `log.cleaner.backoff.ms`.
 
-Callers must `pause` a log before truncating or moving it. `publish` aborts the pass of a deleted log. Mirrors Kafka's
-LogCleaner and LogCleanerManager.
+Callers must `pause` a log before truncating or moving it. `on_metadata_update` aborts the pass of a deleted log.
+Mirrors Kafka's LogCleaner and LogCleanerManager.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ class LogCleaner:
             if partition is not None and partition.log.config.is_compact:
                 self._scan_requested.set()
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Abort the passes of logs that were deleted or are no longer compacted.
 
         Args:
@@ -299,7 +299,7 @@ class LogCleaner:
 
     def _compute_dirty_range(self, log: PartitionLog, now_ms: int) -> DirtyRange | None:
         try:
-            return log.cleaning.compute_dirty_range(self._logs.cleaner_checkpoint(log.tp), now_ms)
+            return log.compaction.compute_dirty_range(self._logs.cleaner_checkpoint(log.tp), now_ms)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         except StorageError as failure:
@@ -307,7 +307,7 @@ class LogCleaner:
         return None
 
     def _start_pass(self, log: PartitionLog, dirty_range: DirtyRange, config: CleanerConfig) -> None:
-        task = log.cleaning.create_task(dirty_range, now_ms=self._clock.now_ms(), cleaner_config=config)
+        task = log.compaction.create_task(dirty_range, now_ms=self._clock.now_ms(), cleaner_config=config)
         if task is None:
             return
         cleaning_pass = CleaningPass(log, task, dirty_range, self._clock.monotonic_ns())
@@ -431,7 +431,7 @@ class LogCleaner:
         """
         log = cleaning_pass.log
         run_in_executor = partial(self._executors.run_io, os.path.dirname(log.path))
-        swap = log.cleaning.plan_swap(group, cleaning_pass.task.truncation_count)
+        swap = log.compaction.plan_swap(group, cleaning_pass.task.truncation_count)
         if swap is None:
             return False
         await run_in_executor(swap.stage)
@@ -530,7 +530,7 @@ class LogCleaner:
         if log.is_closed:
             return
         try:
-            await self._executors.run_io(os.path.dirname(log.path), log.cleaning.remove_cleaned)
+            await self._executors.run_io(os.path.dirname(log.path), log.compaction.remove_cleaned)
         except StorageFailure as failure:
             if not log.is_closed:
                 self._partitions.handle_storage_failure(failure)

@@ -196,7 +196,7 @@ class CleaningPass:
         """Whether another operation removed source segments, which would explain a read failure."""
         replaced = {source for group in self.installed_groups for source in group.sources}
         remaining = tuple(source for source in self.task.sources if source not in replaced)
-        return self.log.cleaning.plan_swap(CleanedGroup(remaining, ()), self.task.truncation_count) is None
+        return self.log.compaction.plan_swap(CleanedGroup(remaining, ()), self.task.truncation_count) is None
 
     def report_started(self) -> None:
         """Log the range and size of the pass."""

@@ -142,7 +142,7 @@ class AlterLogDirsManager:
         self._swap_slots = asyncio.Semaphore(MAX_CONCURRENT_SWAPS)
         self.monotonic_ns = monotonic_ns
         self._config = config  # replaced by reconfigure
-        self._image: MetadataImage | None = None  # replaced by publish
+        self._image: MetadataImage | None = None  # replaced by on_metadata_update
         self._tasks = TaskOwner("moves")
         # Serializes the requests for each partition.
         self._partition_locks: WeakValueDictionary[TopicPartition, asyncio.Lock] = WeakValueDictionary()
@@ -174,7 +174,7 @@ class AlterLogDirsManager:
         for worker in self._workers:
             worker.wake()
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Abort the moves whose partition was removed or whose log directory is offline.
 
         Args:

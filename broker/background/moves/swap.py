@@ -128,7 +128,7 @@ class FutureLogSwapper:
         finally:
             partition.durability.end_log_replacement()
         paused_ns = self._monotonic_ns() - paused_since_ns
-        self._logs.deleted_logs.mark_unsynced(move.destination)
+        self._logs.deleted_logs.schedule_directory_fsync(move.destination)
         self._checkpoints.on_log_moved()
         if self._logs.cleaner_checkpoint(move.tp) is not None:
             await self._cleaner.write_checkpoints()

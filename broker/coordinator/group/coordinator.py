@@ -1,7 +1,8 @@
 """Group coordinator service: the entry point that routes each group request to its shard.
 
 A shard holds the groups and offsets of one partition of `__consumer_offsets`. Until that topic exists, requests are
-handled as if there were no groups. Only a join or an offset commit creates the topic.
+handled as if there were no groups. The first request that needs the topic creates it, such as FindCoordinator, a join
+or an offset commit.
 
 Mirrors Kafka's GroupCoordinatorService.
 """
@@ -149,14 +150,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     # -- lifecycle --------------------------------------------------------------------------------------------------
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Apply a metadata change: update shards and delete the offsets of deleted topics.
 
         Args:
             delta: Changes since the previous image.
             image: The new cluster metadata.
         """
-        super().publish(delta, image)
+        super().on_metadata_update(delta, image)
         if delta.deleted_topics:
             self.on_topics_deleted(topic.name for topic in delta.deleted_topics)
         if delta.created_topics or self._context.last_topic_creation_offset < 0:
@@ -179,6 +180,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Args:
             group_id: The group id to hash. The group does not have to exist.
 
+        Returns:
+            The partition index, which also identifies the shard.
+
         Raises:
             GroupIdNotFound: The offsets topic does not exist.
         """
@@ -188,8 +192,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         self._expiration_timer.start(self._config.offsets_retention_check_interval_ms)
 
     def _new_shard(self, partition: int) -> GroupCoordinatorShard:
-        def submit(command: Callable[[], CoordinatorResult[None]]) -> None:
-            self._runtime.submit(partition, lambda _: command())
+        def submit(operation: Callable[[], CoordinatorResult[None]]) -> None:
+            self._runtime.submit(partition, lambda _: operation())
 
         return GroupCoordinatorShard(
             config=self._config,
@@ -202,13 +206,20 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         )
 
     def get_group_config(self, group_id: str) -> PerGroupConfig:
-        """Return a consumer group's effective config: broker defaults plus group overrides."""
+        """Return a consumer group's effective config: broker defaults plus group overrides.
+
+        Args:
+            group_id: The group to look up. It does not have to exist.
+
+        Returns:
+            The config according to the current metadata image.
+        """
         return build_per_group_config(
             self._consumer_config(), self._image().configs.get((GROUP_RESOURCE, group_id), {})
         )
 
     async def _ensure_topic_and_get_partition(self, group_id: str) -> int:
-        if self.has_no_topic and not await self.ensure_topic():
+        if self.is_internal_topic_missing and not await self.ensure_topic():
             raise CoordinatorNotAvailable
         return self.partition_for(group_id)
 
@@ -264,18 +275,18 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     async def _execute_and_await_response(
         self,
         partition: int,
-        command: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
+        operation: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
         build_error_response: Callable[[ErrorCode], R],
     ) -> R:
-        """Run `command` on the shard for a JoinGroup or SyncGroup request and wait for its response.
+        """Run `operation` on the shard for a JoinGroup or SyncGroup request and wait for its response.
 
-        `command` receives the shard and a response callback, and returns the records to write. If the write fails, or
-        the command is queued and later raises CoordinatorError, return `build_error_response(error_code)` instead.
+        `operation` receives the shard and a response callback, and returns the records to write. If the write fails, or
+        the operation is queued and later raises CoordinatorError, return `build_error_response(error_code)` instead.
         """
         response_future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         try:
             write_future = self._runtime.schedule(
-                partition, lambda shard: command(shard, lambda response: _complete_future(response_future, response))
+                partition, lambda shard: operation(shard, lambda response: _complete_future(response_future, response))
             )
         except WriteFailed as error:
             _complete_future(response_future, build_error_response(self._to_error_code(error)))
@@ -340,7 +351,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             InvalidGroupId: The group id is empty.
         """
         _validate_group_id(group_id)
-        if self.has_no_topic:
+        if self.is_internal_topic_missing:
             return [LeaveResult(m.member_id, m.group_instance_id, ErrorCode.UNKNOWN_MEMBER_ID) for m in leaving]
         partition = self.partition_for(group_id)
         return await self._runtime.execute(partition, lambda shard: shard.leave(group_id, leaving))
@@ -465,7 +476,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The member is unknown or its epoch is not current.
         """
-        if self.has_no_topic:
+        if self.is_internal_topic_missing:
             return OffsetMetadataManager().fetch(group_id, topics or (), require_stable=False)
         partition = self.partition_for(group_id)
 
@@ -524,6 +535,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Args:
             group_id: Id of a classic or consumer group.
 
+        Returns:
+            The shard's own group object, not a copy.
+
         Raises:
             GroupIdNotFound: The group does not exist.
         """
@@ -537,6 +551,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         Args:
             group_id: The group to read. The result is empty for an unknown group.
+
+        Returns:
+            A mapping from topic name to partition index to committed offset.
 
         Raises:
             GroupIdNotFound: The offsets topic does not exist.

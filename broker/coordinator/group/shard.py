@@ -62,7 +62,7 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     parse_type_or_version,
 )
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.config.views import GroupCoordinatorConfig
@@ -124,7 +124,7 @@ class GroupCoordinatorShard:
         timers: TimerQueue,
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
-        submit: SubmitCommand,
+        submit: SubmitOperation,
         context: ConsumerGroupContext,
         spawn: SpawnTask,
     ) -> None:

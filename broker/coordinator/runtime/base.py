@@ -71,7 +71,7 @@ class Coordinator(ABC, Generic[S]):
     def _start_periodic_tasks(self) -> None:
         """Start the periodic tasks. Called when the internal topic appears."""
 
-    def publish(self, delta: MetadataDelta, image: MetadataImage) -> None:
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Load and unload shards after a metadata change.
 
         Args:
@@ -135,17 +135,17 @@ class Coordinator(ABC, Generic[S]):
         return self._runtime.count_by_state()
 
     @property
-    def has_no_topic(self) -> bool:
+    def is_internal_topic_missing(self) -> bool:
         """Whether the coordinator is running but its internal topic does not exist."""
         return not self._partition_count and not self._is_closed
 
-    async def _submit_to_all_shards(self, command: Callable[[S], CoordinatorResult[None]]) -> None:
-        """Submit a command (a function that returns records to write) to every active shard.
+    async def _submit_to_all_shards(self, operation: Callable[[S], CoordinatorResult[None]]) -> None:
+        """Submit an operation (a function that returns records to write) to every active shard.
 
-        Yields to the event loop after each shard, because the command may scan all of the shard's state.
+        Yields to the event loop after each shard, because the operation may scan all of the shard's state.
         """
         for partition in self._runtime.active_partitions():
-            self._runtime.submit(partition, command)
+            self._runtime.submit(partition, operation)
             await asyncio.sleep(0)
 
     def _resolve_partition(self, key: str, missing_topic_error: Callable[[], Exception]) -> int:

@@ -1,12 +1,12 @@
 """Interfaces between the coordinator runtime, its shards and the internal topic.
 
-A shard is the state machine for one partition of an internal topic. A command is a function that reads the shard and
+A shard is the state machine for one partition of an internal topic. An operation is a function that reads the shard and
 returns a response and the records to write. The runtime appends the records and then passes them to `replay`, which
 updates the shard. A failed append therefore needs no rollback.
 
-There are two exceptions. Any command may directly change state that is not persisted, such as pending requests and
-timers. A command that sets `replay_records` to False also updates the persistent state itself, and can use `on_written`
-to learn whether its write succeeded.
+There are two exceptions. Any operation may directly change state that is not persisted, such as pending requests and
+timers. An operation that sets `replay_records` to False also updates the persistent state itself, and can use
+`on_written` to learn whether its write succeeded.
 
 Mirrors Kafka's CoordinatorShard and CoordinatorResult.
 """
@@ -68,13 +68,13 @@ class CoordinatorRecord(NamedTuple):
 
 @dataclass(slots=True)
 class CoordinatorResult(Generic[R]):
-    """The result of a command.
+    """The result of an operation.
 
     Attributes:
         response: Returned to the caller once the records are committed.
         records: Records to append.
         on_written: Called with the status of the write.
-        replay_records: False if the command updates the state itself, either directly or in `on_written`.
+        replay_records: False if the operation updates the state itself, either directly or in `on_written`.
         is_atomic: False if the records may be split across batches, as in bulk deletions.
     """
 
@@ -85,8 +85,8 @@ class CoordinatorResult(Generic[R]):
     is_atomic: bool = True
 
 
-SubmitCommand = Callable[[Callable[[], CoordinatorResult[None]]], None]
-"""Schedules a command on a shard without waiting for its result."""
+SubmitOperation = Callable[[Callable[[], CoordinatorResult[None]]], None]
+"""Schedules an operation on a shard without waiting for its result."""
 
 
 class CoordinatorShard(Protocol):

@@ -1,8 +1,8 @@
 """Coordinator runtime: loads shards, runs their commands one at a time and writes their records.
 
 A shard is the in-memory state for one partition of the internal topic. A command is a function that reads a shard and
-returns the records to write and a response. An operation is an entry in a shard's queue: either a command to run or a
-transaction marker to write.
+returns the records to write and a response. Callers refer to it as an operation, but in this module an operation is an
+entry in a shard's queue: either a command to run or a transaction marker to write.
 
 If the shard is idle, a command runs and its records are appended synchronously. If the append has to wait for disk I/O,
 other operations are queued until the write completes, so a command never sees the partial effects of another.

@@ -327,17 +327,19 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         )
 
     async def _execute_with_producer_id(
-        self, partition: int, command: Callable[[TransactionShard, int | None], CoordinatorResult[R]]
+        self, partition: int, operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]]
     ) -> R:
-        """Run `command(shard, new_producer_id)`, write its records and return its response.
+        """Run `operation(shard, new_producer_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
         try:
-            return await self._runtime.execute(partition, lambda shard: command(shard, None), is_batchable=True)
+            return await self._runtime.execute(partition, lambda shard: operation(shard, None), is_batchable=True)
         except ProducerIdNeeded:
             new_producer_id = await self._producer_id_manager.generate_producer_id()
-        return await self._runtime.execute(partition, lambda shard: command(shard, new_producer_id), is_batchable=True)
+        return await self._runtime.execute(
+            partition, lambda shard: operation(shard, new_producer_id), is_batchable=True
+        )
 
     # -- markers ----------------------------------------------------------------------------------------------------
 

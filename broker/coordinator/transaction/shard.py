@@ -1,10 +1,10 @@
 """The transaction coordinator's state machine for one partition of `__transaction_state`.
 
-A command is a method that the coordinator runtime calls to get the records to write and a response. While the record
-for a transactional id is being written, other commands on that id fail with CONCURRENT_TRANSACTIONS. No command can
-therefore depend on an unwritten record, which makes it safe to write several commands in one batch.
+An operation is a method that the coordinator runtime calls to get the records to write and a response. While the record
+for a transactional id is being written, other operations on that id fail with CONCURRENT_TRANSACTIONS. No operation can
+therefore depend on an unwritten record, which makes it safe to write several operations in one batch.
 
-After a successful write, the command's `on_written` callback stores the new metadata. Replaying the record instead
+After a successful write, the operation's `on_written` callback stores the new metadata. Replaying the record instead
 would lose the producer's previous epoch, which is needed to recognize retries but is not part of the record.
 
 Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
@@ -47,7 +47,7 @@ PreparedCallback = Callable[["TransactionShard", str], None]
 class TransactionShard:
     """The transactional ids stored in one partition of `__transaction_state`.
 
-    Commands raise the exceptions of the corresponding functions in `rules`.
+    Operations raise the exceptions of the corresponding functions in `rules`.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class TransactionShard:
         self._now_ms = now_ms
         self._transaction_version = transaction_version
         self._on_prepared = on_prepared
-        # Updated by replay, and by commands after their records are committed.
+        # Updated by replay, and by operations after their records are committed.
         self.transactions: dict[str, TransactionMetadata] = {}
         self._ids_being_written: set[str] = set()
         self.is_closed = False
@@ -134,7 +134,7 @@ class TransactionShard:
         """
         return client_transaction_version if self._transaction_version() >= client_transaction_version else 0
 
-    # -- commands ---------------------------------------------------------------------------------------------------
+    # -- operations ---------------------------------------------------------------------------------------------------
 
     def init_producer_id(
         self, transactional_id: str, expected: ProducerIdAndEpoch | None, timeout_ms: int, new_producer_id: int | None

@@ -1,1 +1,1 @@
-"""The controller and the pure functions that turn admin commands into metadata records."""
+"""The controller and the pure functions that turn admin operations into metadata records."""

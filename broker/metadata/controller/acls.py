@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import Acl, acl_record
-from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
@@ -106,7 +106,7 @@ def plan_create_acls(
             existing.add(acl)
             records.append(acl_record(new_id(), acl))
         results.append(None)
-    if len(records) > MAX_RECORDS_PER_COMMAND:
+    if len(records) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
     return ControllerResult(records, results)
 
@@ -135,8 +135,8 @@ def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> Cont
         matched = [(acl_id, acl) for acl_id, acl in image.access.acls.items() if matches(acl_filter, acl)]
         ids_to_delete.update((acl_id, None) for acl_id, _ in matched)
         results.append(AclDeleteResult([acl for _, acl in matched]))
-    if len(ids_to_delete) > MAX_RECORDS_PER_COMMAND:
-        raise PolicyViolation(f"Cannot remove more than {MAX_RECORDS_PER_COMMAND} acls in a single delete operation.")
+    if len(ids_to_delete) > MAX_RECORDS_PER_OPERATION:
+        raise PolicyViolation(f"Cannot remove more than {MAX_RECORDS_PER_OPERATION} acls in a single delete operation.")
     return ControllerResult([RemoveAccessControlEntryRecord(id=acl_id) for acl_id in ids_to_delete], results)
 
 

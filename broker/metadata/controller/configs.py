@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import (
     InvalidConfiguration,
     InvalidRequest,
@@ -134,7 +134,7 @@ def plan_alter_configs(
             results.append(AlterConfigResult(resource_change.resource, error))
         else:
             results.append(AlterConfigResult(resource_change.resource))
-    if len(records) > MAX_RECORDS_PER_COMMAND:
+    if len(records) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
     return ControllerResult(records, results)
 

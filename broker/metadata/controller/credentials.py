@@ -19,7 +19,7 @@ from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import CredentialKey, ScramCredential, credential_record
-from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import (
     DuplicateResource,
     MetadataError,
@@ -104,7 +104,7 @@ def plan_alter_credentials(
             records[user] = build_record()
         except MetadataError as error:
             errors[user] = error
-    if len(records) > MAX_RECORDS_PER_COMMAND:
+    if len(records) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
     return ControllerResult(
         list(records.values()), [AlterCredentialResult(user, error) for user, error in errors.items()]

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import (
     ElectionNotNeeded,
     EligibleLeadersNotAvailable,
@@ -79,7 +79,7 @@ def plan_elections(
     for tp in partitions:
         try:
             record = _build_election_record(image, election_type, tp)
-            if len(records) == MAX_RECORDS_PER_COMMAND:
+            if len(records) == MAX_RECORDS_PER_OPERATION:
                 raise PolicyViolation("Excessively large number of partitions per request.")
             records.append(record)
         except MetadataError as error:

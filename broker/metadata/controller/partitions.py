@@ -13,7 +13,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.broker.metadata.controller.result import (
-    MAX_RECORDS_PER_COMMAND,
+    MAX_RECORDS_PER_OPERATION,
     ChargeMutationQuota,
     ControllerResult,
     unlimited_quota,
@@ -140,7 +140,7 @@ def plan_create_partitions(
             if counts[name] > 1:
                 raise InvalidRequest("Duplicate topic name.")
             added = _build_added_partitions(image, request, cordoned_brokers)
-            if len(records) + len(added) > MAX_RECORDS_PER_COMMAND:
+            if len(records) + len(added) > MAX_RECORDS_PER_OPERATION:
                 raise PolicyViolation("Excessively large number of partitions per request.")
             if not charge_quota(len(added)):
                 raise ThrottlingQuotaExceeded
@@ -171,7 +171,7 @@ def _build_added_partitions(
             f"{request.total_count} would not be an increase."
         )
     added_count = request.total_count - current_count
-    if added_count > MAX_RECORDS_PER_COMMAND:
+    if added_count > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation("Excessively large number of partitions per request.")
     replication_factor = len(topic.partitions[0].replicas)
     if request.assignments is None:

@@ -1,14 +1,14 @@
 """The controller, which serializes metadata changes, commits them and publishes the results.
 
-A command is one write operation, such as a CreateTopics request. A `plan_*` function validates it and generates its
+An operation is one metadata change, such as a CreateTopics request. A `plan_*` function validates it and generates its
 records from the pending image, which includes records that are appended but not yet flushed. The records are appended
-and replayed synchronously, so the next command sees them.
+and replayed synchronously, so the next operation sees them.
 
-One flush runs at a time, and commands that arrive during it share the next one. After a flush, the controller publishes
-each command's image in log order and resumes its caller. A command without records also waits for earlier commands,
-because it may have read uncommitted state.
+One flush runs at a time, and operations that arrive during it share the next one. After a flush, the controller
+publishes each operation's image in log order and resumes its caller. An operation without records also waits for
+earlier operations, because it may have read uncommitted state.
 
-A failed append or flush is fatal. Nothing more is written, and all pending and future commands fail.
+A failed append or flush is fatal. Nothing more is written, and all pending and future operations fail.
 
 Source: QuorumController, DeferredEventQueue.
 """
@@ -37,7 +37,7 @@ from odradek.broker.metadata.controller.partitions import CreatePartitionsResult
 from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock, plan_allocate_block
 from odradek.broker.metadata.controller.reassignments import Reassignment, plan_reassignments
 from odradek.broker.metadata.controller.result import (
-    MAX_RECORDS_PER_COMMAND,
+    MAX_RECORDS_PER_OPERATION,
     ChargeMutationQuota,
     ControllerResult,
     unlimited_quota,
@@ -81,8 +81,8 @@ MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 BOOTSTRAP_TRANSACTION_NAME = "Bootstrap records"
 
 
-class _PendingCommand(NamedTuple):
-    """A command whose records are appended and replayed, but not yet flushed and published."""
+class _PendingOperation(NamedTuple):
+    """An operation whose records are appended and replayed, but not yet flushed and published."""
 
     end_offset: int
     image: MetadataImage
@@ -105,7 +105,7 @@ class SnapshotPolicy(NamedTuple):
 class Controller:
     """The single writer of cluster metadata.
 
-    Commands return after their changes are committed and published. They raise ControllerClosed if the controller has
+    Operations return after their changes are committed and published. They raise ControllerClosed if the controller has
     stopped or its log has failed, and PolicyViolation if their records do not fit in one batch.
 
     Args:
@@ -140,12 +140,12 @@ class Controller:
         self._publishers = MetadataPublishers()
         # The committed image, visible to the rest of the broker. Replaced after each flush.
         self.image = MetadataImage("")
-        # The committed image plus all uncommitted records. The next command is validated against it.
+        # The committed image plus all uncommitted records. The next operation is validated against it.
         self._pending_image = self.image
         # Whether the log ends inside a transaction. Set by load.
         self._has_open_transaction = False
-        # Commands that are appended but not yet published, in log order.
-        self._pending_commands: deque[_PendingCommand] = deque()
+        # Operations that are appended but not yet published, in log order.
+        self._pending_operations: deque[_PendingOperation] = deque()
         self._flush_task: asyncio.Task[None] | None = None
         # Set while a snapshot is being written. Stays set after a failure, which prevents retries.
         self._snapshot_task: asyncio.Task[None] | None = None
@@ -218,8 +218,8 @@ class Controller:
             *plan_fencing(self._pending_image, self._node_id),
             *plan_startup_elections(self._pending_image, self._node_id, assignments),
         ]
-        for batch_start in range(0, len(changes), MAX_RECORDS_PER_COMMAND):
-            self._append_and_replay(changes[batch_start : batch_start + MAX_RECORDS_PER_COMMAND])
+        for batch_start in range(0, len(changes), MAX_RECORDS_PER_OPERATION):
+            self._append_and_replay(changes[batch_start : batch_start + MAX_RECORDS_PER_OPERATION])
         await self._commit()
         self.image = self._pending_image
         self._started = True
@@ -228,7 +228,7 @@ class Controller:
         return self.image
 
     def fail(self, failure: StorageFailure) -> None:
-        """Stop writing and fail all pending commands.
+        """Stop writing and fail all pending operations.
 
         Args:
             failure: The error that took the metadata log directory offline.
@@ -236,7 +236,7 @@ class Controller:
         self._fail(failure)
 
     async def close(self) -> None:
-        """Wait for pending commands and close the log.
+        """Wait for pending operations and close the log.
 
         Raises:
             StorageFailure: Closing failed, or the log had failed earlier. A failed log is not flushed again, because a
@@ -384,9 +384,9 @@ class Controller:
             assignments: The actual directory of every local partition, including the failed ones.
         """
         records = plan_dirs_offline(self._pending_image, self._node_id, offline, assignments).records
-        batch_starts = range(0, len(records), MAX_RECORDS_PER_COMMAND)
+        batch_starts = range(0, len(records), MAX_RECORDS_PER_OPERATION)
         futures = [
-            self._submit(records[batch_start : batch_start + MAX_RECORDS_PER_COMMAND]) for batch_start in batch_starts
+            self._submit(records[batch_start : batch_start + MAX_RECORDS_PER_OPERATION]) for batch_start in batch_starts
         ]
         await asyncio.gather(*(commit_future for commit_future in futures if commit_future is not None))
 
@@ -405,7 +405,7 @@ class Controller:
     async def execute(
         self, planner: Callable[[MetadataImage], ControllerResult[R]], *, validate_only: bool = False
     ) -> R:
-        """Run an arbitrary command.
+        """Run an arbitrary operation.
 
         Args:
             planner: Computes the records and result from the pending image. Its exceptions propagate.
@@ -436,10 +436,12 @@ class Controller:
         if self._failure is not None:
             raise ControllerClosed(f"the controller stopped: {self._failure}") from self._failure
         delta = self._append_and_replay(records) if records else None
-        if delta is None and not self._pending_commands:
+        if delta is None and not self._pending_operations:
             return None
         commit_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._pending_commands.append(_PendingCommand(self._log.end_offset, self._pending_image, delta, commit_future))
+        self._pending_operations.append(
+            _PendingOperation(self._log.end_offset, self._pending_image, delta, commit_future)
+        )
         if self._flush_task is None:
             self._flush_task = self._tasks.spawn("flush", self._flush_pending())
         return commit_future
@@ -461,9 +463,9 @@ class Controller:
         return delta
 
     async def _flush_pending(self) -> None:
-        """Flush until no commands are pending. At most one such task runs at a time."""
+        """Flush until no operations are pending. At most one such task runs at a time."""
         try:
-            while self._pending_commands:
+            while self._pending_operations:
                 await self._commit_and_publish()
         except BaseException as failure:
             self._fail(failure)
@@ -474,18 +476,18 @@ class Controller:
 
     async def _commit_and_publish(self) -> None:
         end_offset = await self._commit()
-        while self._pending_commands and self._pending_commands[0].end_offset <= end_offset:
-            command = self._pending_commands[0]
-            if command.delta is not None:
-                await self._publishers.run_pre_publish_hooks(command.delta, command.image)
+        while self._pending_operations and self._pending_operations[0].end_offset <= end_offset:
+            operation = self._pending_operations[0]
+            if operation.delta is not None:
+                await self._publishers.run_pre_publish_hooks(operation.delta, operation.image)
                 if self._failure is not None:
-                    return  # an append failed meanwhile, which failed all pending commands
-            self._pending_commands.popleft()
-            self.image = command.image
-            if command.delta is not None:
-                self._publishers.publish(command.delta, command.image)
-            if not command.commit_future.done():
-                command.commit_future.set_result(None)
+                    return  # an append failed meanwhile, which failed all pending operations
+            self._pending_operations.popleft()
+            self.image = operation.image
+            if operation.delta is not None:
+                self._publishers.publish(operation.delta, operation.image)
+            if not operation.commit_future.done():
+                operation.commit_future.set_result(None)
 
     async def _commit(self) -> int:
         """Flush all appended records and return the committed end offset."""
@@ -546,11 +548,11 @@ class Controller:
         self._retention_task = None
 
     def _fail(self, failure: BaseException) -> None:
-        """Stop permanently and fail all pending commands. The committed image is unchanged."""
+        """Stop permanently and fail all pending operations. The committed image is unchanged."""
         if self._failure is None:
             self._failure = failure
-        while self._pending_commands:
-            commit_future = self._pending_commands.popleft().commit_future
+        while self._pending_operations:
+            commit_future = self._pending_operations.popleft().commit_future
             if not commit_future.done():
                 commit_future.set_exception(ControllerClosed(f"the controller stopped: {self._failure}"))
                 commit_future.exception()  # stop asyncio from logging the exception if the caller never awaits it

@@ -16,7 +16,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import QuotaEntity, quota_record
-from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
 from odradek.broker.metadata.image import MetadataImage
 
@@ -102,7 +102,7 @@ def plan_alter_quotas(
             results.append(QuotaResult(alteration.entity, error))
         else:
             results.append(QuotaResult(alteration.entity))
-    if len(records) > MAX_RECORDS_PER_COMMAND:
+    if len(records) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
     return ControllerResult(records, results)
 

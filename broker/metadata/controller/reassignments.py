@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from odradek.broker.metadata.controller.partitions import UNASSIGNED_DIR, check_assignment
-from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_COMMAND, ControllerResult
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import (
     InvalidReplicaAssignment,
     InvalidReplicationFactor,
@@ -56,7 +56,7 @@ def plan_reassignments(
         try:
             record = _plan_reassignment(image, target, allow_replication_factor_change)
             if record is not None:
-                if len(records) == MAX_RECORDS_PER_COMMAND:
+                if len(records) == MAX_RECORDS_PER_OPERATION:
                     raise PolicyViolation("Excessively large number of partitions per request.")
                 records.append(record)
         except MetadataError as error:

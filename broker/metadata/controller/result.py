@@ -1,4 +1,4 @@
-"""Types and limits shared by all controller commands. A command is one write operation, such as CreateTopics."""
+"""Types and limits shared by all controller operations. An operation is one metadata change, such as CreateTopics."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Generic, NamedTuple, TypeVar
 
 R = TypeVar("R")
 
-MAX_RECORDS_PER_COMMAND = 10_000
-"""Kafka's limit on the records of one command, which are written atomically in a single batch."""
+MAX_RECORDS_PER_OPERATION = 10_000
+"""Kafka's limit on the records of one operation, which are written atomically in a single batch."""
 
 ChargeMutationQuota = Callable[[int], bool]
 """Charges a partition count to the client's controller mutation quota. Returns False if over quota."""
@@ -24,7 +24,7 @@ def unlimited_quota(partitions: int) -> bool:
 
 
 class ControllerResult(NamedTuple, Generic[R]):
-    """The records that a command will append, and the result to return once they are committed."""
+    """The records that an operation will append, and the result to return once they are committed."""
 
     records: list[object]
     result: R

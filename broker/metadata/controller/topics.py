@@ -14,7 +14,7 @@ from typing import NamedTuple
 from odradek.broker.metadata.controller.configs import topic_config_records, validate_new_topic_configs
 from odradek.broker.metadata.controller.partitions import check_assignment, new_partition, place_replicas
 from odradek.broker.metadata.controller.result import (
-    MAX_RECORDS_PER_COMMAND,
+    MAX_RECORDS_PER_OPERATION,
     ChargeMutationQuota,
     ControllerResult,
     unlimited_quota,
@@ -150,7 +150,7 @@ def plan_create_topics(
     """Validate a CreateTopics request, and return its records and one result per distinct name."""
     counts = Counter(topic.name for topic in topics)
     distinct = {topic.name: topic for topic in topics}
-    exceeds_limit = _count_requested_partitions(distinct.values(), policy) > MAX_RECORDS_PER_COMMAND
+    exceeds_limit = _count_requested_partitions(distinct.values(), policy) > MAX_RECORDS_PER_OPERATION
     names_by_collision_key = _build_collision_index(image, topics)
     resolver = policy.resolver(image)
     records: list[object] = []

@@ -127,7 +127,7 @@ def _broker_address_samples(image: MetadataImage) -> Iterator[Sample]:
 def _partition_rows(topic: TopicImage, partitions: PartitionManager) -> Iterator[TableRow]:
     """Yield one row per partition.
 
-    The current offset is `released_end_offset`: the high watermark, or less if a topic with `delivery.mode=scheduled`
+    The current offset is `consumable_end_offset`: the high watermark, or less if a topic with `delivery.mode=scheduled`
     hides records that are not yet due.
     """
     find_partition, topic_name = partitions.find, topic.name
@@ -137,7 +137,7 @@ def _partition_rows(topic: TopicImage, partitions: PartitionManager) -> Iterator
         yield (
             (topic_name, str(index)),
             (
-                None if log is None else log.released_end_offset,
+                None if log is None else log.consumable_end_offset,
                 None if log is None else log.log_start_offset,
                 None if leader == NO_LEADER else leader,
                 len(replicas),

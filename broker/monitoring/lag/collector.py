@@ -40,7 +40,7 @@ MaybeYield = Callable[[], Awaitable[None]]
 
 def visible_end_offset(partition: Partition | None) -> int | None:
     """Return the end offset that lag is measured against, or None unless this broker leads the partition."""
-    return partition.log.released_end_offset if partition is not None and partition.is_leader else None
+    return partition.log.consumable_end_offset if partition is not None and partition.is_leader else None
 
 
 class _TopicOffsets:

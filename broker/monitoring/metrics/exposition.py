@@ -3,6 +3,8 @@
 prometheus_client is not used here because it first builds an object per sample, which takes ten times as long and
 cannot be interrupted. A test checks that this module's output is equivalent to the library's. The text is produced in
 small chunks so that the caller can yield to the event loop between them.
+
+A table (`TableSource`) is several metrics that share labels, with one column per metric and one row per label set.
 """
 
 from __future__ import annotations

@@ -90,6 +90,7 @@ def parse_list_query(query_string: str, sort_keys: Mapping[str, SortKey]) -> Lis
         raise HttpError(BAD_REQUEST, f"{SEARCH_PARAM} must be at most {MAX_SEARCH_LENGTH} characters")
     if sort not in sort_keys:
         raise HttpError(BAD_REQUEST, f"{SORT_PARAM} must be one of {', '.join(sort_keys)}")
+    page = page.lstrip("0")
     if not (page.isascii() and page.isdigit() and 1 <= int(page[:9]) <= MAX_PAGE):
         raise HttpError(BAD_REQUEST, f"{PAGE_PARAM} must be an integer from 1 to {MAX_PAGE}")
     return ListQuery(search=search.strip(), sort=sort, page=int(page))

@@ -1,4 +1,7 @@
-"""JSON serialization of the status model. Field names become object keys."""
+"""JSON serialization of the status model. Field names become object keys.
+
+The `inventory` key of the overview holds the lists of topics, groups and log directories.
+"""
 
 from __future__ import annotations
 

@@ -19,9 +19,9 @@ EXIT_SERVER_USAGE = 2
 """Exit status of `serve` and `config` for a usage error. It differs from 1, which means that startup failed."""
 
 MAX_DIGITS = 100
-"""Number of leading digits that `parse_non_negative_int` parses, because int() rejects very long input.
+"""Number of significant digits that `parse_non_negative_int` parses, because int() rejects very long input.
 
-A number with this many significant digits is still larger than any valid value.
+Truncation is safe: the truncated number still fails range checks.
 """
 
 
@@ -112,5 +112,5 @@ def check_mutually_exclusive(parser: CommandParser, options: argparse.Namespace,
 
 
 def parse_non_negative_int(text: str) -> int | None:
-    """Parse a string of decimal digits, ignoring digits after the first MAX_DIGITS. Return None for any other input."""
-    return int(text[:MAX_DIGITS]) if text.isdecimal() else None
+    """Parse a string of decimal digits, keeping MAX_DIGITS significant digits. Return None for any other input."""
+    return int(text.lstrip("0")[:MAX_DIGITS] or "0") if text.isdecimal() else None

@@ -315,7 +315,12 @@ def _assignment_state(
     current_replicas: list[int],
     ongoing: Container[TopicPartition],
 ) -> tuple[str, str]:
-    """Return the status of a partition's reassignment as (state for --json, message for text output)."""
+    """Return the status of a partition's reassignment for --verify.
+
+    Returns:
+        The state for --json and the message for text output. The state is "active", "done" or "different" (no
+        reassignment is in progress, but the replicas do not match the target).
+    """
     if partition in ongoing:
         return "active", f"Reassignment of partition {partition} is still in progress."
     if current_replicas == target_replicas:
@@ -330,7 +335,12 @@ def _assignment_state(
 def _log_dir_move_state(
     replica: TopicPartitionReplica, target_log_dir: str, dir_info: ReplicaLogDirInfo
 ) -> tuple[str, str]:
-    """Return the status of a log directory move as (state for --json, message for text output)."""
+    """Return the status of a log directory move for --verify.
+
+    Returns:
+        The state for --json and the message for text output. The state is "active", "done", "missing" (not in any
+        online directory), "elsewhere" (moving to another directory) or "none" (not in the target and not moving).
+    """
     broker_id, partition = replica
     if dir_info.current is None:
         return (

@@ -7,6 +7,7 @@ process with a temporary data directory. Broker code is imported only at startup
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import tempfile
 import warnings
@@ -59,7 +60,8 @@ class EmbeddedBroker:
         config: Kafka broker configs. Properties files and KAFKA_* environment variables are ignored.
         data_dir: Log directory, which may contain existing data and is kept after `close`. None uses a temporary
             directory.
-        port: Listener port. 0 picks a free port, which stays the same across restarts.
+        port: Listener port. 0 picks a free port, which stays the same across restarts. Ignored if `config` sets
+            listeners, which is used as given, or advertised.listeners, whose ports are then bound on loopback.
         in_process: Run in a thread of this process instead of a child process.
         start_timeout_s: Maximum time to wait for startup, in seconds.
 
@@ -95,12 +97,20 @@ class EmbeddedBroker:
 
     @property
     def bootstrap_servers(self) -> str:
-        """The bootstrap address for clients: "127.0.0.1:<port>"."""
+        """The bootstrap address for clients: "127.0.0.1:<port>".
+
+        Raises:
+            BrokerFailed: The broker has not been started, or has been stopped.
+        """
         return self._startup_info.bootstrap_servers
 
     @property
     def http_url(self) -> str:
-        """The base URL of /metrics, /readyz and the status page, or "" if HTTP is disabled."""
+        """The base URL of /metrics, /readyz and the status page, or "" if HTTP is disabled.
+
+        Raises:
+            BrokerFailed: The broker has not been started, or has been stopped.
+        """
         port = self._startup_info.http_port
         return "" if port is None else f"http://{HOST}:{port}"
 
@@ -113,7 +123,11 @@ class EmbeddedBroker:
 
     @property
     def pid(self) -> int:
-        """The id of the process that runs the broker."""
+        """The id of the process that runs the broker.
+
+        Raises:
+            BrokerFailed: The broker has not been started, or has been stopped.
+        """
         return (self._startup_info and self._runner.pid) or os.getpid()
 
     @property
@@ -264,6 +278,8 @@ class EmbeddedBroker:
             properties["log.dirs"] = str(self._requested_data_dir or self._temp_dir / "data")
         if not any(name in self._config for name in LISTENER_KEYS):
             properties["listeners"] = f"PLAINTEXT://{HOST}:{self._requested_port or self._reserve_port()}"
+        elif "listeners" not in self._config:  # the config loader would derive listeners on all interfaces
+            properties["listeners"] = re.sub(r"://[^,]*:", f"://{HOST}:", self._config["advertised.listeners"])
         if HTTP_LISTENER_KEY not in self._config:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
         if not _platform.CAN_REBIND_PORT:  # a reservation would make the broker's own bind fail

@@ -18,8 +18,8 @@ SMALL_CLEANER_CONFIG = CleanerConfig(dedupe_buffer_size=1 << 20, io_buffer_size=
 def plan_cleaning(
     log: PartitionLog, now_ms: int, checkpoint: int | None = None, cleaner: CleanerConfig = SMALL_CLEANER_CONFIG
 ) -> CleaningTask | None:
-    return log.cleaning.create_task(
-        log.cleaning.compute_dirty_range(checkpoint, now_ms), now_ms=now_ms, cleaner_config=cleaner
+    return log.compaction.create_task(
+        log.compaction.compute_dirty_range(checkpoint, now_ms), now_ms=now_ms, cleaner_config=cleaner
     )
 
 
@@ -39,7 +39,7 @@ def clean(
     if task is None:
         return None
     result = run_cleaning(task, fs, clock)
-    assert log.cleaning.install(result)
+    assert log.compaction.install(result)
     return result
 
 

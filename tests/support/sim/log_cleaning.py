@@ -47,9 +47,9 @@ def clean(sim: LogSimulation) -> None:
 def _install(sim: LogSimulation, result: CleaningResult) -> bool:
     sim.cleaned_end_offset = max(sim.cleaned_end_offset, result.end_offset)
     for group in result.groups:
-        swap = sim.log.cleaning.plan_swap(group, result.truncation_count)
+        swap = sim.log.compaction.plan_swap(group, result.truncation_count)
         if swap is None or not _run_swap(sim, swap):
-            sim.log.cleaning.remove_cleaned()
+            sim.log.compaction.remove_cleaned()
             return False
     return True
 

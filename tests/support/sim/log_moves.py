@@ -157,7 +157,7 @@ def promote_future_log(sim: MovingLogSimulation) -> None:
     sim.log, sim.copy = log, None
     sim._attach_log()
     verify_promoted_log(sim)
-    sim.manager.deleted_logs.mark_unsynced(future.log_dir)
+    sim.manager.deleted_logs.schedule_directory_fsync(future.log_dir)
     purge(sim)
     checkpoint(sim)
 

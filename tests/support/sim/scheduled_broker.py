@@ -98,7 +98,7 @@ class SimulatedConsumer:
         self.position = 0
         self.is_waiting = self.is_woken = False
 
-    def wake(self, source: Hashable) -> None:
+    def wake(self, key: Hashable) -> None:
         """Record a wakeup."""
         self.is_woken = True
 

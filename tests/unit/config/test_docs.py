@@ -33,7 +33,7 @@ def test_effective_config_shows_origins_and_hides_secrets():
     resolver = load_config(None, {"KAFKA_NUM_PARTITIONS": "3"}, overrides).resolver
     lines = render_effective(resolver).splitlines()
     assert "num.partitions=3  # environment KAFKA_NUM_PARTITIONS" in lines
-    assert "log.dirs=./data  # embedded default" in lines
+    assert "log.dirs=./data  # built-in default" in lines
     assert "log.retention.hours=168  # default" in lines
     assert "ssl.key.password=[hidden]  # --override" in lines
     assert "sasl.jsas.config=[hidden]  # --override, unknown key" in lines

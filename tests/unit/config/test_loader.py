@@ -245,3 +245,12 @@ def test_http_listener_can_be_off_or_ipv6():
         "::1",
         0,
     )
+
+
+def test_dynamic_only_key_in_defaults_file_is_ignored(tmp_path):
+    name = "replica.alter.log.dirs.io.max.bytes.per.second"
+    path = tmp_path / "defaults.properties"
+    path.write_text(f"{name}=5\n")
+    loaded = load_config(None, {}, [], defaults_path=str(path))
+    assert loaded.resolver.get(name) == load_config(None, {}, []).resolver.get(name)
+    assert "can only be set dynamically" in loaded.warnings[0]

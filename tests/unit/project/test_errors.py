@@ -23,7 +23,7 @@ ERROR_MODULES = (
     odradek.storage.errors,
 )
 INTERNAL_ERRORS = {ProducerIdNeeded}
-"""Caught internally to retry the command, and never returned to clients."""
+"""Caught internally to retry the operation, and never returned to clients."""
 
 
 def leaf_exceptions(module: ModuleType) -> list[type[Exception]]:

@@ -1,10 +1,10 @@
 """JoinGroup, SyncGroup, Heartbeat and LeaveGroup handling and rebalances for classic groups.
 
-A shard is the in-memory state for one partition of `__consumer_offsets`. A command is a function that the coordinator
-runtime runs on a shard. It returns a response and the records to write, and no other command runs on that shard until
-the records are written.
+A shard is the in-memory state for one partition of `__consumer_offsets`. An operation is a function that the
+coordinator runtime runs on a shard. It returns a response and the records to write, and no other operation runs on that
+shard until the records are written.
 
-Each request handler here is a command that validates the request in the same order as Kafka and updates the group.
+Each request handler here is an operation that validates the request in the same order as Kafka and updates the group.
 JoinGroup and SyncGroup responses are delivered through a callback, either immediately or when the rebalance phase
 completes.
 
@@ -35,7 +35,7 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncRequest,
     SyncResult,
 )
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.config.views import GroupCoordinatorConfig
@@ -61,8 +61,8 @@ class Rebalancer:
        A group that was Empty waits for `group.initial.rebalance.delay.ms` instead.
     2. The sync phase (CompletingRebalance) lasts until the leader's SyncGroup makes the group Stable.
 
-    Methods update the group immediately and return the records to write. A timer submits a command instead of modifying
-    the group, so that the change happens after any write in progress.
+    Methods update the group immediately and return the records to write. A timer submits an operation instead of
+    modifying the group, so that the change happens after any write in progress.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Rebalancer:
         config: GroupCoordinatorConfig,
         timers: TimerQueue,
         now_ms: Callable[[], int],
-        submit: SubmitCommand,
+        submit: SubmitOperation,
         has_offsets: Callable[[str], bool],
     ) -> None:
         self._groups = groups
@@ -96,8 +96,8 @@ class Rebalancer:
         """Create the session timer for a member or pending member."""
         return self._create_timer(lambda: self.expire_session(group_id, member_id))
 
-    def _create_timer(self, command: Callable[[], CoordinatorResult[None]]) -> Timer:
-        return self._timers.create_timer(partial(self._submit, command))
+    def _create_timer(self, operation: Callable[[], CoordinatorResult[None]]) -> Timer:
+        return self._timers.create_timer(partial(self._submit, operation))
 
     # -- join phase -------------------------------------------------------------------------------------------------
 

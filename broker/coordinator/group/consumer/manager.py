@@ -79,7 +79,7 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     serialize_assignment,
 )
 from odradek.broker.coordinator.group.records import classic_group_tombstone
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolSubscription
@@ -797,7 +797,7 @@ class ConsumerGroupManager:
         classic_groups: dict[str, ClassicGroup],
         context: ConsumerGroupContext,
         timers: TimerQueue,
-        submit: SubmitCommand,
+        submit: SubmitOperation,
         spawn: SpawnTask,
         rebalancer: Rebalancer,
     ) -> None:

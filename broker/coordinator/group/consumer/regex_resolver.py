@@ -23,7 +23,7 @@ from odradek.broker.coordinator.group.consumer.group import EMPTY_RESOLVED_REGEX
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.records import group_epoch_record, regex_record, regex_tombstone
 from odradek.broker.coordinator.runtime import regex
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class TopicRegexResolver:
         groups: Mapping[str, ConsumerGroup],
         context: ConsumerGroupContext,
         spawn: Callable[[str, Coroutine[Any, Any, None]], object],
-        submit: SubmitCommand,
+        submit: SubmitOperation,
     ) -> None:
         self._groups = groups
         self._context = context

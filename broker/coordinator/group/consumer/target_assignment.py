@@ -25,7 +25,7 @@ from odradek.broker.coordinator.group.consumer.context import ConsumerGroupConte
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import EMPTY_ASSIGNMENT, MemberAssignment
 from odradek.broker.coordinator.group.consumer.records import assignment_epoch_record, target_assignment_record
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ class TargetAssignmentManager:
         groups: Mapping[str, ConsumerGroup],
         context: ConsumerGroupContext,
         spawn: Callable[[str, Coroutine[Any, Any, None]], object],
-        submit: SubmitCommand,
+        submit: SubmitOperation,
     ) -> None:
         self._groups = groups
         self._context = context

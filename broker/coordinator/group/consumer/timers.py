@@ -6,8 +6,8 @@ A member is fenced (removed from the group) when one of these expires:
 - rebalance: the member did not revoke its partitions within its rebalance timeout.
 - join, sync: a classic member did not rejoin or sync within its rebalance timeout.
 
-A timer never modifies the group directly. It queues the removal like a request on the group's shard (the in-memory
-state for one partition of `__consumer_offsets`). The removal is skipped if the member has left by then.
+A timer never modifies the group directly. It submits a write operation that removes the member to the group's shard
+(the in-memory state for one partition of `__consumer_offsets`). The removal is skipped if the member has left by then.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitCommand
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 
 FenceCallback = Callable[[str, str, str, int | None], CoordinatorResult[None]]
@@ -29,7 +29,7 @@ _SYNC_TIMEOUT_REASON = "failed to sync within the rebalance timeout"
 
 
 class _MemberTimerSet:
-    """The timers of one member, each created on first use."""
+    """The timers of one member. All but the session timer are created on first use."""
 
     __slots__ = ("join", "member_epoch_at_rebalance", "rebalance", "session", "sync")
 
@@ -44,7 +44,7 @@ class _MemberTimerSet:
 class MemberTimers:
     """Manages the timeouts of all consumer group members in one shard."""
 
-    def __init__(self, timers: TimerQueue, submit: SubmitCommand, fence: FenceCallback) -> None:
+    def __init__(self, timers: TimerQueue, submit: SubmitOperation, fence: FenceCallback) -> None:
         self._timer_queue = timers
         self._submit = submit
         self._fence = fence

@@ -368,7 +368,7 @@ async def test_directory_failure_during_bulk_creation_is_handled_on_event_loop(h
     for failure in failures:
         harness.host.manager.handle_storage_failure(failure)
     assert harness.host.failed_dirs == [str(harness.bad_dir)]
-    harness.host.manager.publish(delta, harness.host.current_image)
+    harness.host.manager.on_metadata_update(delta, harness.host.current_image)
     assert all(
         harness.host.manager.get("many", number).log.path.startswith(str(harness.good_dir)) for number in range(8)
     )

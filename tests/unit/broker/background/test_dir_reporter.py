@@ -138,7 +138,7 @@ async def test_closed_controller_is_not_fatal(harness: ReporterHarness) -> None:
 
 async def test_new_replica_assignments_are_reported(harness: ReporterHarness) -> None:
     created = tuple(iter_partition_deltas(harness.host.current_image.topics_by_name["t"]))
-    harness.reporter.publish(MetadataDelta(created_partitions=created), harness.host.current_image)
+    harness.reporter.on_metadata_update(MetadataDelta(created_partitions=created), harness.host.current_image)
     await asyncio.sleep(0)
     assert harness.controller.assigned == [
         {TopicPartition("t", number): harness.dirs[number].directory_id for number in range(3)}
@@ -153,14 +153,18 @@ async def test_cordoned_directories_are_reported_when_they_may_have_changed(
     harness: ReporterHarness, delta: MetadataDelta
 ) -> None:
     harness.host.logs.cordoned_paths = frozenset({harness.dirs[1].path, "/unknown"})
-    harness.reporter.publish(delta, replace(harness.host.current_image, features={"metadata.version": 30}))
+    harness.reporter.on_metadata_update(delta, replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)
     assert harness.controller.cordoned == [[harness.dirs[1].directory_id]]
 
 
 async def test_cordoned_directories_are_not_reported_if_unchanged_or_unsupported(harness: ReporterHarness) -> None:
-    harness.reporter.publish(CONFIG_DELTA, replace(harness.host.current_image, features={"metadata.version": 29}))
-    harness.reporter.publish(MetadataDelta(), replace(harness.host.current_image, features={"metadata.version": 30}))
+    harness.reporter.on_metadata_update(
+        CONFIG_DELTA, replace(harness.host.current_image, features={"metadata.version": 29})
+    )
+    harness.reporter.on_metadata_update(
+        MetadataDelta(), replace(harness.host.current_image, features={"metadata.version": 30})
+    )
     await asyncio.sleep(0)
     assert harness.controller.cordoned == []
 
@@ -171,7 +175,7 @@ async def test_reports_to_closed_controller_are_dropped_silently(
     harness.controller.failure = ControllerClosed("closed")
     created = tuple(iter_partition_deltas(harness.host.current_image.topics_by_name["t"]))
     both = CONFIG_DELTA._replace(created_partitions=created)
-    harness.reporter.publish(both, replace(harness.host.current_image, features={"metadata.version": 30}))
+    harness.reporter.on_metadata_update(both, replace(harness.host.current_image, features={"metadata.version": 30}))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert harness.controller.cordoned == [[]]

@@ -115,7 +115,7 @@ def test_invalid_filter_deletes_nothing(acl_filter: AclFilter, message: str) -> 
 
 
 def test_records_per_request_are_limited(monkeypatch: pytest.MonkeyPatch, new_id: Callable[[], bytes]) -> None:
-    monkeypatch.setattr(acls, "MAX_RECORDS_PER_COMMAND", 1)
+    monkeypatch.setattr(acls, "MAX_RECORDS_PER_OPERATION", 1)
     with pytest.raises(PolicyViolation):
         plan_create_acls(EMPTY, [ACL, ACL._replace(host="h")], new_id)
     with pytest.raises(PolicyViolation):

@@ -214,7 +214,7 @@ def test_invalid_stored_broker_configs_are_preserved_until_altered() -> None:
 
 
 def test_records_per_request_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(configs, "MAX_RECORDS_PER_COMMAND", 2)
+    monkeypatch.setattr(configs, "MAX_RECORDS_PER_OPERATION", 2)
     assert alter_error(change(T, ("retention.ms", "1"), ("flush.ms", "1"))) is None
     with pytest.raises(PolicyViolation):
         alter_error(change(T, ("retention.ms", "1"), ("flush.ms", "1"), ("segment.ms", "1")))

@@ -47,7 +47,7 @@ class Harness:
             builder.replay(record, position)
         self.image, delta = builder.build(end_offset=position + 1, epoch=1, timestamp_ms=7)
         self.caplog.clear()
-        self.log.publish(delta, self.image)
+        self.log.on_metadata_update(delta, self.image)
         return [record.getMessage() for record in self.caplog.records]
 
 
@@ -131,5 +131,5 @@ def test_lines_per_delta_are_limited(harness: Harness) -> None:
 def test_initial_image_is_not_logged(harness: Harness) -> None:
     harness.commit(TopicRecord(name="t", topic_id=A), partition(0), config("retention.ms", "5"))
     harness.caplog.clear()
-    MetadataChangeLogger(harness.image).publish(full_delta(harness.image), harness.image)
+    MetadataChangeLogger(harness.image).on_metadata_update(full_delta(harness.image), harness.image)
     assert harness.caplog.records == []

@@ -94,7 +94,7 @@ async def test_log_loads_after_unclean_shutdown(node: Node) -> None:
     await restarted.close()
 
 
-async def test_command_is_not_visible_or_acknowledged_before_flush(node: Node) -> None:
+async def test_operation_is_not_visible_or_acknowledged_before_flush(node: Node) -> None:
     controller = await node.start()
     synced = asyncio.Event()
 
@@ -117,7 +117,7 @@ async def test_command_is_not_visible_or_acknowledged_before_flush(node: Node) -
     await controller.close()
 
 
-async def test_concurrent_commands_share_a_flush(node: Node) -> None:
+async def test_concurrent_operations_share_a_flush(node: Node) -> None:
     controller = await node.start()
     before = node.flushes
     released = asyncio.Event()
@@ -127,10 +127,10 @@ async def test_concurrent_commands_share_a_flush(node: Node) -> None:
         return call()
 
     node.flush = flush
-    commands = [asyncio.create_task(controller.create_topics([NewTopic(f"t{i}", 1, 1)])) for i in range(20)]
+    operations = [asyncio.create_task(controller.create_topics([NewTopic(f"t{i}", 1, 1)])) for i in range(20)]
     await asyncio.sleep(0)
     released.set()
-    await asyncio.gather(*commands)
+    await asyncio.gather(*operations)
     assert node.flushes - before <= 2
     await controller.close()
 
@@ -246,7 +246,7 @@ async def test_topic_deletion_can_be_disabled(node: Node) -> None:
     await controller.close()
 
 
-async def test_oversized_command_is_rejected_without_stopping_controller(
+async def test_oversized_operation_is_rejected_without_stopping_controller(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller = await node.start()
@@ -265,8 +265,8 @@ async def test_failed_flush_is_fatal(node: Node, monkeypatch: pytest.MonkeyPatch
         raise StorageFailure("disk gone", str(node.log_path))
 
     node.flush = flush
-    commands = [asyncio.create_task(controller.create_topics([NewTopic(name, 1, 1)])) for name in ("a", "b")]
-    outcomes = await asyncio.gather(*commands, return_exceptions=True)
+    operations = [asyncio.create_task(controller.create_topics([NewTopic(name, 1, 1)])) for name in ("a", "b")]
+    outcomes = await asyncio.gather(*operations, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [ControllerClosed, ControllerClosed]
     node.flush = None
     with pytest.raises(ControllerClosed, match="disk gone"):
@@ -294,14 +294,14 @@ async def test_failed_append_is_fatal_and_reported(node: Node, monkeypatch: pyte
         await controller.close()
 
 
-async def test_failed_multi_batch_command_leaves_no_unretrieved_exception(
+async def test_failed_multi_batch_operation_leaves_no_unretrieved_exception(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller = await node.start()
     await create(controller, "t")
     unhandled: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: unhandled.append(context))
-    monkeypatch.setattr(quorum_controller, "MAX_RECORDS_PER_COMMAND", 1)
+    monkeypatch.setattr(quorum_controller, "MAX_RECORDS_PER_OPERATION", 1)
     write_at, remaining_writes = PosixFile.write_at, [1]
 
     def write_once(file: PosixFile, *arguments: Any) -> Any:
@@ -332,7 +332,7 @@ async def test_missing_directory_raises_storage_failure(node: Node, call: Callab
     assert caught.value.path == str(node.log_path)
 
 
-async def test_cancelled_caller_does_not_undo_command(node: Node) -> None:
+async def test_cancelled_caller_does_not_undo_operation(node: Node) -> None:
     controller = await node.start()
     released = asyncio.Event()
 
@@ -341,17 +341,17 @@ async def test_cancelled_caller_does_not_undo_command(node: Node) -> None:
         return call()
 
     node.flush = flush
-    command = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
+    operation = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
     await asyncio.sleep(0)
-    command.cancel()
-    await asyncio.gather(command, return_exceptions=True)
+    operation.cancel()
+    await asyncio.gather(operation, return_exceptions=True)
     released.set()
     await create(controller, "u")
     assert list(controller.image.topics_by_name) == ["t", "u"]
     await controller.close()
 
 
-async def test_closed_controller_rejects_commands(node: Node) -> None:
+async def test_closed_controller_rejects_operations(node: Node) -> None:
     controller = await node.start()
     await controller.close()
     with pytest.raises(ControllerClosed):
@@ -458,7 +458,7 @@ async def test_startup_elections_are_split_into_batches(node: Node, monkeypatch:
     controller = await node.start()
     await controller.create_topics([NewTopic("big", 250, 1)])
     await controller.close()
-    monkeypatch.setattr(quorum_controller, "MAX_RECORDS_PER_COMMAND", 100)
+    monkeypatch.setattr(quorum_controller, "MAX_RECORDS_PER_OPERATION", 100)
     controller = await node.start()
     assert set(epochs(controller.image, "big")) == {1}
     await controller.close()

@@ -124,7 +124,7 @@ def test_all_partitions_lists_every_partition() -> None:
 
 
 def test_elections_per_request_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(elections, "MAX_RECORDS_PER_COMMAND", 1)
+    monkeypatch.setattr(elections, "MAX_RECORDS_PER_OPERATION", 1)
     image = make_image(2, (1, 2), (1, 2))
     results = plan_elections(image, PREFERRED, [TopicPartition("t", 0)] * 2).result
     assert [type(item.error) for item in results] == [type(None), PolicyViolation]

@@ -137,7 +137,7 @@ def test_only_changed_values_are_recorded() -> None:
 
 
 def test_records_per_request_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "MAX_RECORDS_PER_COMMAND", 1)
+    monkeypatch.setattr(quotas, "MAX_RECORDS_PER_OPERATION", 1)
     with pytest.raises(PolicyViolation):
         plan_alter_quotas(EMPTY, [alteration(entity(user=name), (RATE, 1.0)) for name in "ab"], ())
 

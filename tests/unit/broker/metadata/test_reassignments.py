@@ -169,7 +169,7 @@ def test_reassigning_to_current_replicas_clears_ongoing_removal() -> None:
 
 
 def test_records_per_request_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reassignments, "MAX_RECORDS_PER_COMMAND", 2)
+    monkeypatch.setattr(reassignments, "MAX_RECORDS_PER_OPERATION", 2)
     plan = plan_reassignments(
         make_image(partition(1, 2)),
         [Reassignment("t", 0, (1,))] * 3 + [Reassignment("t", 0, (1, 2))],

@@ -243,13 +243,13 @@ def test_leaderless_partition_raises_not_leader_and_is_not_recreated(tmp_path: P
     topic = TopicImage("t", topic_id_for("t"), (state,))
     image = MetadataImage("cluster", {"t": topic}, {topic.topic_id: topic}, hosted.current_image.brokers)
     entries = tuple(iter_partition_deltas(topic))
-    hosted.manager.publish(MetadataDelta(created_topics=(topic,), created_partitions=entries), image)
+    hosted.manager.on_metadata_update(MetadataDelta(created_topics=(topic,), created_partitions=entries), image)
     for _ in range(2):
         with pytest.raises(NotLeader) as raised:
             hosted.manager.get("t", 0)
         assert (raised.value.leader_id, raised.value.leader_epoch) == (-1, 4)
         assert (len(hosted.manager), hosted.manager.offline_count) == (0, 1)
-        hosted.manager.publish(MetadataDelta(changed_partitions=entries), image)
+        hosted.manager.on_metadata_update(MetadataDelta(changed_partitions=entries), image)
     assert dirs_in(tmp_path / "a") == []
 
 
@@ -319,7 +319,7 @@ def test_many_logs_can_be_created_in_a_thread_before_they_are_published(hosted: 
     created = dict(hosted.logs.logs)
     assert len(created) == MAX_INLINE_LOG_CREATIONS + 1
     assert hosted.manager.find(("many", 0)) is None
-    hosted.manager.publish(delta, image)
+    hosted.manager.on_metadata_update(delta, image)
     assert {partition.tp: partition.log for partition in hosted.manager} == created
     assert hosted.manager.plan_log_creation(delta, image) is None
 
@@ -327,7 +327,7 @@ def test_many_logs_can_be_created_in_a_thread_before_they_are_published(hosted: 
 def test_few_logs_are_created_inline(hosted: PartitionHost) -> None:
     delta, image = new_topic("few", MAX_INLINE_LOG_CREATIONS)
     assert hosted.manager.plan_log_creation(delta, image) is None
-    hosted.manager.publish(delta, image)
+    hosted.manager.on_metadata_update(delta, image)
     assert len(hosted.manager) == MAX_INLINE_LOG_CREATIONS
 
 
@@ -337,7 +337,7 @@ def test_failed_log_creation_is_reported_on_publish(hosted: PartitionHost) -> No
     create = hosted.manager.plan_log_creation(delta, image)
     assert create is not None
     create()
-    hosted.manager.publish(delta, image)
+    hosted.manager.on_metadata_update(delta, image)
     assert (len(hosted.manager), hosted.manager.offline_count) == (0, MAX_INLINE_LOG_CREATIONS + 1)
 
 

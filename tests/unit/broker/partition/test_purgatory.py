@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from odradek.broker.partition.purgatory import (
+    HEAP_PURGE_THRESHOLD,
     MAX_OPERATIONS_PER_ITERATION,
-    STALE_TICK_ALLOWANCE,
     AwaitableOperation,
     DelayedOperation,
     Purgatory,
@@ -262,11 +262,11 @@ async def test_mass_expiry_is_spread_over_iterations() -> None:
 async def test_stale_ticks_are_bounded() -> None:
     loop = asyncio.get_running_loop()
     purgatory = Purgatory(loop)
-    for wait_ms in range(3 * STALE_TICK_ALLOWANCE):
+    for wait_ms in range(3 * HEAP_PURGE_THRESHOLD):
         operation = RecordingOperation(purgatory)
         purgatory.add(operation, 1_000_000 + 10 * wait_ms)
         purgatory.remove(operation)
-    assert len(purgatory._tick_heap) <= STALE_TICK_ALLOWANCE + 2
+    assert len(purgatory._tick_heap) <= HEAP_PURGE_THRESHOLD + 2
 
 
 def tracked_operations(purgatory: Purgatory) -> set[PurgatoryEntry]:

@@ -27,7 +27,7 @@ class Harness:
         self.publisher = ClientQuotaPublisher(config, network, lambda: self.now_ns, self.tasks)
 
     def publish(self, quotas: dict[QuotaEntity, dict[str, float]]) -> None:
-        self.publisher.publish(MetadataDelta(), MetadataImage("c", access=AccessImage(quotas=quotas)))
+        self.publisher.on_metadata_update(MetadataDelta(), MetadataImage("c", access=AccessImage(quotas=quotas)))
 
     def produce(self, size: int) -> int:
         request_quotas = self.publisher.clients.create_request_quotas("User:ann", "app", size, self.now_ns)

@@ -67,9 +67,11 @@ def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
         odradek_metrics_families="jmx",
         odradek_metrics_per_partition="false",
     )
-    harness.publisher.publish(MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "t")})), image)
+    harness.publisher.on_metadata_update(MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "t")})), image)
     assert (harness.logs.cordoned_paths, harness.limits) == (frozenset(), [])
-    harness.publisher.publish(MetadataDelta(changed_configs=frozenset({(BROKER_RESOURCE, str(NODE_ID))})), image)
+    harness.publisher.on_metadata_update(
+        MetadataDelta(changed_configs=frozenset({(BROKER_RESOURCE, str(NODE_ID))})), image
+    )
     assert harness.logs.cordoned_paths == {harness.a}
     assert harness.recovery.thread_count == 3
     assert [limits.max_connections for limits in harness.limits] == [7]
@@ -88,7 +90,7 @@ def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Har
 
 
 def test_accepts_replicas_evaluates_unpublished_image(tmp_path: Path) -> None:
-    """The controller plans commands on images that are not published yet."""
+    """The controller plans operations on images that are not published yet."""
     harness = Harness(tmp_path, cordoned_log_dirs="*")
     harness.publisher.apply(harness.image())
     assert harness.logs.cordoned_paths == {harness.a, harness.b}

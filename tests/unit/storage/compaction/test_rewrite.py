@@ -355,7 +355,7 @@ def test_missing_or_corrupt_offset_index_is_tolerated(open_log, put, fs, clock, 
         os.unlink(path)
     else:
         fs.write_file(path, content)
-    assert log.cleaning.install(run_cleaning(task, fs, clock))
+    assert log.compaction.install(run_cleaning(task, fs, clock))
     assert offsets_keys_values(log) == [(3, b"a", b"3"), (4, b"z", b"z")]
 
 

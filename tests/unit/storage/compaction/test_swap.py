@@ -33,7 +33,7 @@ def names_with_suffix(log, suffix: str) -> list[str]:
 
 
 def plan_swaps(log, result) -> list[SegmentSwap]:
-    return [log.cleaning.plan_swap(group, result.truncation_count) for group in result.groups]
+    return [log.compaction.plan_swap(group, result.truncation_count) for group in result.groups]
 
 
 def test_log_is_fully_readable_after_each_step(dirty_log, fs, clock):
@@ -71,8 +71,8 @@ def test_swap_is_rejected_if_sources_were_already_replaced(dirty_log, fs, clock)
     log = dirty_log(replace(COMPACT, segment_bytes=150))
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
     assert [len(group.sources) for group in result.groups] == [1, 1, 1]
-    assert log.cleaning.install(result)
-    swaps = [log.cleaning.plan_swap(group, result.truncation_count) for group in result.groups]
+    assert log.compaction.install(result)
+    swaps = [log.compaction.plan_swap(group, result.truncation_count) for group in result.groups]
     assert [swap is None for swap in swaps] == [True, True, False]  # the last segment was unchanged
 
 
@@ -197,7 +197,7 @@ def test_result_is_discarded_after_truncation(dirty_log, put, fs, clock):
     put(log, (b"k2", b"v"), roll=True)
     put(log, (b"z", b"z"))
     before = read_all(log)
-    assert not log.cleaning.install(result)
+    assert not log.compaction.install(result)
     assert_nothing_installed(log, before)
 
 
@@ -209,7 +209,7 @@ def test_result_is_discarded_after_full_truncation(dirty_log, put, fs, clock):
         put(log, (b"a", b"%d" % n), (b"k%d" % n, b"v"), roll=True)
     put(log, (b"z", b"z"))
     before = read_all(log)
-    assert not log.cleaning.install(result)
+    assert not log.compaction.install(result)
     assert_nothing_installed(log, before)
 
 
@@ -220,7 +220,7 @@ def test_result_is_discarded_after_retention_deletes_sources(dirty_log, fs, cloc
     deletion.rename()
     log.complete_deletion(deletion)
     before = read_all(log)
-    assert not log.cleaning.install(result)
+    assert not log.compaction.install(result)
     assert_nothing_installed(log, before)
 
 
@@ -228,14 +228,14 @@ def test_closed_log_rejects_swap(dirty_log, fs, clock):
     log = dirty_log()
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
     log.close()
-    assert not log.cleaning.install(result)
-    assert log.cleaning.plan_swap(result.groups[0], result.truncation_count) is None
+    assert not log.compaction.install(result)
+    assert log.compaction.plan_swap(result.groups[0], result.truncation_count) is None
 
 
 def test_truncation_between_stage_and_switch_leaves_no_files(dirty_log, fs, clock):
     log = dirty_log()
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
-    swap = log.cleaning.plan_swap(result.groups[0], result.truncation_count)
+    swap = log.compaction.plan_swap(result.groups[0], result.truncation_count)
     swap.stage()
     log.truncate_to(3)
     before = read_all(log)
@@ -249,7 +249,7 @@ def test_missing_cleaned_file_leaves_log_unchanged(dirty_log, fs, clock):
     result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
     os.unlink(os.path.join(log.path, f"{0:020d}.timeindex.cleaned"))
     before = read_all(log)
-    assert not log.cleaning.install(result)
+    assert not log.compaction.install(result)
     assert_nothing_installed(log, before)
 
 
@@ -262,5 +262,5 @@ def test_rename_error_raises_storage_failure(dirty_log, fs, clock, monkeypatch):
 
     monkeypatch.setattr(type(fs), "rename", failing_rename)
     with pytest.raises(StorageFailure) as failure:
-        log.cleaning.install(result)
+        log.compaction.install(result)
     assert failure.value.path == log.path

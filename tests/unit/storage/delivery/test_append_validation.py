@@ -250,7 +250,7 @@ def test_immediate_log_has_no_delivery_checks_or_watermark(open_log):
     log = open_log(delivery_max_delay_ms=0, delivery_schedule_monotonic=True, message_timestamp_after_max_ms=LONG_MAX)
     append(log, timestamp=LONG_MAX)
     append(log, timestamp=NOW)
-    assert log.delivery is None and log.released_end_offset == 2
+    assert log.delivery is None and log.consumable_end_offset == 2
 
 
 def warning_messages(caplog) -> list[str]:

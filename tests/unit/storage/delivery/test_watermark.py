@@ -258,13 +258,13 @@ def test_retention_does_not_roll_active_segment_with_pending_batch(open_schedule
     assert run_retention(log, NOW + 1000) == 1
 
 
-def test_released_end_offset_is_minimum_of_both_watermarks(open_scheduled_log):
+def test_consumable_end_offset_is_minimum_of_both_watermarks(open_scheduled_log):
     log = open_scheduled_log()
     log.append(batch(timestamp=NOW - UNCERTAINTY_MS), leader_epoch=0)
     log.append(batch(timestamp=NOW + 1000), leader_epoch=0)
-    assert log.released_end_offset == 0
+    assert log.consumable_end_offset == 0
     log.advance_high_watermark(2)
-    assert log.released_end_offset == 1
+    assert log.consumable_end_offset == 1
 
 
 def test_scheduled_log_ignores_compact_policy():

@@ -57,14 +57,14 @@ def reconcile(manager: LogManager, *, assigned_dir: int | None = None, topic_id:
     """Reconcile all logs against metadata that assigns the partition to `assigned_dir`."""
     directory_id = manager.dirs[assigned_dir].directory_id if assigned_dir is not None else bytes(16)
 
-    def is_current(tp: TopicPartition, found: bytes | None) -> bool:
+    def is_assigned(tp: TopicPartition, found: bytes | None) -> bool:
         return found == topic_id
 
-    manager.resolve_topic_id_conflicts(is_current)
+    manager.resolve_topic_id_conflicts(is_assigned)
     for tp, log in list(manager.logs.items()):
-        if not is_current(tp, log.topic_id):
+        if not is_assigned(tp, log.topic_id):
             manager.mark_stray(tp)
-    manager.reconcile_future_logs(is_current, lambda tp: directory_id)
+    manager.reconcile_future_logs(is_assigned, lambda tp: directory_id)
     for log in manager.logs.values():
         log.advance_high_watermark(log.log_end_offset)  # as a leader without followers would
 

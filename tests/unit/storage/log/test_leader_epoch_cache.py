@@ -101,7 +101,7 @@ def test_save_writes_planned_entries_and_is_skipped_after_directory_move(cache, 
     save.run()
     assert file.read_bytes() == b"0\n1\n3 5\n"
     file.unlink()
-    cache.move_to_directory(str(tmp_path / "elsewhere"))
+    cache.on_directory_renamed(str(tmp_path / "elsewhere"))
     save.run()
     assert not file.exists()
 

@@ -240,7 +240,7 @@ def test_directory_rename_invalidates_search(open_log):
     os.rename(log.path, moved)
     with pytest.raises(LogClosed):
         search.run()
-    log.move_to_directory(moved)
+    log.on_directory_renamed(moved)
     assert not log.is_search_valid(search)
     assert log.plan_timestamp_search(NOW, max_offset=1).run().offset == 0
 

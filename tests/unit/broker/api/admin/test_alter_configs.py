@@ -216,7 +216,7 @@ async def test_log_levels_are_set_described_and_reset(
 async def test_exceeding_record_limit_fails_every_resource(
     send_request: SendRequest, api: AlterConfigsApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("odradek.broker.metadata.controller.configs.MAX_RECORDS_PER_COMMAND", 1)
+    monkeypatch.setattr("odradek.broker.metadata.controller.configs.MAX_RECORDS_PER_OPERATION", 1)
     resources = [incremental_resource(TOPIC, name, ("flush.ms", "1", SET)) for name in ("t", "u")]
     response = await send_request(api, IncrementalAlterConfigsRequest(resources=resources), 1)
     assert [row.error_code for row in response.responses] == [44, 44]

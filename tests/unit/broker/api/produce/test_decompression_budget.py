@@ -12,8 +12,8 @@ from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.compression import BoundedDecompressor, CompressionType
 
-PRODUCER_CODEC_PARTITION: Any = SimpleNamespace(may_compress=False)
-RECOMPRESSING_PARTITION: Any = SimpleNamespace(may_compress=True)
+PRODUCER_CODEC_PARTITION: Any = SimpleNamespace(has_broker_side_compression=False)
+RECOMPRESSING_PARTITION: Any = SimpleNamespace(has_broker_side_compression=True)
 CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]
 
 

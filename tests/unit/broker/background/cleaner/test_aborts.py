@@ -41,7 +41,7 @@ async def test_topic_deletion_aborts_pass_and_removes_checkpoint_entry(harness: 
     assert harness.cleaner.is_cleaning(tp)
     delta = MetadataDelta(deleted_topics=(harness.hosted.current_image.topics_by_name["t"],))
     harness.hosted.delete("t")
-    harness.cleaner.publish(delta, harness.hosted.current_image)
+    harness.cleaner.on_metadata_update(delta, harness.hosted.current_image)
     await harness.run_loop(60)
     assert not harness.cleaner.is_cleaning(tp)
     assert not harness.hosted.failed_dirs
@@ -60,7 +60,7 @@ async def test_deletion_at_any_swap_step_is_safe(harness: CleanerHarness, step: 
         if calls == step and tp in harness.hosted.logs.logs:
             topic = harness.hosted.current_image.topics_by_name["t"]
             harness.hosted.delete("t")
-            harness.cleaner.publish(MetadataDelta(deleted_topics=(topic,)), harness.hosted.current_image)
+            harness.cleaner.on_metadata_update(MetadataDelta(deleted_topics=(topic,)), harness.hosted.current_image)
 
     harness.executors.before = before
     for _ in range(2):
@@ -79,7 +79,7 @@ async def test_disabling_compaction_aborts_pass(harness: CleanerHarness, config:
     block_workers(harness)
     await harness.scan()
     harness.hosted.configure("t", config)
-    harness.cleaner.publish(
+    harness.cleaner.on_metadata_update(
         MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "t")})), harness.hosted.current_image
     )
     await harness.run_loop()

@@ -231,7 +231,7 @@ async def test_uncleanable_log_is_retried_after_policy_change(harness: CleanerHa
     harness.blocks_tasks = False
     for config in (LogConfig(), COMPACT):
         harness.hosted.configure("bad", config)
-        harness.cleaner.publish(
+        harness.cleaner.on_metadata_update(
             MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "bad")})), harness.hosted.current_image
         )
     assert not harness.cleaner.failure_tracker.uncleanable_entries

@@ -178,7 +178,7 @@ async def test_move_preserves_delivery_watermark_and_pending_records(
     assert partition.visible_end_offset(2) == 1
     harness.clock.wall_offset_ms += 3_600_000
     harness.host.timers.advance_ms(5000)
-    assert partition.log.released_end_offset == 2
+    assert partition.log.consumable_end_offset == 2
 
 
 async def test_truncation_is_applied_to_future_log(harness: LogDirMoveHarness, paths: list[Path]) -> None:

@@ -182,7 +182,7 @@ async def test_invalid_requests_raise_specific_errors_and_keep_preferred_dir(
     with pytest.raises(UnknownPartition):
         await harness.moves.alter(unknown, str(paths[2]))
     harness.host.create("elsewhere", replicas=(2,), leader=2)
-    harness.moves.publish(MetadataDelta(), harness.host.image())
+    harness.moves.on_metadata_update(MetadataDelta(), harness.host.image())
     with pytest.raises(ReplicaNotAvailable):
         await harness.moves.alter(TopicPartition("elsewhere", 0), str(paths[2]))
     with pytest.raises(FutureLogNameTooLong):

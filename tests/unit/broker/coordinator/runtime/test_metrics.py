@@ -78,19 +78,21 @@ async def test_deleting_offsets_topic_discards_all_groups() -> None:
     rig = GroupRig(is_started=False, initial_rebalance_delay_ms=3_000)
     rig.coordinator._node_id = NODE_ID  # The leader of all partitions in the image.
     image_with_topic, empty_image = image_with_offsets_topic(), MetadataImage("cluster", {}, {})
-    rig.coordinator.publish(full_delta(image_with_topic), image_with_topic)
+    rig.coordinator.on_metadata_update(full_delta(image_with_topic), image_with_topic)
     assert await rig.commit("g", 5) == [ErrorCode.NONE]
     pending = rig.start(join_request("h"), 3)
     await settle()
     assert not pending.done()
-    rig.coordinator.publish(MetadataDelta(deleted_topics=tuple(image_with_topic.topics_by_name.values())), empty_image)
+    rig.coordinator.on_metadata_update(
+        MetadataDelta(deleted_topics=tuple(image_with_topic.topics_by_name.values())), empty_image
+    )
     assert (await pending).error_code == ErrorCode.NOT_COORDINATOR
-    assert rig.coordinator.has_no_topic
+    assert rig.coordinator.is_internal_topic_missing
     assert not rig.coordinator.is_coordinator_for("g")
     with pytest.raises(GroupIdNotFound):
         rig.coordinator.get_group("g")
     rig.log.batches.clear()
-    rig.coordinator.publish(full_delta(image_with_topic), image_with_topic)
+    rig.coordinator.on_metadata_update(full_delta(image_with_topic), image_with_topic)
     assert rig.coordinator.is_coordinator_for("g")
     with pytest.raises(GroupIdNotFound):
         rig.coordinator.get_group("g")

@@ -1,4 +1,4 @@
-"""Coordinator runtime: loading, command ordering, batching and failure handling."""
+"""Coordinator runtime: loading, operation ordering, batching and failure handling."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -57,7 +57,7 @@ def make_runtime(log: MemoryLog, *, max_batch_bytes: int = 1_000_000) -> Coordin
     )
 
 
-async def test_command_without_records_completes_synchronously() -> None:
+async def test_operation_without_records_completes_synchronously() -> None:
     runtime = make_runtime(MemoryLog())
     runtime.load([0])
     assert runtime.schedule(0, lambda shard: CoordinatorResult("done")) == "done"
@@ -87,7 +87,7 @@ async def test_write_completes_synchronously_when_append_does() -> None:
     assert log.batch_count() == 2
 
 
-async def test_queued_batchable_commands_share_one_batch() -> None:
+async def test_queued_batchable_operations_share_one_batch() -> None:
     log = MemoryLog()
     log.stall = asyncio.Event()
     runtime = make_runtime(log)
@@ -121,7 +121,7 @@ async def test_lingering_backs_off_for_single_client() -> None:
     await results[-1]  # type: ignore[misc]
 
 
-async def test_unbatchable_command_is_ordered_after_lingering_commands() -> None:
+async def test_unbatchable_operation_is_ordered_after_lingering_operations() -> None:
     log = MemoryLog()
     runtime = make_runtime(log)
     runtime.load([0])
@@ -159,7 +159,7 @@ async def test_replay_failure_fails_shard_and_pending_operations() -> None:
     assert shard.is_unloaded, "pending requests must be failed"
 
 
-async def test_queued_command_sees_previous_write() -> None:
+async def test_queued_operation_sees_previous_write() -> None:
     log = MemoryLog()
     log.stall = asyncio.Event()
     runtime = make_runtime(log)
@@ -173,7 +173,7 @@ async def test_queued_command_sees_previous_write() -> None:
     assert await second == 1
 
 
-async def test_batchable_commands_in_one_iteration_share_batch_after_first() -> None:
+async def test_batchable_operations_in_one_iteration_share_batch_after_first() -> None:
     log = MemoryLog()
     runtime = make_runtime(log)
     runtime.load([0])
@@ -184,7 +184,7 @@ async def test_batchable_commands_in_one_iteration_share_batch_after_first() -> 
     assert runtime.get_shard(0).offsets == list(range(100))
 
 
-async def test_unbatchable_commands_split_batch_and_preserve_order() -> None:
+async def test_unbatchable_operations_split_batch_and_preserve_order() -> None:
     log = MemoryLog()
     runtime = make_runtime(log)
     runtime.load([0])
@@ -200,7 +200,7 @@ async def test_unbatchable_commands_split_batch_and_preserve_order() -> None:
     assert [record.key for record in log.records()] == [b"a", b"b", b"c", b"d"]
 
 
-async def test_rejected_command_does_not_affect_shared_batch() -> None:
+async def test_rejected_operation_does_not_affect_shared_batch() -> None:
     log = MemoryLog()
     runtime = make_runtime(log)
     runtime.load([0])
@@ -226,18 +226,18 @@ async def test_failed_append_leaves_shard_unchanged_and_active() -> None:
     runtime.load([0])
     write_codes: list[ErrorCode] = []
 
-    def command(shard: ListShard) -> CoordinatorResult[int]:
+    def operation(shard: ListShard) -> CoordinatorResult[int]:
         result = shard.write("a")
         result.on_written = write_codes.append
         return result
 
     with pytest.raises(WriteFailed) as failure:
-        await runtime.execute(0, command)
+        await runtime.execute(0, operation)
     assert failure.value.error_code is ErrorCode.NOT_COORDINATOR
     assert write_codes == [ErrorCode.NOT_COORDINATOR]
     assert runtime.get_shard(0).replayed == []
     log.failure = None
-    assert await runtime.execute(0, command) == 0
+    assert await runtime.execute(0, operation) == 0
     assert write_codes[-1] is ErrorCode.NONE
 
 
@@ -304,7 +304,7 @@ async def test_non_atomic_write_is_split_into_bounded_batches() -> None:
     assert runtime.get_shard(0).offsets == list(range(40))
 
 
-async def test_large_partition_loads_incrementally_and_rejects_commands() -> None:
+async def test_large_partition_loads_incrementally_and_rejects_operations() -> None:
     log = MemoryLog()
     for start in range(0, 6000, 500):
         records = [(f"k{start + n}".encode(), b"v", (), 5) for n in range(500)]
@@ -362,7 +362,7 @@ async def test_on_loaded_failure_fails_shard(monkeypatch: pytest.MonkeyPatch) ->
     assert runtime.active_partitions() == []
 
 
-async def test_unload_rejects_queued_and_new_commands() -> None:
+async def test_unload_rejects_queued_and_new_operations() -> None:
     log = MemoryLog()
     log.stall = asyncio.Event()
     runtime = make_runtime(log)

@@ -1,6 +1,6 @@
-"""Randomized runtime tests with mixed commands, log stalls, append failures and unloads.
+"""Randomized runtime tests with mixed operations, log stalls, append failures and unloads.
 
-Invariants: shard state matches the log, responses follow the append, rejected commands write nothing, every operation
+Invariants: shard state matches the log, responses follow the append, rejected operations write nothing, every operation
 completes, and writes keep arrival order.
 """
 

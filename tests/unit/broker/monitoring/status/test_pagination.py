@@ -58,6 +58,8 @@ def test_query_is_decoded() -> None:
         "sort=lag",
         "page=0",
         "page=-1",
+        "page=000000001000000",
+        pytest.param("page=000000001" + "9" * 5000, id="long zero-padded page"),
         "page=x",
         "page=",
         "page=%C2%B2",
@@ -141,3 +143,7 @@ def test_sorted_slice_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPa
         return row.size_bytes
 
     assert sorted_slice(rows, key, first, 10) == tuple(sorted(rows, key=key)[first : first + 10])
+
+
+def test_zero_padded_page_number_is_accepted() -> None:
+    assert parse_list_query("page=" + "0" * 20 + "3", TOPIC_SORT_KEYS).page == 3

@@ -39,3 +39,8 @@ def test_abbreviated_options_are_rejected(arguments, capsys):
     command, *rest = arguments
     expected = f"odradek: unrecognized arguments: {' '.join(rest)} (see `odradek {command} --help`)\n"
     assert capsys.readouterr().err == expected
+
+
+def test_leading_zeros_do_not_count_towards_digit_limit():
+    assert parse_non_negative_int("0" * 5000 + "5") == 5
+    assert parse_non_negative_int("0" * 5000) == 0

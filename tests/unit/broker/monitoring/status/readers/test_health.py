@@ -147,4 +147,4 @@ async def test_unreadable_scheduled_log_is_reported_until_repaired(harness: Stat
     harness.host.timers.advance_ms(1_000)
     await partition.wait_for_delivery_watermark()
     assert read_issues(harness) == []
-    assert partition.log.released_end_offset == 2
+    assert partition.log.consumable_end_offset == 2
